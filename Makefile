@@ -21,7 +21,7 @@ install: ## copy the demo's unoptimised program to /usr/local/bin (PROFILE=relea
 
 up: ## start four nodes, Apache Kafka, Prometheus and Grafana in containers
 	docker compose up --wait
-	docker compose run --rm cli hello
+	docker compose run --rm cli status --hello
 
 up-local: ## run that cluster without containers and Grafana, until Ctrl-C (PROFILE=dev: with the demo's program)
 	@bash scripts/up-local.sh
@@ -33,7 +33,7 @@ test: ## run the tests that need no server (ONLY=pattern: any other tests; LIST=
 	@bash scripts/test.sh
 
 format: ## format Rust, JavaScript and Python
-	@sh scripts/setup.sh lints python npm && sh scripts/format.sh
+	@sh scripts/setup.sh lints python npm && bash -c '. scripts/env.sh; . scripts/check.sh; format_all'
 
 check: ## check format, clippy, documentation, alert rules and supply chain
 	@bash scripts/check.sh

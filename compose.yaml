@@ -1,9 +1,9 @@
 # Four validators with their bridges, Apache Kafka, a gateway, a forwarder, Prometheus and Grafana on one machine.
 # docs/operating/containers.md is the guide.
 #
-#   docker compose up --wait             builds the image, creates a chain once, and starts everything
-#   docker compose run --rm cli hello    prints the addresses, the credentials and the first commands
-#   docker compose down                  stops everything; with -v, the command also removes the chain
+#   docker compose up --wait                      builds the image, creates a chain once, and starts everything
+#   docker compose run --rm cli status --hello    prints the addresses, the credentials and the first commands
+#   docker compose down                           stops everything; with -v, the command also removes the chain
 #
 # With the compose.env of a release saved as .env, `up` pulls the published image, and builds only if that fails.
 name: cybermesh
@@ -40,7 +40,7 @@ x-client: &client
   environment:
     CYBERMESH_HOME: /srv/client
   healthcheck:
-    test: [CMD, cybermesh, health, --metrics, "127.0.0.1:7403"]
+    test: [CMD, cybermesh, node, doctor, --ready, --metrics, "127.0.0.1:7403"]
     <<: *patience
   depends_on:
     init: {condition: service_completed_successfully}
@@ -52,7 +52,7 @@ services:
     <<: *program
     build: {context: ., dockerfile: deploy/image/Dockerfile}
     pull_policy: ${CYBERMESH_PULL:-build}
-    command: [init-volumes, /srv/cluster]
+    command: [cluster, init, --volumes, /srv/cluster]
     network_mode: none
     healthcheck: {disable: true}
     volumes:
@@ -119,7 +119,7 @@ services:
   cli:
     <<: *program
     profiles: [cli]
-    command: [hello]
+    command: [status, --hello]
     init: true
     working_dir: /srv/cluster
     environment:

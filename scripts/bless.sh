@@ -9,7 +9,7 @@ touch "$LOGS/began"
 
 write_commands() {
     local page
-    page=$("$tools/cybermesh" man) && printf '%s\n' "$page" >docs/reference/commands.md
+    page=$("$tools/cybermesh" --reference) && printf '%s\n' "$page" >docs/reference/commands.md
 }
 
 copy_back() {

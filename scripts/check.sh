@@ -9,10 +9,20 @@ check_supply() {
     tail -n 1 <<<"$report"
 }
 
+# Formats Rust, JavaScript and Python at one width, for `make format`. With --check, it names the files that differ.
+format_all() {
+    local status=0
+    cargo fmt --all "$@" || status=1
+    "$PY" -m ruff format --no-cache --isolated --line-length 110 --target-version py311 --config 'include = ["*.py"]' "$@" . || status=1
+    "$CYBERMESH_CACHE/console/node_modules/.bin/prettier" --no-config --print-width 110 --single-quote --log-level warn \
+        "${1:---write}" '{node,tests}/console/**/*.js' || status=1
+    return $status
+}
+
 check_all() {
     local promtool unmet
     unmet=$(sh scripts/setup.sh lints python npm cargo-deny 8>&-) && [ -z "$unmet" ] || give_up "${unmet:-the setup did not finish}"
-    step format sh scripts/format.sh --check
+    step format format_all --check
     step clippy cargo clippy --workspace --all-targets $LOCKED -- -D warnings
     step docs env RUSTDOCFLAGS=-Dwarnings cargo doc --workspace --no-deps $LOCKED
     if promtool=$(command -v promtool) || promtool=$(bash scripts/unpack.sh prometheus)/usr/bin/promtool; then

@@ -8,7 +8,7 @@
 net=$PWD/deploy/net
 kafka_version=$(sed -n 's|.*image: apache/kafka:||p' compose.yaml)
 
-health() { "$program" health --home "$net/$1"; }
+health() { "$program" node doctor --ready --home "$net/$1"; }
 
 bridge_metrics() { echo "127.0.0.1:$((7404 + 10 * ($1 - 1)))"; }
 
@@ -24,7 +24,7 @@ begin_chain() {
     chmod 700 "$net"
     rm -rf "$net/new"
     (umask 077 && for file in passphrase admin-passphrase; do head -c 24 /dev/urandom | base64 >"$net/$file"; done)
-    "$program" init --dir "$net/new" --partitions 4 --broker 127.0.0.1:9092 --producer detector:anomalies \
+    "$program" cluster init --dir "$net/new" --partitions 4 --broker 127.0.0.1:9092 --producer detector:anomalies \
         --producer sensor:crowdsec,fail2ban,falco,ocsf,sshd,suricata,wazuh,zeek \
         --tenant acme --operator --policy all \
         --passphrase-file "$net/passphrase" --admin-passphrase-file "$net/admin-passphrase" &&
@@ -57,7 +57,7 @@ monitor() { # monitor <program>
 ready() {
     local until=$((SECONDS + 300)) number
     for number in 1 2 3 4; do
-        until { health "node-$number" && "$program" health --metrics "$(bridge_metrics "$number")"; } >/dev/null 2>&1; do
+        until { health "node-$number" && "$program" node doctor --ready --metrics "$(bridge_metrics "$number")"; } >/dev/null 2>&1; do
             [ "$SECONDS" -lt "$until" ] || { tail -n 5 "$net"/log/{node,bridge}-"$number"; return 1; }
             sleep 0.2
         done

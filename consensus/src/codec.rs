@@ -9,14 +9,13 @@
 use std::sync::Arc;
 
 use cybermesh_proto::consensus::{
-    Attestation, Batch, Block, BlocksResponse, Branch, CatchUpResponse, Committee, Evidence, Heartbeat,
-    OwnStatements, OwnStatementsRequest, Proposal, RecoveryReport, RecoveryRequest, SyncRequest, Timeout,
-    Vote,
+    Attestation, Batch, Block, BlocksResponse, Branch, CatchUpResponse, Checked, Committee, Evidence,
+    Heartbeat, OwnStatements, Proposal, RecoveryReport, RecoveryRequest, SyncRequest, Timeout, Vote,
 };
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::peer::{Kind, RELAY_HEADER_BYTES};
 use cybermesh_proto::protocol::check_not_too_new;
-use cybermesh_proto::wire::{Checked, Decoded, Received, Verified, Wire, encode_canonical};
+use cybermesh_proto::wire::{Decoded, Received, Verified, Wire, encode_canonical};
 use cybermesh_proto::{BatchId, Code, Epoch, Height, Refusal, TimeUs, ValidatorIndex, View};
 
 use crate::effect::Outbound;
@@ -144,14 +143,10 @@ pub fn decode_and_verify(
         Kind::Batch => decoder.verified(|one: &Batch| one.header.epoch, |one| Inbound::Batch(Arc::new(one))),
         Kind::BlocksResponse => decoder.blocks(),
         Kind::SyncRequest => decoder.request(),
-        Kind::OwnStatementsRequest => decoder.unsigned(|request: &OwnStatementsRequest| {
-            message(Message::OwnStatementsRequest(request.clone()))
-        }),
-        Kind::RecoveryRequest => {
-            decoder.unsigned(|request: &RecoveryRequest| Inbound::RecoveryRequest(request.clone()))
-        }
+        Kind::OwnStatementsRequest => decoder.unsigned().map(Message::OwnStatementsRequest).map(message),
+        Kind::RecoveryRequest => decoder.unsigned().map(Inbound::RecoveryRequest),
         Kind::SnapshotRequest | Kind::SnapshotResponse => {
-            Err(Refusal::new(Code::WireMalformed, "the message is not a consensus message"))
+            Err(malformed("the message is not a consensus message"))
         }
         Kind::TimeoutAck => acknowledgement(bytes),
         Kind::Pruned => floor(bytes),
@@ -189,10 +184,8 @@ impl Decoder<'_> {
         if epoch > self.committees.newest() {
             return Inbound::FutureEpoch;
         }
-        Inbound::UnknownEpoch(Refusal::new(
-            Code::EpochOther,
-            format!("the message belongs to epoch {epoch}, whose keys are not known"),
-        ))
+        let note = format!("the message belongs to epoch {epoch}, whose keys are not known");
+        Inbound::UnknownEpoch(Refusal::new(Code::EpochOther, note))
     }
 
     fn blocks(&self) -> Result<Inbound, Refusal> {
@@ -213,16 +206,10 @@ impl Decoder<'_> {
     fn relayed(&self, topic: Kind) -> Result<Inbound, Refusal> {
         let kind = self.bytes.first().copied().and_then(Kind::from_number);
         let (Some(kind), Some(bytes)) = (kind, self.bytes.get(RELAY_HEADER_BYTES..)) else {
-            return Err(Refusal::new(
-                Code::WireMalformed,
-                "a relayed message must begin with its kind and time",
-            ));
+            return Err(malformed("a relayed message must begin with its kind and time"));
         };
         if kind.relayed() != Some(topic) {
-            return Err(Refusal::new(
-                Code::WireMalformed,
-                "a relayed message is on the topic of another kind",
-            ));
+            return Err(malformed("a relayed message is on the topic of another kind"));
         }
         Ok(match decode_and_verify(kind, bytes, self.committees, self.check) {
             Inbound::Message(message) => Inbound::Relayed(message),
@@ -238,8 +225,8 @@ impl Decoder<'_> {
         })
     }
 
-    fn unsigned<T: Wire>(&self, inbound: impl Fn(&T) -> Inbound) -> Result<Inbound, Refusal> {
-        self.decoded::<T>().map(|decoded| inbound(decoded.untrusted()))
+    fn unsigned<T: Wire + Clone>(&self) -> Result<T, Refusal> {
+        Ok(self.decoded::<T>()?.untrusted().clone())
     }
 }
 
@@ -254,13 +241,16 @@ fn epoch_of_response(response: &CatchUpResponse) -> Epoch {
 
 fn acknowledgement(bytes: &[u8]) -> Result<Inbound, Refusal> {
     let (&[epoch, view], []) = bytes.as_chunks::<8>() else {
-        return Err(Refusal::new(Code::WireMalformed, "a timeout acknowledgement must be 16 bytes long"));
+        return Err(malformed("a timeout acknowledgement must be 16 bytes long"));
     };
     Ok(Inbound::TimeoutAck(Epoch::new(u64::from_be_bytes(epoch)), View::new(u64::from_be_bytes(view))))
 }
 
 fn floor(bytes: &[u8]) -> Result<Inbound, Refusal> {
-    let number =
-        bytes.try_into().map_err(|_| Refusal::new(Code::WireMalformed, "a floor must be 8 bytes long"))?;
+    let number = bytes.try_into().map_err(|_| malformed("a floor must be 8 bytes long"))?;
     Ok(Inbound::Pruned(Height::new(u64::from_be_bytes(number))))
+}
+
+fn malformed(note: &'static str) -> Refusal {
+    Refusal::new(Code::WireMalformed, note)
 }

@@ -58,6 +58,7 @@ use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{Height, TimeUs, View};
 
 use crate::record::SafetyRecord;
+use crate::tree::BlockInfo;
 
 /// R1: a leader proposes once per view, and only with a QC or TC of the previous view.
 pub(crate) fn may_propose(record: &SafetyRecord, view: View) -> bool {
@@ -122,12 +123,9 @@ pub(crate) fn may_attest(record: &SafetyRecord, statement: &AttestationStatement
 }
 
 /// R7: a certified child decides its certified parent if their views are consecutive.
-pub(crate) fn decides(lower: (Height, View), upper: (Height, View)) -> bool {
+pub(crate) fn decides(parent: &BlockInfo, child: &BlockInfo) -> bool {
     // R7: consecutive heights prove nothing.
-    if planted(Fault::DecideOnHeight) {
-        return lower.0.next() == upper.0;
-    }
-    lower.1.next() == upper.1
+    parent.view.next() == child.view || planted(Fault::DecideOnHeight)
 }
 
 /// R9: checks the lower bound of a timestamp. The core applies this check once, when the header arrives.
@@ -165,6 +163,7 @@ pub(crate) fn covers<S: Slotted>(record: &SafetyRecord, shown: &S, newest: Optio
     if shown.epoch() == record.epoch && shown.slot() <= record.fence.get() {
         return true;
     }
+
     let Some(newest) = newest.filter(|newest| newest.epoch() == shown.epoch()) else { return false };
     match shown.slot().cmp(&newest.slot()) {
         core::cmp::Ordering::Less => true,

@@ -26,7 +26,7 @@ pub(crate) enum BlockDemand {
 }
 
 /// The current view and its timeout state.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(crate) struct Pacemaker {
     epoch: Epoch,
     view: View,
@@ -43,15 +43,7 @@ pub(crate) struct Pacemaker {
 
 impl Pacemaker {
     pub(crate) fn new(epoch: Epoch, view: View, decided: View) -> Self {
-        Self {
-            epoch,
-            view,
-            decided,
-            demand: None,
-            expired: false,
-            acknowledged: BTreeSet::new(),
-            gossip_resends: 0,
-        }
+        Self { epoch, view, decided, ..Self::default() }
     }
 
     pub(crate) fn view(&self) -> View {
@@ -76,9 +68,7 @@ impl Pacemaker {
             return false;
         }
         reached(6);
-        self.view = view;
-        (self.demand, self.expired, self.gossip_resends) = (None, false, 0);
-        self.acknowledged.clear();
+        *self = Self::new(self.epoch, view, self.decided);
         true
     }
 
@@ -88,12 +78,9 @@ impl Pacemaker {
     }
 
     /// R13: schedules the long timer that runs in every view.
-    pub(crate) fn arm(&self, config: &Config) -> Option<Effect> {
+    pub(crate) fn arm(&self, config: &Config) -> Effect {
         // R13
-        if planted(Fault::NoIdleTimer) {
-            return None;
-        }
-        Some(Effect::Schedule(Timer::View(self.epoch, self.view), self.length(config, config.base_idle)))
+        Effect::Schedule(Timer::View(self.epoch, self.view), self.length(config, config.base_idle))
     }
 
     /// R13: schedules the short timer, which starts from `base`. Local demand adds the leader's idle pause.

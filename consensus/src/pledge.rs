@@ -11,7 +11,7 @@
 //! # Why certificates never conflict
 //!
 //! A result *extends* itself and the results in its chain of `previous` hashes. Two certificates *conflict* if
-//! neither result extends the other. *Claim:* a conflict needs a cleared pledge (`cybermesh rollback`), a lost safety
+//! neither result extends the other. *Claim:* a conflict needs a cleared pledge (`cybermesh node rollback`), a lost safety
 //! record, or more than f liars.
 //!
 //! Take the conflicting certificates C1 and C2 with the least sum of the times of their last signatures. Both have one

@@ -108,13 +108,11 @@ impl Retention {
 
     /// Returns the oldest height that consensus may still read.
     fn oldest_needed(&self, kept: &History) -> Height {
-        if planted(Fault::PruneIgnoresConsensus) {
-            return kept.settled;
-        }
         let batches = u64::from(kept.registry_lag).saturating_mul(2);
         // Leader election reads the complete windows, the open window, and one header before them.
         let leaders = window_views(kept.validators).saturating_mul(WINDOWS_KEPT + 1).saturating_add(1);
-        Height::new(kept.settled.get().saturating_sub(self.heights_min.max(batches).max(leaders)))
+        let heights = if planted(Fault::PruneIgnoresConsensus) { 0 } else { batches.max(leaders) };
+        Height::new(kept.settled.get().saturating_sub(self.heights_min.max(heights)))
     }
 }
 

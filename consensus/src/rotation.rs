@@ -46,9 +46,7 @@ pub(crate) struct LeaderRecord {
 
 impl From<&Header> for LeaderRecord {
     fn from(header: &Header) -> Self {
-        let view = header.view;
-        let proposer = header.proposer;
-        let left_out = header.left_out;
+        let Header { view, proposer, left_out, .. } = *header;
         Self { view, proposer, left_out, anchor: header.anchor_height }
     }
 }
@@ -135,6 +133,7 @@ fn inactive(n: usize, window: u64, chain: &[LeaderRecord]) -> Vec<ValidatorIndex
             }
         }
     }
+
     found.sort_unstable();
     found.into_iter().map(|(_, member)| member).collect()
 }

@@ -56,10 +56,9 @@ impl Safety {
     /// Wraps a record that was read at startup. A readable record may still be unsynced, so the caller must
     /// persist it before sending any statement.
     pub(crate) fn new(record: SafetyRecord) -> Self {
-        let persisted = Generation::default();
         Self {
             record,
-            persisted,
+            persisted: Generation::default(),
             waiting: Vec::new(),
             proposal: None,
             vote: None,
@@ -95,14 +94,12 @@ impl Safety {
         }
     }
 
-    /// Raises `high_tc`, and returns whether `tc` was newer.
-    pub(crate) fn raise_tc(&mut self, tc: &Tc) -> bool {
+    /// Raises `high_tc` if `tc` is newer.
+    pub(crate) fn raise_tc(&mut self, tc: &Tc) {
         let newest = self.record.high_tc.as_ref().map(|tc| tc.view);
-        let newer = tc.epoch == self.record.epoch && newest.is_none_or(|newest| tc.view > newest);
-        if newer {
+        if tc.epoch == self.record.epoch && newest.is_none_or(|newest| tc.view > newest) {
             self.record.high_tc = Some(Arc::new(tc.clone()));
         }
-        newer
     }
 
     /// R1: records a proposal and requests its signature.
@@ -143,15 +140,14 @@ impl Safety {
         if !invariants::may_time_out(&self.record, view) {
             return None;
         }
+
         reached(4);
         self.record.highest_timeout_view = view;
         self.record.last_voted_view = self.record.last_voted_view.max(view);
         let record = &self.record;
-        let mut hqc_view = record.high_qc.view;
-        let mut hqc_block = record.high_qc.block;
-        if planted(Fault::TimeoutSkipsLock) && record.high_tc.is_some() {
-            (hqc_view, hqc_block) = (View::ZERO, record.high_qc.block);
-        }
+        let skips_lock = planted(Fault::TimeoutSkipsLock) && record.high_tc.is_some();
+        let hqc_view = if skips_lock { View::ZERO } else { record.high_qc.view };
+        let hqc_block = record.high_qc.block;
         let statement =
             TimeoutStatement { chain: record.chain, epoch: record.epoch, view, hqc_view, hqc_block };
         self.timeout = Some(statement.clone());
@@ -240,18 +236,7 @@ impl Safety {
             self.waiting.retain(|(_, older)| core::mem::discriminant(older) != kind);
         }
         self.waiting.push((self.record.generation, released));
-        let mut written = self.record.clone();
-        if planted(Fault::ForgetLastVoted) {
-            written.last_voted_view = View::ZERO;
-        }
-        if planted(Fault::FenceNotInRecord) && written.state == RecordState::Fenced {
-            written.state = RecordState::Intact;
-            written.fence = View::ZERO;
-            written.last_voted_view = View::ZERO;
-            written.highest_timeout_view = View::ZERO;
-            written.last_proposal_view = View::ZERO;
-        }
-        Effect::Persist(Box::new(written))
+        Effect::Persist(Box::new(self.record.clone()))
     }
 
     /// Returns the statements that may be sent now that `generation` is on disk.
@@ -264,16 +249,6 @@ impl Safety {
         self.waiting = waiting;
         released.iter().for_each(|_| reached(8));
         released.into_iter().map(|(_, released)| released).collect()
-    }
-
-    /// Implements the planted faults that release statements before the write. Returns an empty list in
-    /// production.
-    pub(crate) fn released_early(&mut self) -> Vec<Released> {
-        let is_early = |(_, released): &mut (Generation, Released)| match released {
-            Released::Attestation(_) => planted(Fault::AttestBeforePersist),
-            _ => planted(Fault::VoteBeforePersist),
-        };
-        self.waiting.extract_if(.., is_early).map(|(_, released)| released).collect()
     }
 
     fn drop_unsent(&mut self) {
@@ -315,7 +290,9 @@ impl Safety {
         self.record.highest_timeout_view = fence;
         self.record.last_proposal_view = fence;
         self.record.lock_view = self.record.high_qc.view;
-        (self.record.last_proposal, self.record.last_vote, self.record.last_timeout) = (None, None, None);
+        self.record.last_proposal = None;
+        self.record.last_vote = None;
+        self.record.last_timeout = None;
         self.persist(Released::Record)
     }
 

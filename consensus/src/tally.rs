@@ -78,13 +78,8 @@ impl Tally {
         }
         let signed = same().take(quorum).map(|vote| (vote.author, vote.signature.clone())).collect();
         let votes = QuorumSignatures::new(signed)?;
-        Some(Qc {
-            epoch: statement.epoch,
-            view: statement.view,
-            height: statement.height,
-            block: statement.block,
-            votes,
-        })
+        let VoteStatement { epoch, view, height, block, .. } = *statement;
+        Some(Qc { epoch, view, height, block, votes })
     }
 
     /// Whether a validator has voted in a view.

@@ -57,10 +57,8 @@ impl BlockInfo {
         Self::named(header.id(), header)
     }
 
-    fn named(id: BlockId, header: &Header) -> Self {
-        let height = header.height;
-        let view = header.view;
-        Self { id, height, view, time: header.time_us, anchor: header.anchor() }
+    pub(crate) fn named(id: BlockId, header: &Header) -> Self {
+        Self { id, height: header.height, view: header.view, time: header.time_us, anchor: header.anchor() }
     }
 }
 
@@ -168,6 +166,7 @@ impl Tree {
         for block in &decided {
             self.past.insert(block.header.view, LeaderRecord::from(&block.header));
         }
+
         self.forget_past(n);
         let on_top = self.nodes.keys().filter(|id| self.branch(**id).is_some()).copied();
         let on_top: BTreeSet<_> = on_top.collect();

@@ -19,4 +19,4 @@ USER 65532:65532
 ENV PATH=/usr/bin LD_LIBRARY_PATH=/usr/lib CYBERMESH_NODE_HOME=/srv/node
 ENTRYPOINT ["/usr/bin/cybermesh"]
 CMD ["start"]
-HEALTHCHECK --interval=5s --timeout=5s --start-period=120s CMD ["/usr/bin/cybermesh", "health"]
+HEALTHCHECK --interval=5s --timeout=5s --start-period=120s CMD ["/usr/bin/cybermesh", "node", "doctor", "--ready"]

@@ -185,7 +185,7 @@ groups:
         expr: increase(cybermesh_gateway_unstored_total[15m]) > 0 or (cybermesh_gateway_unstored_total > 0 unless cybermesh_gateway_unstored_total offset 15m)
         labels: {severity: warning}
         annotations: {summary: "the store of persons is full, so events of {{ $labels.source }} lose their payloads", runbook: docs/operating/runbooks.md#personstorefull}
-  # Each node also evaluates these alerts itself, and shows them in /v1/health and `cybermesh doctor`.
+  # Each node also evaluates these alerts itself, and shows them in /v1/health and `cybermesh node doctor`.
   - name: cybermesh-checks
     rules:
       # `make bless` writes the rest of this file from node/api/src/health/alerts/mod.rs.

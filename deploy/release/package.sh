@@ -8,13 +8,15 @@ architecture=$(dpkg --print-architecture) maintainer='The CyberMesh maintainers 
 
 collect() { # collect <program> <prefix> <section of the manual> <unit>…
     local name=$1 section=$3 share=$2/share
+    local completions=--completions man=(--man)
+    [ "$name" = cybermesh ] || completions=completions man=(man --dir)
     stage_program "$programs/$name" "$2"
     (cd deploy && install -D -m 644 -t "$2/lib/systemd/system" "${@:4}")
     mkdir -p "$share"/{man,doc/"$name",bash-completion/completions,zsh/vendor-completions,fish/vendor_completions.d}
-    "$2/bin/$name" completions bash >"$share/bash-completion/completions/$name"
-    "$2/bin/$name" completions zsh >"$share/zsh/vendor-completions/_$name"
-    "$2/bin/$name" completions fish >"$share/fish/vendor_completions.d/$name.fish"
-    "$2/bin/$name" man --dir "$share/man/$section" >/dev/null
+    "$2/bin/$name" "$completions" bash >"$share/bash-completion/completions/$name"
+    "$2/bin/$name" "$completions" zsh >"$share/zsh/vendor-completions/_$name"
+    "$2/bin/$name" "$completions" fish >"$share/fish/vendor_completions.d/$name.fish"
+    "$2/bin/$name" "${man[@]}" "$share/man/$section" >/dev/null
     install -m 644 deploy/debian/copyright "$share/doc/$name/"
     install -m 644 CHANGELOG.md "$share/doc/$name/NEWS"
     gzip -9n "$share/man/$section"/* "$share/doc/$name/NEWS"

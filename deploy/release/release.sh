@@ -23,7 +23,7 @@ write_wheel() {
 (cd "$dist" && released | xargs rm -f SHA256SUMS)
 [ -n "${BINARIES:-}" ] || step programs bash deploy/release/compile.sh || finish
 step image write_image || finish
-step verify.html "$scratch/image/usr/bin/cybermesh" verify page --out "$dist/verify.html" || finish
+step verify.html "$scratch/image/usr/bin/cybermesh" proof save --page --out "$dist/verify.html" || finish
 step wheel write_wheel || finish
 # SHA256SUMS comes last, so only a complete release has it.
 step packages bash deploy/release/package.sh cybermesh cybermesh-agent || finish

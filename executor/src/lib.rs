@@ -54,23 +54,18 @@
 //!
 //! # Code map
 //!
-//! | modules | purpose |
+//! A module imports only those below it in this table.
+//!
+//! | module | purpose |
 //! |---|---|
-//! | [`block`], `decoded`, `context`, `parallel`, [`applied`] | the entry point, with its input, working state, threads and result |
-//! | `transaction`, `event`, `window`, `marks` | the outcome of each transaction, the checks of an event, and replay protection |
-//! | `policy_effect`, `counting`, `budget` | the policies for one event: matches and quotas, counters, and the limits of automatic rules |
-//! | `subject`, `subject_expiry` | the rows of subjects with their scores, and their expiry |
-//! | `command`, `request`, `verdict` | the order of commands, operators' requests and analysts' verdicts |
-//! | `rule`, `pending`, `room`, `due` | rules and pending rules, their numbers, and expiry |
-//! | `policy_change`, [`replay`] | the change of a policy with its review, and trials in memory |
-//! | `governance`, [`registry`], `members`, `access`, `reader` | changes of keys, administrators, validators, rights and readers |
-//! | [`agent`], [`reachability`] | tickets and agents, and their silence |
-//! | `redrive` | retries of rejected events |
-//! | [`log_report`] | the reports of validators about their own audit logs |
-//! | [`outbound`] | outbound records |
-//! | `state` | the write buffer of a block |
-//! | [`tree`], [`secret`], [`memory`] | the Merkle tree, its salts and an in-memory store |
-//! | [`genesis`] | the initial state |
+//! | [`block`] | the entry point, the outcome of each transaction, and the [initial state](block::genesis) |
+//! | `governance` | changes of keys, administrators, validators, rights and readers; evidence and log reports |
+//! | `events` | the checks of an event, replay protection, policies and their counters, redrives, and [trials in memory](replay) |
+//! | `rules` | rules and pending rules with their budgets, room and expiry; requests, verdicts, offers and scores |
+//! | [`registry`] | keys and tenants, [agents](registry::agent), and their [silence](registry::reachability) |
+//! | [`context`] | a block's input and write buffer, its [records](context::outbound) and its [result](context::applied) |
+//! | [`tree`] | the Merkle tree, its proofs, and a [store in memory](tree::memory) |
+//! | [`parallel`] | the threads that encode and hash |
 //!
 //! The crate `cybermesh-model` has the rows, and the functions that clients share with the executor.
 #![cfg_attr(
@@ -88,8 +83,8 @@
 
 pub mod block;
 pub mod context;
-pub mod events;
-pub mod governance;
+mod events;
+mod governance;
 pub mod parallel;
 pub mod registry;
 mod rules;
@@ -97,3 +92,5 @@ pub mod tree;
 
 pub use context::{administrators_at, is_executing_item};
 pub use events::event::charged_bytes;
+pub use events::replay;
+pub use governance::log_report::LOG_REPORT_INTERVAL_MIN_MS;

@@ -24,6 +24,7 @@ pub(crate) fn join<T: Send>(
     if !is_worth_splitting(threads, items) {
         return [left(1), right(1)];
     }
+
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().spawn_scoped(scope, || right(threads / 2));
         let left = left(threads.div_ceil(2));

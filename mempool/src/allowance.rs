@@ -60,6 +60,7 @@ impl Allowances {
             info.weight = in_force.weight();
             let Some(bundle) = bundle else { continue };
             let key = read_once::<KeyRow>(view, &mut key_rows, keys::by_kid(Space::Keys, &kid))?;
+
             // The executor refuses the event of a key that has ended, and charges nothing.
             let Some(key) = key else { continue };
             let Some(terms) = key.at(applied.next()) else { continue };
@@ -68,13 +69,8 @@ impl Allowances {
                 let subject = Subject::parse(&event.entity_kind, &event.entity_value);
                 // Admission foresees only the dead letter of an invalid subject.
                 let charged = (signed.index(), charged_bytes(signed, subject.is_some()));
-                let facts = Facts::new(
-                    event,
-                    subject.as_ref(),
-                    key.subject.as_str(),
-                    &terms.groups,
-                    terms.standing_bp,
-                );
+                let name = key.subject.as_str();
+                let facts = Facts::new(event, subject.as_ref(), name, &terms.groups, terms.standing_bp);
                 for (account, quota) in in_force.quotas(&facts, kid) {
                     // The strictest priority binds the bundle, or one event could lift all others above their limit.
                     info.lane = info.lane.max(most_urgent_lane(quota.priority));
@@ -84,6 +80,7 @@ impl Allowances {
                         charge.events.push(charged);
                         continue;
                     }
+
                     let key = keys::usage(&tenant, &account);
                     let stored = read_once::<Usage>(view, &mut usages, key.clone())?;
                     let events =
@@ -176,6 +173,7 @@ impl Undecided {
         else {
             return Ok(());
         };
+
         let holder = if kid.is_some() { "producer" } else { "tenant" };
         let amount = rate.amount;
         let seconds = rate.period_ms / 1000;

@@ -16,11 +16,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh_proto::consensus::BatchRef;
+use cybermesh_executor::context::applied::DecidedItem;
+use cybermesh_proto::consensus::{Batch, BatchRef};
+use cybermesh_proto::event::Bundle;
 use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::limits::BLOCK_BATCHES_MAX;
 use cybermesh_proto::planted::{Fault, planted};
-use cybermesh_proto::{BatchId, Code, Epoch, Height, Refusal, ValidatorIndex};
+use cybermesh_proto::{BatchId, Code, Epoch, Height, ItemId, Refusal, ValidatorIndex};
 
 use crate::index::{BatchIndex, IndexEntry, Status};
 use crate::rules::{Size, fresh_until, readable_until};
@@ -52,6 +54,33 @@ pub enum Availability {
     Refused(Refusal),
 }
 
+/// The outcome of one item of an applied block.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ItemOutcome {
+    /// The ID of the item.
+    pub id: ItemId,
+    /// The outcome of each event of a bundle, or the only outcome of another item.
+    pub codes: Vec<Code>,
+    /// The index, within the block, of the batch that contained this copy.
+    pub batch: u32,
+}
+
+impl ItemOutcome {
+    /// Groups the outcomes of a block's transactions by the items of its batches.
+    #[must_use]
+    pub fn of_block<'a>(batches: impl IntoIterator<Item = &'a Batch>, decided: &[DecidedItem]) -> Vec<Self> {
+        let mut outcomes = Vec::new();
+        let mut rest = decided;
+        for item in batches.into_iter().flat_map(|batch| batch.items.iter()) {
+            let Some(own @ [first, ..]) = rest.split_off(..item.transaction_count()) else { break };
+            let codes = own.iter().filter_map(|decided| Code::from_number(decided.outcome)).collect();
+            let id = item.bundle().map_or(first.id, Bundle::id);
+            outcomes.push(Self { id, codes, batch: first.batch });
+        }
+        outcomes
+    }
+}
+
 /// Chooses the batches for a block. The first pass respects each author's share, and the second fills the
 /// remaining space.
 pub(crate) fn choose(
@@ -73,6 +102,7 @@ pub(crate) fn choose(
         chosen: Vec::new(),
         names: BTreeSet::new(),
     };
+
     for shared in [true, false] {
         waiting.iter().for_each(|(id, entry)| block.offer(*id, entry, shared));
     }
@@ -106,6 +136,7 @@ impl BlockBuilder {
         if self.names.contains(&id) {
             return;
         }
+
         let fits = size.fits(self.free) && self.chosen.len() < BLOCK_BATCHES_MAX;
         if shared {
             let part = self.authors.entry(author).or_insert(Some((0, Size::default())));
@@ -120,6 +151,7 @@ impl BlockBuilder {
         } else if !fits {
             return;
         }
+
         self.free = self.free.minus(size);
         self.names.insert(id);
         self.chosen.push(BatchRef { id, author, batch_seq: entry.header().batch_seq });
@@ -136,31 +168,35 @@ pub(crate) fn validate(
     let mut missing = Vec::new();
     let mut names = BTreeSet::new();
     let mut size = Size::default();
-    for one in batches {
-        if !names.insert(one.id) {
+    for batch in batches {
+        if !names.insert(batch.id) {
             return refused("the block names a batch twice");
         }
-        let entry = index.get(&one.id);
+
+        let entry = index.get(&batch.id);
         // A batch of an earlier epoch never becomes available, so fetching it would repeat without end.
         if entry.is_some_and(|entry| entry.header().epoch != params.epoch) {
             return refused("the block names a batch of another epoch");
         }
+
         let Some(entry) = entry.filter(|entry| entry.is_available()) else {
-            missing.push(*one);
+            missing.push(*batch);
             continue;
         };
         let header = entry.header();
-        if (header.author, header.batch_seq) != (one.author, one.batch_seq) {
+        if (header.author, header.batch_seq) != (batch.author, batch.batch_seq) {
             return refused("the block names a batch with the wrong author or number");
         }
         if header.reg > params.anchor || params.height > readable_until(limits, header.reg) {
             return refused("the registry height of a batch is too old, or newer than the block's anchor");
         }
+
         size = size.plus(Size::of_batch(header));
         if !size.fits(Size::block_max(limits)) && !planted(Fault::PayloadUnbounded) {
             return refused("the batches exceed the bytes or the transactions of a block");
         }
     }
+
     missing.truncate(MISSING_MAX);
     if missing.is_empty() { Availability::Available } else { Availability::Missing(missing) }
 }

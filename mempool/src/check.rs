@@ -19,7 +19,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cybermesh_proto::consensus::{Batch, BatchHeader, Committee, Evidence, Item, ItemKind, LogReport};
+use cybermesh_proto::consensus::{
+    Batch, BatchHeader, Checked, Committee, Evidence, Item, ItemKind, LogReport,
+};
 use cybermesh_proto::event::{Bundle, SignedEvent, Signer, verify_batch};
 use cybermesh_proto::event_type::{AGENT_ENFORCED, SOURCE_REPORT, is_unnumbered, may_sign};
 use cybermesh_proto::genesis::Role;
@@ -27,9 +29,8 @@ use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::{Administrators, SignedGovernance, SignedRedrive};
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::protocol::check_not_too_new;
-use cybermesh_proto::wire::{Checked, Decoded, Received, Text, Verified};
+use cybermesh_proto::wire::{Decoded, Received, Text, Verified};
 use cybermesh_proto::{BatchSeq, Code, Digest, Epoch, Height, ItemId, Kid, Protocol, Refusal};
 
 use crate::checked::{
@@ -109,6 +110,7 @@ impl<'a> Checker<'a> {
             );
             return Err(refused(Code::BatchItems, note));
         }
+
         let mut info = Vec::with_capacity(batch.get().items.len());
         for chunk in batch.get().items.chunks(CHUNK_ITEMS) {
             for result in view.check_chunk(chunk, Purpose::Batch) {
@@ -116,6 +118,7 @@ impl<'a> Checker<'a> {
                 info.push(result.map_err(|error| at_item(error, number))?);
             }
         }
+
         let encoded = batch.share();
         Ok(CheckedBatch::new(batch.into_inner(), encoded, info))
     }
@@ -142,6 +145,7 @@ impl<'a> Checker<'a> {
                 Err(error) => return Err(error),
             }
         }
+
         let header = BatchHeader {
             chain: self.rules.chain,
             author: draft.author,
@@ -152,8 +156,9 @@ impl<'a> Checker<'a> {
             bytes: Batch::item_bytes(&items),
             root: Batch::root(&items),
         };
-        let draft = (!items.is_empty()).then_some(UnsignedBatch { header, items, info });
-        Ok(Rechecked { unsigned: draft, refused })
+
+        let unsigned = (!items.is_empty()).then_some(UnsignedBatch { header, items, info });
+        Ok(Rechecked { unsigned, refused })
     }
 
     fn committee(&self, epoch: Epoch) -> Option<Arc<Committee>> {
@@ -166,24 +171,19 @@ impl<'a> Checker<'a> {
         if reg > applied {
             return Err(CheckError::Wait(reg));
         }
+
         // No future block may name such a batch, so refusing it is harmless.
         if readable_until(&self.rules.limits, reg) <= applied {
-            return Err(refused(
-                Code::BatchRegistryAge,
-                format!("registry height {reg} is too old at height {applied}"),
-            ));
+            let note = format!("registry height {reg} is too old at height {applied}");
+            return Err(refused(Code::BatchRegistryAge, note));
         }
+
         let committee = committee.ok_or_else(|| refused(Code::EpochOther, "the epoch is unknown"))?;
         check_not_too_new(committee.protocol)?;
         let protocol = Protocol::of(committee.protocol)
             .ok_or_else(|| refused(Code::WireVersion, "the protocol version precedes the first release"))?;
-        Ok(RegistryView {
-            checker: *self,
-            reg,
-            protocol,
-            validators: committee.set.n(),
-            keys: BTreeMap::new(),
-        })
+        let validators = committee.set.n();
+        Ok(RegistryView { checker: *self, reg, protocol, validators, keys: BTreeMap::new() })
     }
 }
 
@@ -233,6 +233,7 @@ impl RegistryView<'_> {
                 Err(error) => Err(error),
             });
         }
+
         let signers = keys.iter().map(|key| Signer { key_list: &key.key_list, demand: key.demand });
         let verified = verify_batch(bundles.into_iter().zip(signers).collect(), self.checker.signatures);
         let mut verified = verified.into_iter().zip(&keys);
@@ -240,7 +241,7 @@ impl RegistryView<'_> {
             Some((result, key)) => self.bundle_info(result?.get(), key),
             None => Err(Unreadable("the signature verifier returned too few results".into()).into()),
         };
-        done.into_iter().map(|one| one?.map_or_else(&mut next_bundle, Ok)).collect()
+        done.into_iter().map(|info| info?.map_or_else(&mut next_bundle, Ok)).collect()
     }
 
     fn precheck(&mut self, item: &Item, purpose: Purpose) -> Result<Prechecked, CheckError> {
@@ -248,11 +249,10 @@ impl RegistryView<'_> {
         let length = bytes(item.bytes().len());
         let max = item_bytes_max(&self.checker.rules.limits);
         if length > max {
-            return Err(refused(
-                too_large(kind),
-                format!("the item has {length} bytes; the limit of this chain is {max}"),
-            ));
+            let note = format!("the item has {length} bytes; the limit of this chain is {max}");
+            return Err(refused(too_large(kind), note));
         }
+
         match item {
             Item::Event(bytes) => self.precheck_bundle(bytes.bundle()?, purpose),
             Item::Governance(bytes) => self.governance(bytes.as_slice()).map(Prechecked::Done),
@@ -261,14 +261,16 @@ impl RegistryView<'_> {
                 let evidence = Received::<Evidence>::new(bytes.as_slice().to_vec()).decode()?;
                 let (author, epoch) = evidence.untrusted().offender();
                 self.verify(evidence, epoch)?;
-                Ok(Prechecked::Done(self.system_info(item.identity()?, Owner::Validator(epoch, author))))
+                let owner = Owner::Validator(epoch, author);
+                Ok(Prechecked::Done(self.info(item.identity()?, Lane::System, owner)))
             }
             Item::Report(bytes) => {
                 let report = Received::<LogReport>::new(bytes.as_slice().to_vec()).decode()?;
                 let author = report.untrusted().author;
                 let epoch = report.untrusted().statement.epoch;
                 self.verify(report, epoch)?;
-                Ok(Prechecked::Done(self.system_info(item.identity()?, Owner::Validator(epoch, author))))
+                let owner = Owner::Validator(epoch, author);
+                Ok(Prechecked::Done(self.info(item.identity()?, Lane::System, owner)))
             }
         }
     }
@@ -277,6 +279,7 @@ impl RegistryView<'_> {
         for signed in bundle.events() {
             self.check_event_limits(signed).map_err(|error| at_event(error, signed))?;
         }
+
         // An agent's event is alone in its bundle, so all events need the same role.
         let first = bundle.first();
         let role = Role::of_event(&first.event().r#type);
@@ -284,6 +287,7 @@ impl RegistryView<'_> {
         if is_unnumbered(&first.event().r#type) && first.event_bytes().len() > max {
             return Err(refused(Code::EventTooLarge, format!("an agent's event has at most {max} bytes")));
         }
+
         let key = self.key(first.producer(), role)?;
         if purpose == Purpose::Admission {
             let is_allowed =
@@ -295,8 +299,6 @@ impl RegistryView<'_> {
             if event.tenant != *key.tenant || event.network != self.checker.rules.network {
                 return Err(refused(Code::AuthzDenyTenant, self.describe_mismatch(event, &key.tenant)));
             }
-        } else if planted(Fault::BundlesOfBatchUnverified) {
-            return self.bundle_info(bundle, &key).map(Prechecked::Done);
         }
         Ok(Prechecked::Bundle(bundle.clone(), key))
     }
@@ -322,10 +324,8 @@ impl RegistryView<'_> {
         let length = bytes(signed.size());
         let max = u64::from(self.checker.rules.limits.event_bytes);
         if length > max {
-            return Err(refused(
-                Code::EventTooLarge,
-                format!("the event has {length} bytes; the limit of this chain is {max}"),
-            ));
+            let note = format!("the event has {length} bytes; the limit of this chain is {max}");
+            return Err(refused(Code::EventTooLarge, note));
         }
         Ok(())
     }
@@ -337,6 +337,7 @@ impl RegistryView<'_> {
             has_custody |= self.check_custody(signed).map_err(|error| at_event(error, signed))?;
             lane = lane.min(Lane::of(ItemKind::Event, signed.event().severity_id));
         }
+
         let tenant = key.tenant.clone();
         let kid = bundle.seal().producer();
         // Blocks without events still count as time, so deferred acknowledgements would make every agent unreachable.
@@ -346,10 +347,7 @@ impl RegistryView<'_> {
             } else {
                 (lane, Owner::Key(tenant, kid))
             };
-        Ok(ItemInfo {
-            has_custody,
-            ..ItemInfo::new(bundle.id(), lane, owner, self.reg, self.protocol.version)
-        })
+        Ok(ItemInfo { has_custody, ..self.info(bundle.id(), lane, owner) })
     }
 
     /// Checks the chain of custody and returns whether the event has one. A custodian is a registered key of
@@ -358,6 +356,7 @@ impl RegistryView<'_> {
         if signed.event().custody.is_empty() {
             return Ok(false);
         }
+
         let mut custodians = BTreeMap::new();
         for hop in &signed.event().custody {
             let kid = Digest::from_slice(&hop.kid).map(Kid);
@@ -367,6 +366,7 @@ impl RegistryView<'_> {
                 custodians.insert(kid, key.key_list.clone());
             }
         }
+
         let custodian = |kid: &Kid| custodians.get(kid).map(|key_list| &**key_list);
         signed.check_custody(custodian, self.checker.signatures)?;
         Ok(true)
@@ -376,16 +376,13 @@ impl RegistryView<'_> {
         let signed = SignedGovernance::decode(bytes)?;
         // The state keeps old administrators only while a block can name `reg`. A block applied during this
         // check may have ended that period.
-        let missing = || {
-            refused(
-                Code::BatchRegistryAge,
-                format!("the administrators of height {} are no longer stored", self.reg),
-            )
+        let Some(set) = self.checker.registry.administrators(self.reg)? else {
+            let note = format!("the administrators of height {} are no longer stored", self.reg);
+            return Err(refused(Code::BatchRegistryAge, note));
         };
-        let set = self.checker.registry.administrators(self.reg)?.ok_or_else(missing)?;
         let administrators = Administrators { threshold: set.threshold.into(), keys: &set.keys };
         signed.verify(self.checker.rules.chain, administrators, self.checker.signatures)?;
-        Ok(self.system_info(signed.id(), Owner::Administrators))
+        Ok(self.info(signed.id(), Lane::System, Owner::Administrators))
     }
 
     fn redrive(&mut self, bytes: &[u8]) -> Result<ItemInfo, CheckError> {
@@ -398,14 +395,12 @@ impl RegistryView<'_> {
         signed.verify(self.checker.rules.chain, &key.key_list, self.checker.signatures)?;
         let owner = Owner::Key(key.tenant.clone(), operator);
         let lane = Lane::of(ItemKind::Redrive, 0);
+
         // A rejected event was already checked in its batch, and the keys of its custodians may have been
         // revoked since.
         let is_new = matches!(signed.redrive().proof, Some(Proof::Gap(_)));
         let has_custody = is_new && self.check_custody(signed.origin())?;
-        Ok(ItemInfo {
-            has_custody,
-            ..ItemInfo::new(signed.id(), lane, owner, self.reg, self.protocol.version)
-        })
+        Ok(ItemInfo { has_custody, ..self.info(signed.id(), lane, owner) })
     }
 
     /// Verifies a message that validators signed. The message's epoch must have begun by `reg`, and ended at
@@ -413,24 +408,23 @@ impl RegistryView<'_> {
     fn verify<T: Checked>(&self, message: Decoded<T>, epoch: Epoch) -> Result<(), CheckError> {
         let past = self.checker.registry.committee(epoch);
         let Some(past) = past.filter(|past| past.committee.root.height <= self.reg) else {
-            return Err(refused(
-                Code::EpochOther,
-                format!("epoch {epoch} is unknown at height {}", self.reg),
-            ));
+            let note = format!("epoch {epoch} is unknown at height {}", self.reg);
+            return Err(refused(Code::EpochOther, note));
         };
         let limits = &self.checker.rules.limits;
         if past.ended.is_some_and(|ended| fresh_until(limits, ended) < self.reg) {
-            return Err(refused(
-                Code::BatchEvidenceAge,
-                format!("epoch {epoch} ended too long before height {}", self.reg),
-            ));
+            let note = format!("epoch {epoch} ended too long before height {}", self.reg);
+            return Err(refused(Code::BatchEvidenceAge, note));
         }
         message.verify(&past.committee, self.checker.signatures)?;
         Ok(())
     }
 
-    fn system_info(&self, id: ItemId, owner: Owner) -> ItemInfo {
-        ItemInfo::new(id, Lane::System, owner, self.reg, self.protocol.version)
+    /// Describes an item to which no policy applies.
+    fn info(&self, id: ItemId, lane: Lane, owner: Owner) -> ItemInfo {
+        let reg = self.reg;
+        let protocol = self.protocol.version;
+        ItemInfo { id, lane, owner, has_custody: false, reg, protocol, weight: 1, charges: Vec::new() }
     }
 
     /// Returns the key if it is registered for this role.

@@ -103,13 +103,6 @@ pub(crate) struct ItemInfo {
     pub(crate) charges: Vec<Charge>,
 }
 
-impl ItemInfo {
-    /// Describes an item to which no policy applies.
-    pub(crate) const fn new(id: ItemId, lane: Lane, owner: Owner, reg: Height, protocol: u32) -> Self {
-        Self { id, lane, owner, has_custody: false, reg, protocol, weight: 1, charges: Vec::new() }
-    }
-}
-
 /// A quota that applies to events of a bundle, with the chain's usage at the time of the submission.
 #[derive(Clone, Debug)]
 pub(crate) struct Charge {

@@ -111,17 +111,20 @@ impl BatchIndex {
         if self.get(&id).is_some_and(|entry| entry.is_available() || status == Status::HeaderOnly) {
             return None;
         }
+
         let evidence = self.find_equivocation(id, &signed);
         self.forget(&id);
         self.arrivals = self.arrivals.saturating_add(1);
         let slot = (signed.statement.epoch, author, signed.statement.batch_seq);
         self.numbers.entry(slot).or_insert(id);
+
         let system = checked.is_some_and(CheckedBatch::is_system);
         let critical = checked.is_some_and(CheckedBatch::has_critical);
         let entry = IndexEntry { signed, system, critical, status, arrival: self.arrivals };
         if status == Status::Open {
             self.open.put(id, &entry);
         }
+
         self.batches.insert(id, entry);
         if status == Status::Open {
             self.enforce_open_limit(author);
@@ -166,7 +169,7 @@ impl BatchIndex {
             self.numbers.remove(&slot);
         }
         if let Some(closed) = self.closed.get_mut(&entry.signed.author) {
-            closed.retain(|one| one != id);
+            closed.retain(|other| other != id);
         }
     }
 
@@ -216,19 +219,14 @@ impl BatchIndex {
             self.open.take(entry);
             entry.status = Status::HeaderOnly;
         }
+
         gone.iter().for_each(|id| self.forget(id));
         header_only.into_iter().for_each(|(author, id)| self.push_closed(author, id));
     }
 
     /// Pins the batches of a live block.
     pub(crate) fn pin(&mut self, block: BlockId, height: Height, batches: &[BatchRef]) {
-        self.pinned.insert(block, (height, batches.iter().map(|one| one.id).collect()));
-    }
-
-    /// Returns the batches that these live blocks name.
-    pub(crate) fn named_by(&self, blocks: &[BlockId]) -> Vec<BatchId> {
-        let pinned = blocks.iter().filter_map(|block| self.pinned.get(block));
-        pinned.flat_map(|(_, named)| named.clone()).collect()
+        self.pinned.insert(block, (height, batches.iter().map(|batch| batch.id).collect()));
     }
 
     /// Removes the pins of abandoned blocks.

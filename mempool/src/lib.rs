@@ -38,7 +38,7 @@
 //! | `pool` | the items and available batches in memory, made of `own` and `index` |
 //! | `queue`, `quota` | fairness, and the limits of memory and disk |
 //! | `allowance` | the quotas, priorities and weights that policies set |
-//! | `block` | the rules for the payload of a block |
+//! | `block` | the rules for the payload of a block, and the outcomes of its items |
 //! | `disk` | the limits on free disk space |
 #![cfg_attr(
     not(test),
@@ -66,12 +66,12 @@ mod queue;
 mod quota;
 mod rules;
 
-pub use block::{Availability, BlockParams};
+pub use block::{Availability, BlockParams, ItemOutcome};
 pub use check::{CheckError, Checker};
 pub use checked::{BatchDraft, CheckedBatch, CheckedItem, Lane, Rechecked, UnsignedBatch};
 pub use disk::DiskSpace;
-pub use machine::{BatchData, BatchMachine, BlockSummary, Effect, Input, Source, Start};
+pub use machine::{BatchData, BatchMachine, BlockSummary, Effect, Input, Provider, Start};
 pub use own::{Admission, DroppedItem};
-pub use pool::{ItemOutcome, Pool, PoolLoad};
+pub use pool::{Pool, PoolLoad};
 pub use quota::PoolSettings;
 pub use rules::{KnownKey, PastCommittee, Registry, Rules, Unreadable};

@@ -105,10 +105,8 @@ impl OwnItems {
             return Admission::Known;
         }
         if self.dropped.len() >= DROPPED_MAX {
-            return Admission::Refused(Refusal::new(
-                Code::MempoolFull,
-                "too many dropped items are not reported yet",
-            ));
+            let note = "too many dropped items are not reported yet";
+            return Admission::Refused(Refusal::new(Code::MempoolFull, note));
         }
         let max = if item.lane() == Lane::System { settings.system_bytes_max } else { settings.bytes_max };
         if let Err(refusal) = self.quota(item.lane()).check(max, &item) {
@@ -146,17 +144,15 @@ impl OwnItems {
         let mut items = Vec::new();
         let mut free = max;
         loop {
-            let mut next = self.queue.pop(lanes, free);
-            if next.is_none() && planted(Fault::SystemItemsBehindEvents) {
-                next = self.queue.pop(Lanes::Events, free);
-            }
-            let Some(queued) = next else { break };
+            let mixes = planted(Fault::SystemItemsBehindEvents) && !items.is_empty();
+            let Some(queued) = self.queue.pop(if mixes { Lanes::Events } else { lanes }, free) else { break };
             free = free.minus(queued.size);
             if let Some(entry) = self.entries.get_mut(&queued.id) {
                 entry.stage = Stage::Packing(draft);
                 items.push(entry.item.clone());
             }
         }
+
         if !items.is_empty() {
             self.drafts.insert(draft, (lanes == Lanes::System, items.len()));
         }
@@ -176,6 +172,7 @@ impl OwnItems {
         if self.batches.contains_key(&id) {
             return;
         }
+
         let ids: Vec<_> = batch.info().iter().map(|info| info.id).collect();
         let header = &batch.batch().header;
         let freshness = (header.epoch, header.reg);
@@ -190,6 +187,7 @@ impl OwnItems {
             }
             has_unknown |= !self.move_to(item, Stage::Batched(id));
         }
+
         if has_unknown {
             for item in batch.items() {
                 if !self.entries.contains_key(&item.id()) && open(&item.id()) {
@@ -197,6 +195,7 @@ impl OwnItems {
                 }
             }
         }
+
         let resend_at = later(now, pause);
         let system = batch.is_system();
         let bytes = Size::of_batch(header).weighted_bytes();

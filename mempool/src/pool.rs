@@ -8,10 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh_executor::context::applied::DecidedItem;
 use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::consensus::{Batch, BatchRef, Evidence};
-use cybermesh_proto::event::Bundle;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{
@@ -19,7 +17,7 @@ use cybermesh_proto::{
 };
 
 use crate::allowance::Allowances;
-use crate::block::{Availability, BlockParams, choose, may_order, validate};
+use crate::block::{Availability, BlockParams, ItemOutcome, choose, may_order, validate};
 use crate::checked::{BatchDraft, CheckedBatch, CheckedItem, Lane};
 use crate::disk::DiskSpace;
 use crate::index::{BatchIndex, RecentIds, Status};
@@ -57,33 +55,6 @@ const DECIDED_MAX: usize = 64 * 1024;
 const RESENDS_MAX: usize = 8;
 /// The delay between two pushes of a batch grows to at most 32 times its first value.
 const RESEND_BACKOFF_MAX: u64 = 32;
-
-/// The outcome of one item of an applied block.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ItemOutcome {
-    /// The ID of the item.
-    pub id: ItemId,
-    /// The outcome of each event of a bundle, or the only outcome of another item.
-    pub codes: Vec<Code>,
-    /// The index, within the block, of the batch that contained this copy.
-    pub batch: u32,
-}
-
-impl ItemOutcome {
-    /// Groups the outcomes of a block's transactions by the items of its batches.
-    #[must_use]
-    pub fn of_block<'a>(batches: impl IntoIterator<Item = &'a Batch>, decided: &[DecidedItem]) -> Vec<Self> {
-        let mut outcomes = Vec::new();
-        let mut rest = decided;
-        for item in batches.into_iter().flat_map(|batch| batch.items.iter()) {
-            let Some(own @ [first, ..]) = rest.split_off(..item.transaction_count()) else { break };
-            let codes = own.iter().filter_map(|decided| Code::from_number(decided.outcome)).collect();
-            let id = item.bundle().map_or(first.id, Bundle::id);
-            outcomes.push(Self { id, codes, batch: first.batch });
-        }
-        outcomes
-    }
-}
 
 /// The contents of the pool, for metrics.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -169,6 +140,7 @@ impl Pool {
         if self.finals.contains(&item.id()) {
             return Admission::Known;
         }
+
         let admission = match (self.me, self.disk.refusal(item.lane() == Lane::System)) {
             (Some(_), None) => self.own.admit(now, item, &self.settings),
             (Some(_), Some(refusal)) => Admission::Refused(refusal),
@@ -198,6 +170,7 @@ impl Pool {
                 self.own.drop_item(event, refusal.clone());
             }
         }
+
         let author = self.me?;
         let is_due = |lanes: &Lanes| self.due(*lanes).is_some_and(|due| due <= now);
         let mut lanes = [Lanes::System, Lanes::Events, Lanes::Critical].into_iter().find(is_due)?;
@@ -208,9 +181,11 @@ impl Pool {
                 lanes = Lanes::Events;
             }
         }
+
         if lanes == Lanes::Events {
             self.last_batch = now;
         }
+
         let items = self.own.pack(lanes, Size::batch_max(&self.settings.limits, self.n));
         (!items.is_empty()).then_some(BatchDraft { epoch: self.epoch, author, reg: self.certified, items })
     }
@@ -230,6 +205,7 @@ impl Pool {
         if self.me.is_none() || is_stalled || self.disk == DiskSpace::Full {
             return None;
         }
+
         let in_flight = self.own.in_flight(lanes == Lanes::System);
         if lanes == Lanes::System {
             let since = self.own.since(self.own.queue.oldest_system()?)?;
@@ -242,9 +218,11 @@ impl Pool {
             let allowed = TimeUs::new(self.urgent_at.get().saturating_sub(URGENT_BURST_US));
             return (is_urgent && in_flight.batches < URGENT_BATCHES_MAX).then_some(since.max(allowed));
         }
+
         if in_flight.batches >= EVENT_BATCHES_MAX || in_flight.bytes >= self.window() {
             return None;
         }
+
         let since = self.own.since(self.own.queue.oldest()?)?;
         if !self.own.queue.size().fits(Size::batch_max(limits, self.n)) {
             return Some(since);
@@ -326,6 +304,7 @@ impl Pool {
         if self.index.is_pinned(&id) {
             return true;
         }
+
         let (count, bytes) = self.index.window(header.author);
         header.epoch == self.epoch
             && Some(header.author) != self.me
@@ -381,9 +360,6 @@ impl Pool {
 
     /// Unpins the batches of blocks that will never be applied.
     pub fn forget(&mut self, blocks: &[BlockId]) {
-        if planted(Fault::ItemsReturnTwice) {
-            self.index.named_by(blocks).iter().for_each(|batch| self.own.release_batch(batch));
-        }
         self.index.release(blocks);
     }
 
@@ -403,6 +379,7 @@ impl Pool {
                 self.own.failed(*id, batch.map(|batch| batch.id), codes);
             }
         }
+
         for batch in batches {
             self.decided.remove(&batch.id);
             if planted(Fault::OrderedForgotten) {
@@ -412,6 +389,7 @@ impl Pool {
             self.ordered.insert(batch.id);
             self.index.close(&batch.id);
         }
+
         self.applied = self.applied.max(height);
         self.index.release_up_to(height);
         self.index.close_stale(&self.settings.limits, self.applied);
@@ -426,7 +404,9 @@ impl Pool {
     /// Begins an epoch of `n` validators, in which this node has the index `me`. The items of its undecided
     /// batches are queued again, or dropped if it is no longer a validator.
     pub fn enter_epoch(&mut self, epoch: Epoch, me: Option<ValidatorIndex>, n: usize) {
-        (self.epoch, self.me, self.n) = (epoch, me, n.max(1));
+        self.epoch = epoch;
+        self.me = me;
+        self.n = n.max(1);
         self.index.enter(epoch);
         // The remaining blocks of the previous epoch are void.
         self.decided.clear();

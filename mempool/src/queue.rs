@@ -197,12 +197,8 @@ impl<K: Ord + Clone, V: Default + Subqueue> FairQueue<K, V> {
         let (virtual_time, key) = self.order.first()?.clone();
         let (at, queue) = self.waiting.get_mut(&key)?;
         let taken = take(queue)?;
-        let steps = taken
-            .size
-            .weighted_bytes()
-            .saturating_mul(STEPS)
-            .checked_div(weight(&key, &taken).into())
-            .unwrap_or(u64::MAX);
+        let cost = taken.size.weighted_bytes().saturating_mul(STEPS);
+        let steps = cost.checked_div(weight(&key, &taken).into()).unwrap_or(u64::MAX);
         *at = virtual_time.saturating_add(steps);
         self.order.remove(&(virtual_time, key.clone()));
         if queue.has_waiting() {
@@ -210,6 +206,7 @@ impl<K: Ord + Clone, V: Default + Subqueue> FairQueue<K, V> {
         } else {
             self.waiting.remove(&key);
         }
+
         self.served_at = virtual_time;
         Some(taken)
     }

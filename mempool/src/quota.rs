@@ -114,11 +114,10 @@ impl Quota {
         let used = self.lanes.values().sum();
         let free = lane_limit.saturating_sub(below).min(max.saturating_sub(used));
         if cost > free {
-            return Err(Refusal::new(
-                Code::MempoolFull,
-                format!("the mempool has only {free} bytes free for this lane"),
-            ));
+            let note = format!("the mempool has only {free} bytes free for this lane");
+            return Err(Refusal::new(Code::MempoolFull, note));
         }
+
         let owner = self.owners.get(&info.owner).copied().unwrap_or(0).saturating_add(cost);
         let share = match &info.owner {
             Owner::Validator(..) => free.min(VALIDATOR_BYTES_MAX),
@@ -126,17 +125,14 @@ impl Quota {
             Owner::Key(..) | Owner::Administrators => free,
         };
         if owner > share {
-            return Err(Refusal::new(
-                Code::MempoolShare,
-                format!("the signer would use {owner} bytes of the mempool; its share is {share}"),
-            ));
+            let note = format!("the signer would use {owner} bytes of the mempool; its share is {share}");
+            return Err(Refusal::new(Code::MempoolShare, note));
         }
+
         let tenant = self.tenant(&info.owner).saturating_add(cost);
         if tenant > free.saturating_mul(TENANT_PARTS) {
-            return Err(Refusal::new(
-                Code::MempoolShare,
-                format!("the tenant would use {tenant} bytes of the mempool, which exceeds its share"),
-            ));
+            let note = format!("the tenant would use {tenant} bytes of the mempool, which exceeds its share");
+            return Err(Refusal::new(Code::MempoolShare, note));
         }
         Ok(())
     }

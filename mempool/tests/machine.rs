@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use cybermesh_mempool::{CheckedBatch, Effect, Input, Source};
+use cybermesh_mempool::{CheckedBatch, Effect, Input, Provider};
 use cybermesh_proto::consensus::{BatchRef, Committee, Evidence, Pair, ValidatorSet};
 use cybermesh_proto::network::Peer;
 use cybermesh_proto::{Epoch, View};
@@ -19,7 +19,7 @@ macro_rules! contains {
 
 mod pushes;
 
-fn requests(effects: &[Effect]) -> Vec<Source> {
+fn requests(effects: &[Effect]) -> Vec<Provider> {
     let source = |effect: &Effect| if let Effect::Request(_, source) = effect { Some(*source) } else { None };
     effects.iter().filter_map(source).collect()
 }
@@ -102,7 +102,7 @@ fn number_of_a_batch_lost_in_a_crash_is_not_reused_after_the_clock_is_set_back()
 
 #[test]
 fn young_batch_is_awaited_and_old_batch_is_requested_at_once() {
-    for (number, expected) in [(START_US, vec![]), (START_US - 2_000_000, vec![Source::Peer(Peer(2))])] {
+    for (number, expected) in [(START_US, vec![]), (START_US - 2_000_000, vec![Provider::Peer(Peer(2))])] {
         let mut node = Driver::new();
         let batch = node.batch(1, number, 1000);
         assert_eq!(requests(&node.run(Input::Fetch(node.block(1001, &[&batch]), Some(Peer(2))))), expected);
@@ -114,7 +114,7 @@ fn lost_push_is_requested_from_the_leader_before_the_view_ends() {
     let mut node = Driver::new();
     let batch = node.batch(1, START_US, 1000);
     node.run(Input::Fetch(node.block(1001, &[&batch]), Some(Peer(2))));
-    assert_eq!(requests(&node.wait(200)), [Source::Peer(Peer(2))]);
+    assert_eq!(requests(&node.wait(200)), [Provider::Peer(Peer(2))]);
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn retries_rotate_from_the_author_with_backoff() {
     node.run(Input::ExecutorNeeds(vec![batch.reference()]));
     let mut asked = Vec::new();
     for tick in 1..=30 {
-        if let [Source::Validator { index, .. }] = requests(&node.wait(100))[..] {
+        if let [Provider::Validator { index, .. }] = requests(&node.wait(100))[..] {
             asked.push((tick, index.as_usize()));
         }
     }
@@ -405,9 +405,9 @@ fn withheld_batch_is_requested_from_the_next_leader_that_names_it() {
         node.wait(300);
     }
     assert_eq!(requests(&node.wait(500)), []);
-    assert_eq!(requests(&node.run(Input::Fetch(Arc::new(next), Some(Peer(6))))), [Source::Peer(Peer(6))]);
+    assert_eq!(requests(&node.run(Input::Fetch(Arc::new(next), Some(Peer(6))))), [Provider::Peer(Peer(6))]);
     assert!(
-        matches!(requests(&node.wait(100))[..], [Source::Validator { .. }]),
+        matches!(requests(&node.wait(100))[..], [Provider::Validator { .. }]),
         "the retry is not postponed"
     );
 }

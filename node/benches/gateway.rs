@@ -56,9 +56,7 @@ fn seconds(mapping: &Mapping, lines: &[String], expected_events: usize) -> f64 {
         for fields in mapping.events(&record).unwrap() {
             events += 1;
             black_box(
-                BatchKeys::default()
-                    .number(fields, (Kid(Digest::ZERO), 0, events as u64), |_| Ok(()))
-                    .unwrap(),
+                BatchKeys::default().number(fields, Kid(Digest::ZERO), 0, events as u64, |_| Ok(())).unwrap(),
             );
         }
     }

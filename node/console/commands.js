@@ -6,20 +6,20 @@ import { command, note } from './parts.js';
 
 /** @import { Rule } from 'answers' */
 
-/** The commands of `node/server/src/health`. Its tests compare them with this list. */
+/** The commands of `node/api/src/health`. Its tests compare them with this list. */
 const TEMPLATES = [
   'cybermesh agent list',
   'cybermesh audit list',
-  'cybermesh config show --home {home}',
-  'cybermesh debug report --home {home}',
-  'cybermesh producer list',
-  'cybermesh quota show',
-  'cybermesh reader extend --help',
+  'cybermesh cluster certify --help',
+  'cybermesh gateway list --quotas',
+  'cybermesh gateway list',
+  'cybermesh key extend --help',
+  'cybermesh node config --home {home}',
+  'cybermesh node doctor --report cybermesh-debug.json --home {home}',
   'cybermesh rule list --pending',
-  'cybermesh keys certificate --help',
-  'cybermesh peers list',
+  'cybermesh status --peers',
+  'cybermesh status --validators',
   'cybermesh status',
-  'cybermesh validators list',
   'df -h {home} {home}/data',
   'free -h',
   'ls -ld {home}/data/audit',
@@ -27,7 +27,10 @@ const TEMPLATES = [
 ];
 /** Each argument is one word for a shell, and cannot begin an option. */
 const HOME = String.raw`(?:/[\p{L}\p{N}/._-]*|'/[\p{L}\p{N}/._ @+,:=~-]*')`;
-const KNOWN = new RegExp(`^(?:${TEMPLATES.join('|').replaceAll('{home}', HOME)})$`, 'u');
+const KNOWN = new RegExp(
+  `^(?:${TEMPLATES.join('|').replaceAll('.', '[.]').replaceAll('{home}', HOME)})$`,
+  'u',
+);
 
 /** Returns a node's command with its Copy button, or a note if the command is unknown. @param {string} text */
 export function suggestedCommand(text) {

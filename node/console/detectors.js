@@ -185,15 +185,12 @@ export function detectorsPage(view) {
           note(
             toned('warning', `The list has only ${plural(entries.length, 'key')}.`),
             ' ',
-            h('code', {}, 'cybermesh producer list --all'),
+            h('code', {}, 'cybermesh gateway list --all'),
             ' lists all.',
           ),
         !list.verdicts_complete &&
           note(toned('warning', 'Only the newest 200 verdicts are counted. Choose a shorter range.')),
-        reportedList([
-          h('code', {}, 'cybermesh producer list'),
-          ' proves keys, sources, conduct and quotas.',
-        ]),
+        reportedList([h('code', {}, 'cybermesh gateway list'), ' proves keys, sources, conduct and quotas.']),
       ),
       rangeLinks(route, range),
       detectors.length > 0 && card('Detectors', tableOf(detectors, COLUMNS)),

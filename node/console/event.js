@@ -316,9 +316,9 @@ function proofCard(view, chain, id, result) {
     trial?.status,
     note(
       'Check a saved receipt with ',
-      h('code', {}, 'cybermesh verify receipt'),
+      h('code', {}, 'cybermesh proof verify'),
       ' or with the file that ',
-      h('code', {}, 'cybermesh verify page'),
+      h('code', {}, 'cybermesh proof save --page'),
       ' writes.',
     ),
   );

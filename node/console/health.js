@@ -137,7 +137,7 @@ function missingAlert({ name, heartbeat, failure, link }) {
     h('h3', {}, toned('failed', `${name} is missing`)),
     h('p', { class: 'muted' }, seen, link?.error && [' The link reports: ', isolated(link.error)]),
     h('p', {}, 'Start the validator. If it runs, run this in its home:'),
-    command('cybermesh doctor'),
+    command('cybermesh node doctor'),
   );
 }
 
@@ -263,7 +263,7 @@ export function healthPage(view) {
         note(
           isolated(health.node ?? 'The node'),
           ' runs these checks on itself. ',
-          h('code', {}, 'cybermesh doctor'),
+          h('code', {}, 'cybermesh node doctor'),
           ' shows the same list.',
         ),
       ),

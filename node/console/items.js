@@ -16,7 +16,7 @@ import { refusalAsValue } from './view.js';
 
 /** A page lists 50 items of a block. */
 const BLOCK_ITEMS = 50;
-/** The statuses of a case come from its newest 1,000 events, as those of `cybermesh event case` do. */
+/** The statuses of a case come from its newest 1,000 events, as those of `cybermesh event list --timeline` do. */
 const STATUS_EVENTS = 1000;
 
 /**

@@ -117,7 +117,7 @@ loadVerifier(bytesFromBase64(select('#module', HTMLScriptElement).text.trim())).
       'p',
       { class: 'notice failed', 'data-proof': 'unchecked' },
       'The program was built without the verifier, or this browser has WebAssembly switched off. ',
-      'Build the program with make, or run cybermesh verify receipt.',
+      'Build the program with make, or run cybermesh proof verify.',
     ),
   );
 });

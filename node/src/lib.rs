@@ -1,15 +1,15 @@
 //! The `cybermesh` program as a library, used by `main.rs` and by the tests and tools of this repository.
 //!
 //! **Guarantees**: every query result names its proof. Every refusal has a code, a reason and a remedy. The
-//! exit codes are 0 ok, 1 error, 2 usage, 3 unhealthy, 4 access, 5 not found, 6 verification failed and 7 too new.
+//! exit codes are those of [`cybermesh_service::Exit`].
 //!
-//! This crate may depend on every other product crate, and no product crate depends on this crate.
+//! This crate parses and prints; the libraries do the work. No product crate depends on this crate.
 //!
-//! | modules | content |
-//! |---|---|
-//! | `cli` | parses the command line, calls a library crate, and prints the result |
-//! | `local`, `bench`, `produce` | local clusters, the load generator, and an in-process producer |
-//! | `presets` | the policies of the gateway's presets |
+//! | folder | content | imports |
+//! |---|---|---|
+//! | `program` | the first words, the help and the reference | the groups |
+//! | `agent` to `status` | one group of commands for each first word | `shared` |
+//! | `shared` | the options and texts of several groups | only libraries |
 
 mod agent;
 mod audit;
@@ -32,6 +32,7 @@ mod program;
 mod proof;
 mod rule;
 mod shared;
+mod start;
 mod status;
 
 use std::io::Write as _;
@@ -48,7 +49,7 @@ pub fn run() -> ExitCode {
     cybermesh_keys::install_fast_hasher();
     exit_on_panic();
     cybermesh_service::tls::choose_tls();
-    program::run(program::parse())
+    program::run()
 }
 
 /// Makes a panic exit the process at once, so that no half-finished work continues.
@@ -60,12 +61,14 @@ fn exit_on_panic() {
         if cybermesh_executor::is_executing_item() || cybermesh_kafka::is_decoding_broker_text() {
             return;
         }
+
         // `println!` and `eprintln!` panic when a reader such as `head` closes the pipe. A closed pipe is not
         // a bug.
         let message = panic.payload_as_str().unwrap_or_default();
         if message.starts_with("failed printing to") && message.contains("Broken pipe") {
             std::process::exit(cybermesh_service::EXIT_CLOSED_PIPE.into());
         }
+
         let location = panic.location().map(ToString::to_string).unwrap_or_default();
         // A second panic would abort the process, so a failed write is ignored.
         drop(writeln!(

@@ -117,7 +117,7 @@ impl Auditor {
         let event = node.event(seq);
         let id = event.identity().unwrap();
         node.decide(vec![event]);
-        self.expect(&format!("receipt save {id} --out {seq}.cmr"), 0, "");
+        self.expect(&format!("proof save {id} --out {seq}.cmr"), 0, "");
     }
 }
 
@@ -132,8 +132,8 @@ async fn shorter_equal_and_longer_forks_stop_the_folder_with_evidence() {
         auditor.connect(Vec::new(), &[&fork]).await;
         auditor.interrupt("audit follow log", "log/fork.cmf");
         auditor.expect("audit follow log", 6, "log.fork");
-        auditor.expect("verify fork log/fork.cmf", 0, "verified: a fork");
-        auditor.expect("verify records log --print", 6, "log.fork");
+        auditor.expect("proof verify --fork log/fork.cmf", 0, "verified: a fork");
+        auditor.expect("proof verify --records log --print", 6, "log.fork");
         auditor.connect(Vec::new(), &[&node]).await;
         auditor.expect("audit follow log --every 1s", 6, "log.fork");
         assert_eq!(fs::read(auditor.path("log/public/checkpoint")).unwrap(), checkpoint);
@@ -167,7 +167,7 @@ async fn retired_keys_raise_an_alarm_but_neither_capture_nor_stop_the_folder() {
     let mut thief = fork_at(9);
     let auditor = Auditor::of(&[&thief, &node]).await;
     assert_eq!(auditor.expect("audit follow log", 6, "retired keys")["height"], 5);
-    auditor.expect("verify fork log/retired-fork.cmf", 0, "rests on retired keys");
+    auditor.expect("proof verify --fork log/retired-fork.cmf", 0, "rests on retired keys");
     auditor.expect_to_stay("log.fork");
 
     thief.decide(vec![thief.fifth_validator()]);
@@ -176,7 +176,7 @@ async fn retired_keys_raise_an_alarm_but_neither_capture_nor_stop_the_folder() {
     assert_eq!(auditor.expect("audit follow log", 6, "retired keys")["height"], 6);
     // A new folder cannot tell which end of the epoch is true.
     auditor.expect("audit follow new", 6, "log.fork");
-    auditor.expect("verify fork new/fork.cmf", 0, "");
+    auditor.expect("proof verify --fork new/fork.cmf", 0, "");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -188,23 +188,23 @@ async fn log_renews_an_old_receipt_only_under_current_keys_and_refuses_one_of_a_
     auditor.connect(Vec::new(), &[&node]).await;
     auditor.expect("audit follow log", 0, "");
     auditor.save_receipt(&mut node, 1);
-    auditor.expect("verify receipt 1.cmr --log log", 6, "log.unproven");
+    auditor.expect("proof verify 1.cmr --log log", 6, "log.unproven");
 
     node.decide(vec![node.fifth_validator()]);
     auditor.save_receipt(&mut node, 2);
     auditor.expect("audit follow log", 0, "");
-    auditor.expect("verify receipt 2.cmr --memory epochs", 0, "");
-    auditor.expect("verify receipt 1.cmr --memory epochs", 6, "retired keys");
-    auditor.expect("verify receipt 1.cmr --memory epochs --log log", 0, "verified");
-    auditor.expect("verify receipt 9.cmr --log log", 6, "log.fork");
-    auditor.expect("verify receipt 9.cmr --memory epochs --log forged", 6, "retired keys");
+    auditor.expect("proof verify 2.cmr --memory epochs", 0, "");
+    auditor.expect("proof verify 1.cmr --memory epochs", 6, "retired keys");
+    auditor.expect("proof verify 1.cmr --memory epochs --log log", 0, "verified");
+    auditor.expect("proof verify 9.cmr --log log", 6, "log.fork");
+    auditor.expect("proof verify 9.cmr --memory epochs --log forged", 6, "retired keys");
 
     auditor.connect(Vec::new(), &[&fork]).await;
     auditor.expect("audit follow old", 0, "");
     let rival = node_at(3);
     auditor.connect(Vec::new(), &[&rival]).await;
     auditor.expect("audit follow old", 6, "log.fork");
-    auditor.expect("verify fork old/fork.cmf --memory epochs", 0, "rests on retired keys");
+    auditor.expect("proof verify --fork old/fork.cmf --memory epochs", 0, "rests on retired keys");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -224,11 +224,11 @@ async fn gap_is_named_and_a_late_folder_proves_only_newer_heights() {
     grow(&mut node, 1000);
     auditor.save_receipt(&mut node, 2);
     auditor.expect("audit follow late", 0, "300 to 1301");
-    auditor.expect("verify receipt 2.cmr --log late", 0, "verified");
-    auditor.expect("verify receipt 1.cmr --log late", 6, "log.unproven");
-    auditor.expect("verify records late", 6, "record.missing");
-    auditor.expect("verify records late", 6, "--from 300");
-    auditor.expect("verify records late --from 300", 0, "from height 300 to 1301");
+    auditor.expect("proof verify 2.cmr --log late", 0, "verified");
+    auditor.expect("proof verify 1.cmr --log late", 6, "log.unproven");
+    auditor.expect("proof verify --records late", 6, "record.missing");
+    auditor.expect("proof verify --records late", 6, "--from 300");
+    auditor.expect("proof verify --records late --from 300", 0, "from height 300 to 1301");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -245,10 +245,10 @@ async fn empty_folder_lost_files_and_a_recovered_chain_are_named() {
     let auditor = Auditor::of(&[&node]).await;
     auditor.save_receipt(&mut node, 1);
     fs::create_dir(auditor.path("log")).unwrap();
-    auditor.expect("verify records log", 6, "log.empty");
-    auditor.expect("verify receipt 1.cmr --log log", 6, "log.empty");
+    auditor.expect("proof verify --records log", 6, "log.empty");
+    auditor.expect("proof verify 1.cmr --log log", 6, "log.empty");
     auditor.expect("audit follow log", 0, "");
-    auditor.expect("verify records log", 6, "log.empty");
+    auditor.expect("proof verify --records log", 6, "log.empty");
     for (name, exit) in [("log/log.key", 5), ("log/state", 6)] {
         fs::rename(auditor.path(name), auditor.path("away")).unwrap();
         auditor.expect("audit follow log", exit, name);
@@ -290,10 +290,10 @@ async fn run_that_ends_before_any_write_leaves_a_valid_folder() {
         common::copy(&auditor.path("log"), &auditor.path(&step.to_string()));
         auditor.interrupt(&format!("audit follow {step}"), &format!("{step}/{write}"));
 
-        auditor.expect(&format!("verify receipt 1.cmr --log {step}"), 0, "verified");
-        auditor.expect(&format!("verify records {step}"), 0, "verified");
+        auditor.expect(&format!("proof verify 1.cmr --log {step}"), 0, "verified");
+        auditor.expect(&format!("proof verify --records {step}"), 0, "verified");
         auditor.expect(&format!("audit follow {step}"), 0, "");
-        auditor.expect(&format!("verify records {step}"), 0, "1 to 257");
+        auditor.expect(&format!("proof verify --records {step}"), 0, "1 to 257");
         assert!(
             fs::read_to_string(auditor.path(&format!("{step}/public/checkpoint")))
                 .unwrap()
@@ -311,17 +311,27 @@ async fn tenant_keeps_only_its_records_and_notices_their_loss() {
     let auditor = Auditor::of(&[&node]).await;
     fs::write(auditor.path("token"), token).unwrap();
     auditor.expect("audit follow all --records", 0, "");
-    auditor.expect("verify records all", 0, "verified");
-    auditor.expect("verify records all --subject 192.0.2.1", 0, "ip 192.0.2.1: 0 changes");
-    auditor.expect("audit follow all", 0, "0 of 0 new ones checked and kept; only `verify records`");
+    auditor.expect("proof verify --records all", 0, "verified");
+    auditor.expect("proof verify --records all --subject 192.0.2.1", 0, "ip 192.0.2.1: 0 changes");
+    auditor.expect("audit follow all", 0, "0 of 0 new ones checked and kept; only `proof verify --records`");
     auditor.connect(Vec::new(), &[&node, &node]).await;
     let stalled = auditor.expect("audit follow log --records --token-file token", 3, "--clearance any");
     assert_eq!(stalled.to_string().matches("the nodes gave").count(), 1);
     auditor.expect("audit follow log --records --part --token-file token", 0, "the rest is beyond");
-    auditor.expect("verify records log", 6, "record.missing");
-    let count = auditor.expect("verify records log --part", 0, "not proven complete")["records"].clone();
+    auditor.expect("proof verify --records log", 6, "record.missing");
+    let count =
+        auditor.expect("proof verify --records log --part", 0, "not proven complete")["records"].clone();
 
-    let print = ["verify", "records", "log", "--part", "--print", "--genesis", &node.chain_id().to_string()];
+    let print = [
+        "proof",
+        "verify",
+        "--records",
+        "log",
+        "--part",
+        "--print",
+        "--genesis",
+        &node.chain_id().to_string(),
+    ];
     let printed = String::from_utf8(common::run(auditor.0.path(), &print, &[]).stdout).unwrap();
     assert!(count == printed.lines().count() && printed.contains("acme") && !printed.contains("globex"));
 
@@ -329,7 +339,7 @@ async fn tenant_keeps_only_its_records_and_notices_their_loss() {
     records[100_000] ^= 1;
     for damaged in [&records[..], &records[..50_000], &records[..0]] {
         fs::write(auditor.path("log/records"), damaged).unwrap();
-        auditor.expect("verify records log --part", 6, "restore the folder");
+        auditor.expect("proof verify --records log --part", 6, "restore the folder");
     }
     grow(&mut node, 1);
     auditor.expect("audit follow log --token-file token", 6, "record.missing");
@@ -345,7 +355,7 @@ async fn node_loads_no_record_of_a_forbidden_topic() {
     let auditor = Auditor::of(&[&node]).await;
     fs::write(auditor.path("token"), token).unwrap();
     auditor.expect("audit follow log --records --part --token-file token", 0, "one history");
-    auditor.expect("verify records log --part", 6, "could read none");
+    auditor.expect("proof verify --records log --part", 6, "could read none");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -373,10 +383,10 @@ async fn round_without_a_new_height_remembers_to_keep_records() {
     let auditor = Auditor::of(&[&node]).await;
     auditor.expect("audit follow log", 0, "");
     auditor.expect("audit follow log --records", 0, "");
-    auditor.expect("verify records log", 6, "no records yet");
+    auditor.expect("proof verify --records log", 6, "no records yet");
     auditor.save_receipt(&mut node, 1);
     auditor.expect("audit follow log", 0, "");
-    assert_eq!(auditor.expect("verify records log --from 2", 0, "")["first"], 2);
+    assert_eq!(auditor.expect("proof verify --records log --from 2", 0, "")["first"], 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -393,8 +403,8 @@ async fn lost_key_is_replaced_under_a_new_origin_and_the_history_stays() {
     auditor.interrupt("audit follow log --witnesses policy", "log/public/checkpoint");
     auditor.expect("audit follow log --witnesses policy", 0, "");
     let origin = format!("cybermesh/{}/2", node.chain_id());
-    auditor.expect("verify receipt 1.cmr --log log/public --witnesses policy", 0, &origin);
-    auditor.expect("verify receipt 1.cmr --log log --witnesses policy", 0, "could cosign two histories");
+    auditor.expect("proof verify 1.cmr --log log/public --witnesses policy", 0, &origin);
+    auditor.expect("proof verify 1.cmr --log log --witnesses policy", 0, "could cosign two histories");
 }
 
 #[tokio::test(flavor = "multi_thread")]

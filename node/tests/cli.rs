@@ -57,7 +57,7 @@ impl Home {
     }
 
     fn with_event(&self) {
-        self.json(&["keys", "create", "det-1.key"]);
+        self.json(&["key", "create", "det-1.key"]);
         self.draft("event.json", r#""seq": 1"#);
         self.json(&["event", "sign", "event.json", "--key", "det-1.key", "--out", "event.bin"]);
     }
@@ -76,56 +76,56 @@ fn mode(path: &Path) -> u32 {
 #[test]
 fn new_keys_are_private_encrypted_and_never_overwritten() {
     let home = Home::new();
-    let created = home.json(&["keys", "create", "det-1.key"]);
+    let created = home.json(&["key", "create", "det-1.key"]);
     assert_eq!(created["keys"], serde_json::json!(["Ed25519", "ML-DSA-44"]));
     assert_eq!(mode(&home.path("det-1.key")), 0o600);
     let text = fs::read_to_string(home.path("det-1.key")).unwrap();
     assert_eq!(text.matches("BEGIN ENCRYPTED PRIVATE KEY").count(), 2);
-    assert_eq!(home.json(&["keys", "show", "det-1.key"])["kid"], created["kid"]);
-    assert_eq!(home.json(&["keys", "show", "det-1.key.pub"])["kid"], created["kid"]);
-    assert_eq!(home.fails(&["keys", "create", "det-1.key"]).0, 1);
+    assert_eq!(home.json(&["key", "show", "det-1.key"])["kid"], created["kid"]);
+    assert_eq!(home.json(&["key", "show", "det-1.key.pub"])["kid"], created["kid"]);
+    assert_eq!(home.fails(&["key", "create", "det-1.key"]).0, 1);
     assert_eq!(fs::read_to_string(home.path("det-1.key")).unwrap(), text);
 }
 
 #[test]
 fn every_role_gets_its_keys() {
     let home = Home::new();
-    let created = home.json(&["keys", "create", "node.key", "--role", "validator"]);
+    let created = home.json(&["key", "create", "node.key", "--role", "validator"]);
     assert_eq!(created["keys"], serde_json::json!(["Ed25519", "ML-DSA-65", "Ed25519"]));
-    let created = home.json(&["keys", "create", "p.key", "--ml-dsa", "87"]);
+    let created = home.json(&["key", "create", "p.key", "--ml-dsa", "87"]);
     assert_eq!(created["keys"], serde_json::json!(["Ed25519", "ML-DSA-87"]));
-    let created = home.json(&["keys", "create", "admin.key", "--role", "administrator"]);
+    let created = home.json(&["key", "create", "admin.key", "--role", "administrator"]);
     assert_eq!(created["keys"], serde_json::json!(["Ed25519", "ML-DSA-65"]));
 }
 
 #[test]
 fn a_key_file_that_others_may_read_is_refused() {
     let home = Home::new();
-    home.json(&["keys", "create", "det-1.key"]);
+    home.json(&["key", "create", "det-1.key"]);
     fs::set_permissions(home.path("det-1.key"), fs::Permissions::from_mode(0o640)).unwrap();
-    assert_eq!(home.fails(&["keys", "show", "det-1.key"]), (1, "key_file.mode".into()));
+    assert_eq!(home.fails(&["key", "show", "det-1.key"]), (1, "key_file.mode".into()));
 }
 
 #[test]
 fn a_wrong_passphrase_or_an_altered_key_file_is_refused() {
     let home = Home::new();
-    home.json(&["keys", "create", "det-1.key"]);
+    home.json(&["key", "create", "det-1.key"]);
     fs::write(home.path("passphrase"), "some other words entirely\n").unwrap();
-    assert_eq!(home.fails(&["keys", "show", "det-1.key"]), (1, "key_file.passphrase".into()));
+    assert_eq!(home.fails(&["key", "show", "det-1.key"]), (1, "key_file.passphrase".into()));
     fs::write(home.path("passphrase"), PASSPHRASE).unwrap();
-    home.json(&["keys", "create", "det-2.key"]);
+    home.json(&["key", "create", "det-2.key"]);
     let (one, two) =
         ["det-1.key", "det-2.key"].map(|name| fs::read_to_string(home.path(name)).unwrap()).into();
     let head = |text: &str| text.split_once("\n\n").unwrap().0.to_owned();
     fs::write(home.path("det-1.key"), one.replace(&head(&one), &head(&two))).unwrap();
-    assert_eq!(home.fails(&["keys", "show", "det-1.key"]), (1, "key_file.format".into()));
+    assert_eq!(home.fails(&["key", "show", "det-1.key"]), (1, "key_file.format".into()));
 }
 
 #[test]
 fn a_short_passphrase_is_refused() {
     let home = Home::new();
     fs::write(home.path("passphrase"), "short\n").unwrap();
-    assert_eq!(home.fails(&["keys", "create", "det-1.key"]).0, 2);
+    assert_eq!(home.fails(&["key", "create", "det-1.key"]).0, 2);
     assert!(!home.path("det-1.key").exists());
 }
 
@@ -133,10 +133,11 @@ fn a_short_passphrase_is_refused() {
 fn a_signed_event_is_verified_and_shown() {
     let home = Home::new();
     home.with_event();
-    let verified = as_read(&home.run(&["event", "verify", "event.bin", "--key", "det-1.key.pub"]).stdout);
+    let verified =
+        as_read(&home.run(&["event", "show", "--offline", "event.bin", "--key", "det-1.key.pub"]).stdout);
     assert!(verified["result"].as_str().unwrap().starts_with("verified: event "));
     assert_eq!(verified["signatures"], "Ed25519 and ML-DSA-44");
-    let shown = as_read(&home.run(&["event", "show", "event.bin"]).stdout);
+    let shown = as_read(&home.run(&["event", "show", "--offline", "event.bin"]).stdout);
     assert!(shown["result"].as_str().unwrap().starts_with("not verified: event "));
     assert_eq!(shown["subject"], "ip 203.0.113.9");
 }
@@ -144,7 +145,7 @@ fn a_signed_event_is_verified_and_shown() {
 #[test]
 fn events_of_one_file_share_a_bundle_if_their_numbers_follow_each_other() {
     let home = Home::new();
-    home.json(&["keys", "create", "det-1.key", "--open-keys"]);
+    home.json(&["key", "create", "det-1.key", "--open-keys"]);
     let write = |numbers: [u64; 3]| {
         let events = numbers.map(|seq| {
             home.draft("event.json", &format!(r#""seq": {seq}"#));
@@ -157,31 +158,31 @@ fn events_of_one_file_share_a_bundle_if_their_numbers_follow_each_other() {
     assert_eq!(home.fails(&sign).1, "event.bundle");
     write([1, 2, 3]);
     let signed = home.json(&sign);
-    let verified = home.json(&["event", "verify", "bundle.bin", "--key", "det-1.key.pub"]);
+    let verified = home.json(&["event", "show", "--offline", "bundle.bin", "--key", "det-1.key.pub"]);
     assert_eq!(verified["result"], "verified: a bundle of 3 events is signed by its producer");
-    assert_eq!(home.json(&["event", "show", "bundle.bin"])["events"], signed["events"]);
+    assert_eq!(home.json(&["event", "show", "--offline", "bundle.bin"])["events"], signed["events"]);
 
     let mut bytes = fs::read(home.path("bundle.bin")).unwrap();
     fs::write(home.path("last.bin"), signed_events(&bytes)[2].encode()).unwrap();
-    let last = home.json(&["event", "verify", "last.bin", "--key", "det-1.key.pub"]);
+    let last = home.json(&["event", "show", "--offline", "last.bin", "--key", "det-1.key.pub"]);
     assert_eq!(last["id"], signed["events"][2]["id"]);
     let at = bytes.windows(11).rposition(|text| text == b"203.0.113.9").unwrap();
     bytes[at] ^= 1;
     fs::write(home.path("altered.bin"), bytes).unwrap();
-    let refused = home.fails(&["event", "verify", "altered.bin", "--key", "det-1.key.pub"]);
+    let refused = home.fails(&["event", "show", "--offline", "altered.bin", "--key", "det-1.key.pub"]);
     assert_eq!(refused, (6, "authn.deny.signature".into()));
 }
 
 #[test]
 fn title_and_labels_are_signed_and_shown() {
     let home = Home::new();
-    home.json(&["keys", "create", "det-1.key", "--open-keys"]);
+    home.json(&["key", "create", "det-1.key", "--open-keys"]);
     let sign = ["event", "sign", "event.json", "--key", "det-1.key", "--out", "event.bin"];
     home.draft("event.json", r#""seq": 1, "labels": {"User": "root"}"#);
     assert_eq!(home.fails(&sign).1, "event.field");
     home.draft("event.json", r#""seq": 1, "title": "Login", "labels": {"user": "root", "port": "22"}"#);
     home.json(&sign);
-    let shown = home.json(&["event", "show", "event.bin"]);
+    let shown = home.json(&["event", "show", "--offline", "event.bin"]);
     assert_eq!(shown["title"], "Login");
     assert_eq!(shown["labels"], serde_json::json!({ "port": "22", "user": "root" }));
 }
@@ -189,7 +190,7 @@ fn title_and_labels_are_signed_and_shown() {
 #[test]
 fn a_finding_without_confidence_gets_a_warning_and_force_replaces_it() {
     let home = Home::new();
-    home.json(&["keys", "create", "det-1.key", "--open-keys"]);
+    home.json(&["key", "create", "det-1.key", "--open-keys"]);
     let sign = ["event", "sign", "event.json", "--key", "det-1.key", "--out", "event.bin"];
     let force = [&sign[..], &["--force"]].concat();
     let stderr = |arguments: &[&str]| String::from_utf8(home.run(arguments).stderr).unwrap();
@@ -197,20 +198,20 @@ fn a_finding_without_confidence_gets_a_warning_and_force_replaces_it() {
     assert!(stderr(&sign).contains("confidence_bp"));
     home.draft("event.json", r#""seq": 1, "confidence_bp": 9000"#);
     assert!(stderr(&sign).contains("--force"));
-    assert_eq!(home.json(&["event", "show", "event.bin"])["confidence_bp"], 0);
+    assert_eq!(home.json(&["event", "show", "--offline", "event.bin"])["confidence_bp"], 0);
     assert_eq!(stderr(&force), "");
     let signed = home.json(&force);
     assert_eq!((&signed["file"], &signed["seq"]), (&"event.bin".into(), &1.into()));
-    assert_eq!(home.json(&["event", "show", "event.bin"])["id"], signed["id"].as_str().unwrap());
+    assert_eq!(home.json(&["event", "show", "--offline", "event.bin"])["id"], signed["id"].as_str().unwrap());
 }
 
 #[test]
 fn the_operator_key_of_init_opens_with_the_passphrase_in_the_folder_of_the_cluster() {
     let home = Home::new();
-    let created = home.json(&["init", "--dir", "net", "--operator", "--open-keys"]);
+    let created = home.json(&["cluster", "init", "--dir", "net", "--operator", "--open-keys"]);
     assert_eq!(created["operator"], "net/operator.key");
     // One encrypted key is enough here; encrypting all keys of a cluster takes seconds.
-    home.json(&["keys", "create", "encrypted.key"]);
+    home.json(&["key", "create", "encrypted.key"]);
     fs::rename(home.path("encrypted.key"), home.path("net/operator.key")).unwrap();
     fs::rename(home.path("passphrase"), home.path("net/passphrase")).unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
@@ -227,17 +228,17 @@ fn an_altered_event_is_refused_with_exit_code_6() {
     let at = bytes.windows(4).position(|text| text == b"acme").unwrap();
     bytes[at] ^= 1;
     fs::write(home.path("altered.bin"), bytes).unwrap();
-    let refused = home.fails(&["event", "verify", "altered.bin", "--key", "det-1.key.pub"]);
+    let refused = home.fails(&["event", "show", "--offline", "altered.bin", "--key", "det-1.key.pub"]);
     assert_eq!(refused, (6, "authn.deny.signature".into()));
-    home.json(&["keys", "create", "det-2.key"]);
-    let other_key = home.fails(&["event", "verify", "event.bin", "--key", "det-2.key.pub"]);
+    home.json(&["key", "create", "det-2.key"]);
+    let other_key = home.fails(&["event", "show", "--offline", "event.bin", "--key", "det-2.key.pub"]);
     assert_eq!(other_key, (6, "authn.deny.unknown_key".into()));
 }
 
 #[test]
 fn an_event_that_breaks_a_rule_is_not_signed() {
     let home = Home::new();
-    home.json(&["keys", "create", "det-1.key"]);
+    home.json(&["key", "create", "det-1.key"]);
     home.draft("zero.json", r#""seq": 0"#);
     let sign =
         |draft: &str| home.fails(&["event", "sign", draft, "--key", "det-1.key", "--out", "event.bin"]);
@@ -260,15 +261,15 @@ fn with_receipts(home: &Home) -> (Scenario, String) {
 fn a_receipt_is_verified_from_the_genesis_hash_alone() {
     let home = Home::new();
     let (_, chain) = with_receipts(&home);
-    let verified = home.json(&["verify", "receipt", "new.cmr", "--genesis", &chain]);
+    let verified = home.json(&["proof", "verify", "new.cmr", "--genesis", &chain]);
     assert!(verified["result"].as_str().unwrap().starts_with("verified: event "));
     assert_eq!(verified["outcome"], "event.applied");
     assert_eq!(verified["height"], 1);
     let other = "00".repeat(32);
-    let refused = home.fails(&["verify", "receipt", "new.cmr", "--genesis", &other]);
+    let refused = home.fails(&["proof", "verify", "new.cmr", "--genesis", &other]);
     assert_eq!(refused, (6, "genesis.other".into()));
-    assert_eq!(home.fails(&["verify", "receipt", "new.cmr", "--genesis", "00"]).0, 2);
-    assert_eq!(home.fails(&["verify", "receipt", "none.cmr", "--genesis", &chain]).0, 5);
+    assert_eq!(home.fails(&["proof", "verify", "new.cmr", "--genesis", "00"]).0, 2);
+    assert_eq!(home.fails(&["proof", "verify", "none.cmr", "--genesis", &chain]).0, 5);
 }
 
 #[test]
@@ -279,7 +280,7 @@ fn an_altered_receipt_is_refused_with_exit_code_6() {
     let last = bytes.len() - 1;
     bytes[last] ^= 1;
     fs::write(home.path("altered.cmr"), bytes).unwrap();
-    let refused = home.fails(&["verify", "receipt", "altered.cmr", "--genesis", &chain]);
+    let refused = home.fails(&["proof", "verify", "altered.cmr", "--genesis", &chain]);
     assert_eq!(refused, (6, "receipt.history".into()));
 }
 
@@ -288,7 +289,7 @@ fn memory_turns_an_old_receipt_into_one_that_rests_on_retired_keys() {
     let home = Home::new();
     let (_, chain) = with_receipts(&home);
     let verify = |file: &'static str, more: &[&str]| {
-        home.run(&[&["verify", "receipt", file, "--genesis", &chain, "--memory", "epochs"], more].concat())
+        home.run(&[&["proof", "verify", file, "--genesis", &chain, "--memory", "epochs"], more].concat())
     };
     assert_eq!(verify("old.cmr", &[]).status.code(), Some(0), "the memory file knows no later epoch yet");
     assert_eq!(verify("new.cmr", &[]).status.code(), Some(0));
@@ -298,7 +299,7 @@ fn memory_turns_an_old_receipt_into_one_that_rests_on_retired_keys() {
     assert_eq!(verify("old.cmr", &["--accept-retired-keys"]).status.code(), Some(0));
     fs::write(home.path("epochs"), b"rotten").unwrap();
     assert_eq!(
-        home.fails(&["verify", "receipt", "new.cmr", "--genesis", &chain, "--memory", "epochs"]),
+        home.fails(&["proof", "verify", "new.cmr", "--genesis", &chain, "--memory", "epochs"]),
         (6, "receipt.memory".into())
     );
 }
@@ -307,7 +308,7 @@ fn memory_turns_an_old_receipt_into_one_that_rests_on_retired_keys() {
 fn completions_are_printed_for_each_shell() {
     let home = Home::new();
     for shell in ["bash", "zsh", "fish"] {
-        let output = home.run(&["completions", shell]);
+        let output = home.run(&["--completions", shell]);
         assert!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains("cybermesh"));
     }
 }
@@ -315,21 +316,22 @@ fn completions_are_printed_for_each_shell() {
 #[test]
 fn reference_is_current_and_man_pages_are_written() {
     let home = Home::new();
-    let shown = String::from_utf8(home.run(&["man"]).stdout).unwrap();
+    let shown = String::from_utf8(home.run(&["--reference"]).stdout).unwrap();
     let document = include_str!("../../docs/reference/commands.md");
     assert!(
         shown == document,
-        "docs/reference/commands.md is out of date: `make bless`, or `cybermesh man` into it"
+        "docs/reference/commands.md is out of date: `make bless`, or `cybermesh --reference` into it"
     );
-    home.json(&["man", "--dir", "pages"]);
-    let page = fs::read_to_string(home.path("pages/cybermesh-event-why.1")).unwrap();
-    assert!(page.contains("CYBERMESH_NODE"), "{page}");
+    home.json(&["--man", "pages"]);
+    let page = fs::read_to_string(home.path("pages/cybermesh-event-show.1")).unwrap();
+    assert!(page.contains("Common options") && !page.contains("CYBERMESH_TLS_KEY"), "{page}");
+    assert!(fs::read_to_string(home.path("pages/cybermesh.1")).unwrap().contains("CYBERMESH_TLS_KEY"));
 }
 
 #[test]
 fn unknown_command_is_a_usage_error() {
     let home = Home::new();
-    assert_eq!(home.run(&["keys", "lose"]).status.code(), Some(2));
+    assert_eq!(home.run(&["key", "lose"]).status.code(), Some(2));
     assert_eq!(home.run(&[]).status.code(), Some(2));
 }
 

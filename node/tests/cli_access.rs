@@ -37,7 +37,7 @@ impl Cluster {
         let endpoints = cluster.path("endpoints.json");
         fs::write(&endpoints, fs::read_to_string(&endpoints).unwrap().replace("0.0.0.0", "127.0.0.1"))
             .unwrap();
-        cluster.until("validators list");
+        cluster.until("status --validators");
         cluster
     }
 
@@ -131,7 +131,7 @@ fn administrators_manage_credentials_roles_and_grants() {
     client_that_replaces_its_own_key_keeps_the_new_one(&cluster);
     certificate_is_revoked_and_renewed_at_once(&cluster);
     check_names_the_deciding_or_the_missing_grant(&cluster);
-    too_few_keys_write_a_proposal_that_can_become_stale(&cluster);
+    too_few_keys_write_a_motion_that_can_become_stale(&cluster);
     mistakes_change_nothing(&cluster);
     file_sets_roles_and_grants_at_once(&cluster);
     suspension_outranks_groups_and_later_grants(&cluster);
@@ -152,11 +152,11 @@ fn producer_sends_events_and_nothing_else(cluster: &Cluster) {
     assert_eq!(cluster.ok("event send 1.bin --token-file det/client.token")["outcome"], "event.applied");
     cluster.denied("event send 2.bin --token-file det/client.token", "authz.deny.limits");
     for command in
-        ["rule list", "auth list", "authz role list", "gov list", "audit list", "state show ip 203.0.113.7"]
+        ["rule list", "auth list", "authz role list", "gov list", "audit list", "proof show ip 203.0.113.7"]
     {
         cluster.denied(&format!("{command} --token-file det/client.token"), "authz.deny.permission");
     }
-    cluster.exits(4, "peers list --token-file det/client.token");
+    cluster.exits(4, "status --peers --token-file det/client.token");
     // The client has only the CA certificate and the token.
     let alone = cluster.ok("auth verify --token-file det/client.token --tls-authority client/ca.crt");
     assert_eq!(
@@ -185,14 +185,14 @@ fn agent_reads_rules_without_their_events(cluster: &Cluster) {
     cluster.ok("rule deny 198.51.100.7 --reason test");
     assert_eq!(cluster.ask("auth verify", &token).1["principal"], "key:firewall");
     assert_eq!(cluster.ask("rule list", &token).1["rules"][0]["value"], "198.51.100.7");
-    assert_eq!(cluster.ask("rule list --tenant acme", &token).1["rules"][0]["value"], "198.51.100.7");
+    assert_eq!(cluster.ask("rule list --scope acme", &token).1["rules"][0]["value"], "198.51.100.7");
     cluster.change("auth register other --role agent --tenant globex");
     let foreign = cluster.read("rule list --token-file other/client.token");
     assert_eq!(
         (&foreign["result"], &foreign["complete_for"]),
         (&json!("0 active rules"), &json!("tenant globex"))
     );
-    cluster.denied("rule list --tenant acme --token-file other/client.token", "authz.deny.limits");
+    cluster.denied("rule list --scope acme --token-file other/client.token", "authz.deny.limits");
     assert_eq!(cluster.ask("rule explain 198.51.100.7", &token).1["summary"], "ip 198.51.100.7 is blocked");
     assert_eq!(cluster.ask("status", &token).1["nodes"][0]["node"], "node-1");
 }
@@ -204,10 +204,10 @@ fn ticket_takes_an_agent_through_tls(cluster: &mut Cluster) {
         "agent --home fra --join edge.ticket --name fra --file fra.txt --format plain",
         Stdio::inherit(),
     );
-    cluster.ok("rule coverage 198.51.100.8 --wait 120s");
+    cluster.ok("rule explain --coverage 198.51.100.8 --wait 120s");
     assert_eq!(cluster.read("rule list")["result"], "2 active rules");
     for (line, result) in
-        [("agent list", "0 agents"), ("agent tickets", "0 tickets"), ("rule list", "0 active rules")]
+        [("agent list", "0 agents"), ("agent list --tickets", "0 tickets"), ("rule list", "0 active rules")]
     {
         assert_eq!(cluster.read(&format!("{line} --token-file other/client.token"))["result"], result);
         cluster.denied(
@@ -215,7 +215,7 @@ fn ticket_takes_an_agent_through_tls(cluster: &mut Cluster) {
             "authz.deny.limits",
         );
     }
-    cluster.denied("agent show acme/edge/fra --token-file other/client.token", "authz.deny.limits");
+    cluster.denied("agent list acme/edge/fra --token-file other/client.token", "authz.deny.limits");
 }
 
 fn api_key_is_renewed_and_revoked(cluster: &Cluster) {
@@ -229,7 +229,7 @@ fn api_key_is_renewed_and_revoked(cluster: &Cluster) {
     cluster.change("auth renew key:det --out third");
     assert!(!accepted("second") && accepted("third"));
     assert_eq!(cluster.ok(&format!("auth revoke det {ONE_KEY}"))["outcome"], "governance.applied");
-    cluster.denied("validators list --token-file third/client.token", "authn.deny.api_key");
+    cluster.denied("status --validators --token-file third/client.token", "authn.deny.api_key");
     cluster.exits(4, "status --token-file third/client.token");
     cluster.denied("authz check key:det --permission chain", "authn.deny.api_key");
 
@@ -257,20 +257,20 @@ fn certificate_is_revoked_and_renewed_at_once(cluster: &Cluster) {
             "{line} --tls-certificate {folder}/tls.crt --tls-key {folder}/tls.key --tls-authority {folder}/ca.crt"
         )
     };
-    cluster.ok("keys certificate bob");
+    cluster.ok("cluster certify --name bob");
     assert_eq!(cluster.ok(&with("bob", "auth verify"))["grants"], json!([]));
-    cluster.denied(&with("bob", "validators list"), "authz.deny.permission");
+    cluster.denied(&with("bob", "status --validators"), "authz.deny.permission");
     cluster.ok(&format!("auth revoke cert:bob {ONE_KEY}"));
     cluster.denied(&with("bob", "auth verify"), "authn.deny.principal_revoked");
 
     cluster.change("auth register alice --ca administrators/ca.key --role viewer --tenant acme");
-    cluster.ok(&with("alice/client", "validators list"));
+    cluster.ok(&with("alice/client", "status --validators"));
     cluster.ok(&format!("auth revoke cert:alice {ONE_KEY}"));
-    cluster.denied(&with("alice/client", "validators list"), "authn.deny.principal_revoked");
+    cluster.denied(&with("alice/client", "status --validators"), "authn.deny.principal_revoked");
     // The new certificate begins in the second after the revocation. An earlier start would never be accepted.
     cluster.ok("auth renew alice --ca administrators/ca.key --out alice-2");
-    cluster.until(&with("alice-2/client", "validators list"));
-    cluster.denied(&with("alice/client", "validators list"), "authn.deny.principal_revoked");
+    cluster.until(&with("alice-2/client", "status --validators"));
+    cluster.denied(&with("alice/client", "status --validators"), "authn.deny.principal_revoked");
 }
 
 fn check_names_the_deciding_or_the_missing_grant(cluster: &Cluster) {
@@ -305,12 +305,12 @@ fn check_names_the_deciding_or_the_missing_grant(cluster: &Cluster) {
     cluster.denied(&format!("{check} events"), "authz.deny.permission");
 }
 
-fn too_few_keys_write_a_proposal_that_can_become_stale(cluster: &Cluster) {
+fn too_few_keys_write_a_motion_that_can_become_stale(cluster: &Cluster) {
     for role in ["viewer", "analyst"] {
         let line =
-            format!("authz grant user:corp/dana --role {role} --tenant acme --proposal {role}.gov {ONE_KEY}");
-        assert_eq!(cluster.ok(&line)["agreement"], "1 of 2 required signatures");
-        cluster.ok(&format!("gov sign {role}.gov --key administrators/admin-3.key"));
+            format!("authz grant user:corp/dana --role {role} --tenant acme --motion {role}.gov {ONE_KEY}");
+        assert_eq!(cluster.exits(8, &line)["agreement"], "1 of 2 required signatures");
+        cluster.ok(&format!("gov sign --offline {role}.gov --key administrators/admin-3.key"));
     }
     cluster.denied("authz check user:corp/dana --permission chain", "authz.deny.permission");
     cluster.ok("gov submit viewer.gov");
@@ -322,7 +322,7 @@ fn too_few_keys_write_a_proposal_that_can_become_stale(cluster: &Cluster) {
 
 fn mistakes_change_nothing(cluster: &Cluster) {
     let before = cluster.ok("auth list")["principals"].clone();
-    cluster.ok("keys create other.key --role administrator --open-keys");
+    cluster.ok("key create other.key --role administrator --open-keys");
     for (exit, line) in [
         (2, "auth register firewall --role agent --tenant acme"),
         (5, "auth register new --role raeder --tenant acme"),
@@ -383,7 +383,7 @@ fn suspension_outranks_groups_and_later_grants(cluster: &Cluster) {
 
 /// Follows the runbook "All clients are locked out".
 fn quorum_repairs_the_lockout_of_all_clients(cluster: &mut Cluster) {
-    let genesis = cluster.ok("auth suspend key:firewall --proposal unused.gov")["chain"].clone();
+    let genesis = cluster.exits(8, "auth suspend key:firewall --motion unused.gov")["chain"].clone();
     for principal in ["cert:client", "key:det", "key:ops"] {
         let (exit, answer) =
             cluster.ask(&format!("auth revoke {principal} --token-file ops-2/client.token {ONE_KEY}"), &[]);
@@ -404,14 +404,14 @@ fn quorum_repairs_the_lockout_of_all_clients(cluster: &mut Cluster) {
     cluster.until(&format!("auth list {local}"));
     cluster.change(&format!("auth resume key:det key:ops {local}"));
     cluster.ok(&format!("auth list --token-file ops-2/client.token {local}"));
-    cluster.ok(&format!("validators list --token-file fourth/client.token {local}"));
+    cluster.ok(&format!("status --validators --token-file fourth/client.token {local}"));
 }
 
 #[test]
 fn token_is_not_sent_to_another_host_without_tls() {
     let workspace = Workspace::new();
     let genesis = workspace.genesis();
-    let arguments = ["validators", "list", "--node", "192.0.2.1:7401", "--genesis", &genesis];
+    let arguments = ["status", "--validators", "--node", "192.0.2.1:7401", "--genesis", &genesis];
     assert_eq!(workspace.fails(&arguments, &[("CYBERMESH_TOKEN", "secret")]).2, "config.unsafe");
     let (exit, error, _) = workspace.fails(&arguments, &[("CYBERMESH_TOKEN", "two secrets")]);
     assert!(exit == 2 && !error.contains("secrets"), "{error}");

@@ -1,4 +1,4 @@
-//! Tests `policy` and `quota`: offline, and on one real cluster with the tenants `acme` and `globex`.
+//! Tests `policy` and `gateway list --quotas`: offline, and on one real cluster with the tenants `acme` and `globex`.
 
 use std::fs;
 
@@ -92,8 +92,7 @@ fn failing_test_ends_with_1_and_stops_add_before_it_connects() {
     let (exit, error, _) = workspace.fails(&["policy", "add", "ssh.yaml"], &[]);
     assert!(exit == 1 && error.starts_with("a test of ssh.yaml fails"), "{error}");
 
-    let (exit, error, _) = workspace_with(LIMITS).fails(&["policy", "test", "ssh.yaml"], &[]);
-    assert_eq!((exit, error.as_str()), (2, "ssh.yaml has no tests"));
+    assert_contains(&workspace_with(LIMITS).json(&["policy", "test", "ssh.yaml"])["result"], "has no tests");
 }
 
 #[test]
@@ -119,8 +118,8 @@ fn signer_of_a_forged_policy_gets_a_warning_and_no_text() {
             reason: "test".into(),
             action: Some(Action::SetPolicy(SetPolicy { policy, revision: 0, mode: 1 })),
         };
-        let proposal = SignedGovernance { transaction: transaction.encode_to_vec(), signatures: Vec::new() };
-        fs::write(workspace.folder.path().join("forged.gov"), proposal.encode_to_vec()).unwrap();
+        let motion = SignedGovernance { transaction: transaction.encode_to_vec(), signatures: Vec::new() };
+        fs::write(workspace.folder.path().join("forged.gov"), motion.encode_to_vec()).unwrap();
         let shown = workspace.json(&["gov", "show", "forged.gov"]);
         assert_contains(&shown["result"], "set an invalid policy");
         assert!(shown["text"].is_null() && !shown.to_string().contains("[2J"), "{shown}");
@@ -135,7 +134,7 @@ fn administrators_manage_policies_and_see_what_they_do() {
     fs::write(cluster.path("ssh.yaml"), SSH).unwrap();
     fs::write(cluster.path("limits.yaml"), LIMITS).unwrap();
     new_chain_has_the_default_policy(&cluster);
-    signers_see_the_text_of_the_tree_and_a_late_proposal_is_stale(&cluster);
+    signers_see_the_text_of_the_tree_and_a_late_motion_is_stale(&cluster);
     shadow_counts_and_enabled_policy_blocks(&cluster);
     quotas_show_the_usage_by_name(&cluster);
     groups_and_approvals_are_set_and_listed(&cluster);
@@ -159,7 +158,7 @@ fn new_chain_has_the_default_policy(cluster: &Cluster) {
     assert_eq!(table(&listed["rows"], &["policy", "mode", "since"]), ["*/defaults enabled genesis"]);
     assert_eq!(listed["complete_for"], "every tenant");
     assert_eq!(table(&cluster.ok("policy history")["revisions"], &["height", "revision"]), ["0 1"]);
-    assert_eq!(cluster.ok("quota show")["result"], "no quota is in force");
+    assert_eq!(cluster.ok("gateway list --quotas")["result"], "no quota is in force");
     // The printed text is a file that means the same policy.
     let text = cluster.ok("policy show defaults")["text"].clone();
     assert_contains(&text, "10.0.0.0/8");
@@ -167,14 +166,14 @@ fn new_chain_has_the_default_policy(cluster: &Cluster) {
     assert_eq!(cluster.ok(&format!("policy add defaults.yaml {TWO_KEYS}"))["result"], "nothing to change");
 }
 
-fn signers_see_the_text_of_the_tree_and_a_late_proposal_is_stale(cluster: &Cluster) {
-    let proposed =
-        cluster.ok(&format!("policy add ssh.yaml --shadow --proposal first.gov --reason trial {ONE_KEY}"));
-    cluster.ok(&format!("policy add ssh.yaml --proposal late.gov {ONE_KEY}"));
+fn signers_see_the_text_of_the_tree_and_a_late_motion_is_stale(cluster: &Cluster) {
+    let proposed = cluster
+        .exits(8, &format!("policy add ssh.yaml --shadow --motion first.gov --reason trial {ONE_KEY}"));
+    cluster.exits(8, &format!("policy add ssh.yaml --motion late.gov {ONE_KEY}"));
     let text = &proposed["text"];
     assert_contains(text, r#"event.labels.service == "ssh""#);
     assert!(!text.as_str().unwrap().contains("comment"), "{text}");
-    for line in ["gov show first.gov", "gov sign first.gov --key administrators/admin-2.key"] {
+    for line in ["gov show first.gov", "gov sign --offline first.gov --key administrators/admin-2.key"] {
         let shown = cluster.ok(line);
         assert_contains(&shown["result"], "set the policy acme/ssh to shadow");
         assert_eq!((&shown["text"], &shown["replaces"]), (text, &json!("nothing")));
@@ -185,7 +184,7 @@ fn signers_see_the_text_of_the_tree_and_a_late_proposal_is_stale(cluster: &Clust
     assert_eq!(cluster.ok("gov submit first.gov")["outcome"], "governance.applied");
     assert_eq!(cluster.ok("policy show ssh")["text"], *text);
 
-    cluster.ok("gov sign late.gov --key administrators/admin-2.key");
+    cluster.ok("gov sign --offline late.gov --key administrators/admin-2.key");
     assert_eq!(cluster.exits(1, "gov submit late.gov")["outcome"], "governance.stale_revision");
     let changes = table(&cluster.ok("gov list")["transactions"], &["changes", "reason"]);
     assert!(changes.contains(&"set the policy acme/ssh to shadow trial".into()), "{changes:?}");
@@ -202,7 +201,8 @@ fn shadow_counts_and_enabled_policy_blocks(cluster: &Cluster) {
     assert_eq!(cluster.ok(&format!("policy enable acme/ssh {TWO_KEYS}"))["result"], "nothing to change");
     assert_eq!(matches(&cluster.ok("policy show ssh"))[0], "guessing block 0");
     cluster.change("policy add limits.yaml");
-    let unused = table(&cluster.ok("quota show --tenant acme")["usage"], &["producer", "used", "priority"]);
+    let unused =
+        table(&cluster.ok("gateway list --quotas --tenant acme")["usage"], &["producer", "used", "priority"]);
     assert_eq!(unused, ["(each) – low", "(each) 0 any", "(all) 0 any"]);
     send(cluster, 3);
     let counters = json!([cluster.read("rule explain 203.0.113.7 --scope acme")["rows"][0]]);
@@ -215,7 +215,7 @@ fn shadow_counts_and_enabled_policy_blocks(cluster: &Cluster) {
 }
 
 fn quotas_show_the_usage_by_name(cluster: &Cluster) {
-    let usage = cluster.ok("quota show")["usage"].clone();
+    let usage = cluster.ok("gateway list --quotas")["usage"].clone();
     let lines = table(&usage, &["tenant", "producer", "unit", "used", "limit", "percent", "policy"]);
     assert_eq!(lines[1], "acme det-1 events 3 4/30d 75 */limits");
     assert_eq!(lines[4], "globex (each) events 0 4/30d 0 */limits");
@@ -224,45 +224,32 @@ fn quotas_show_the_usage_by_name(cluster: &Cluster) {
     let used: u64 = usage[2]["used"].as_str().unwrap().parse().unwrap();
     assert!((sent * 9 / 10..=sent).contains(&used), "{used} of {sent} bytes");
     // A producer sees why it is refused, and nothing of other tenants.
-    let own = cluster.ok("quota show --token-file det/client.token");
+    let own = cluster.ok("gateway list --quotas --token-file det/client.token");
     assert_eq!((table(&own["usage"], &["tenant"]).len(), &own["complete_for"]), (3, &json!("tenant acme")));
-    cluster.denied("quota show --tenant globex --token-file det/client.token", "authz.deny.limits");
+    cluster
+        .denied("gateway list --quotas --tenant globex --token-file det/client.token", "authz.deny.limits");
 }
 
 fn groups_and_approvals_are_set_and_listed(cluster: &Cluster) {
-    let endpoints: Value =
-        serde_json::from_slice(&fs::read(cluster.path("endpoints.json")).unwrap()).unwrap();
-    let genesis = endpoints["genesis"].as_str().unwrap();
-    let propose = |line: &str, name: &str| {
-        format!("gov propose {line} --reason test --until-height 100000 --genesis {genesis} --out {name}.gov")
-    };
-    let apply = |line: &str, name: &str| {
-        let proposed = cluster.ok(&propose(line, name));
-        for admin in 1..=2 {
-            cluster.ok(&format!("gov sign {name}.gov --key administrators/admin-{admin}.key"));
-        }
-        assert_eq!(cluster.ok(&format!("gov submit {name}.gov"))["outcome"], "governance.applied");
-        proposed
-    };
-    cluster.ok("keys create det-2.key --open-keys");
-    let register = "register-key det-2.key.pub --tenant acme --owner det-2 --type *";
-    let proposed = apply(&format!("{register} --group edge --group bulk --group edge"), "register");
-    assert_eq!(proposed["groups"], json!(["bulk", "edge"]));
-    apply("amend-key det-2.key.pub --type * --group core", "amend");
-    let key = cluster.read(&format!("state show key {}", proposed["key"].as_str().unwrap()));
+    cluster.ok("key create det-2.key --open-keys");
+    let register = "key register det-2.key.pub --tenant acme --owner det-2 --type *";
+    let registered = cluster.change(&format!("{register} --group edge --group bulk --group edge"));
+    assert_eq!(registered["groups"], json!(["bulk", "edge"]));
+    cluster.change("key register --amend det-2.key.pub --type * --group core");
+    let key = cluster.read(&format!("proof show key {}", registered["key"].as_str().unwrap()));
     assert_eq!(table(&key["rows"], &["groups"]), ["bulk, edge", "core"]);
     let nine: String = (1..=9).map(|number| format!(" --group g{number}")).collect();
-    assert_contains(&cluster.exits(2, &propose(&format!("{register}{nine}"), "nine"))["error"], "at most 8");
+    assert_contains(&cluster.exits(2, &format!("{register}{nine} {TWO_KEYS}"))["error"], "at most 8");
 
-    cluster.exits(2, &propose("change-parameters approvals=3", "three"));
-    apply("change-parameters approvals=2", "approvals");
-    let parameters = table(&cluster.read("state show parameters")["rows"], &["name", "value"]);
+    cluster.exits(2, &format!("gov set approvals=3 {TWO_KEYS}"));
+    cluster.change("gov set approvals=2");
+    let parameters = table(&cluster.read("proof show parameters")["rows"], &["name", "value"]);
     assert!(parameters.contains(&"approvals 2".into()), "{parameters:?}");
 }
 
 fn mistakes_are_refused_before_anyone_signs(cluster: &Cluster) {
     let refused =
-        |exit, line: &str| cluster.exits(exit, &format!("{line} --proposal never.gov"))["error"].clone();
+        |exit, line: &str| cluster.exits(exit, &format!("{line} --motion never.gov"))["error"].clone();
     fs::write(cluster.path("second.yaml"), LIMITS.replace("name: limits", "name: second")).unwrap();
     assert_contains(&refused(2, "policy add second.yaml"), "sets this field: `weight`");
     let many = "    - {per: tenant, events: 9/min}\n".repeat(14);
@@ -271,7 +258,7 @@ fn mistakes_are_refused_before_anyone_signs(cluster: &Cluster) {
     cluster.ok("policy validate many.yaml");
     assert_contains(&refused(2, "policy add many.yaml"), "at most 16 quotas");
     assert_contains(
-        &cluster.exits(5, "policy add ssh.yaml --tenant acne --proposal never.gov")["because"],
+        &cluster.exits(5, "policy add ssh.yaml --tenant acne --motion never.gov")["because"],
         "no tenant acne",
     );
     assert_contains(&refused(5, "policy enable shh"), "no policy shh");

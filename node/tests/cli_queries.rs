@@ -67,7 +67,7 @@ async fn an_event_is_sent_explained_and_proven_offline() {
     assert_eq!(rule["rule"]["rests_on"][0], id.as_str());
     let other = answer(here, &["rule", "explain", "203.0.113.8"]).await;
     assert_eq!(other["summary"], "ip 203.0.113.8 is not blocked");
-    let elsewhere = answer(here, &["rule", "explain", "203.0.113.7", "--tenant", "*"]).await;
+    let elsewhere = answer(here, &["rule", "explain", "203.0.113.7", "--scope", "*"]).await;
     assert_eq!(
         elsewhere["summary"], "ip 203.0.113.7 is not blocked",
         "the rule binds only the producer's tenant, and not all tenants"
@@ -76,35 +76,35 @@ async fn an_event_is_sent_explained_and_proven_offline() {
         elsewhere["why"].as_str().unwrap().contains("only an operator makes a rule for all"),
         "{elsewhere}"
     );
-    let score = &answer(here, &["state", "show", "ip", "203.0.113.7"]).await["score"];
+    let score = &answer(here, &["proof", "show", "ip", "203.0.113.7"]).await["score"];
     assert_eq!(
         (&score["tenant"], &score["findings"][0]["event"]),
         (&Value::from("acme"), &Value::from(id.as_str()))
     );
     for tenant in ["another", "*"] {
-        let absent = run(here, &["state", "show", "ip", "203.0.113.7", "--tenant", tenant]).await;
+        let absent = run(here, &["proof", "show", "ip", "203.0.113.7", "--tenant", tenant]).await;
         assert_eq!(absent.status.code(), Some(5), "{tenant} has no score");
     }
-    let why = read(here, "event why event.bin").await;
+    let why = read(here, "event show event.bin").await;
     assert_eq!(why["outcome"], "event.applied");
     assert!(why["weighs"].as_str().unwrap().contains("% in its subject's score of"), "{why}");
 
-    answer(here, &["receipt", "save", &id, "--out", "event.cmr"]).await;
+    answer(here, &["proof", "save", &id, "--out", "event.cmr"]).await;
     let genesis = chain.to_string();
-    let verified = answer(here, &["verify", "receipt", "event.cmr", "--genesis", &genesis]).await;
+    let verified = answer(here, &["proof", "verify", "event.cmr", "--genesis", &genesis]).await;
     assert_eq!(verified["item"], id.as_str());
-    let block = answer(here, &["block", "show"]).await;
+    let block = answer(here, &["proof", "show", "block"]).await;
     assert_eq!(block["items"][0]["id"], id.as_str());
     let rules = answer(here, &["rule", "list"]).await;
     assert_eq!(rules["rules"][0]["action"], "deny");
     assert!(rules["as_of"]["height"].as_u64().unwrap() >= sent["height"].as_u64().unwrap(), "{rules}");
-    assert_eq!(answer(here, &["rule", "list", "--tenant", "acme"]).await["rules"], rules["rules"]);
+    assert_eq!(answer(here, &["rule", "list", "--scope", "acme"]).await["rules"], rules["rules"]);
     for (proven, unproven) in [(&rules, &[][..]), (&rule, &["rule.title"]), (&other, &["rule.title"])] {
         assert_eq!(proven["as_of"]["all_tenants"], true, "{proven}");
         assert_eq!(proven["as_of"]["unproven"], Value::from(unproven), "{proven}");
     }
     for command in [&["rule", "list"][..], &["rule", "explain", "203.0.113.7"]] {
-        let unknown = run(here, &[command, &["--tenant", "another"]].concat()).await;
+        let unknown = run(here, &[command, &["--scope", "another"]].concat()).await;
         assert_eq!(unknown.status.code(), Some(5), "an unknown tenant has no empty list: {unknown:?}");
     }
 }
@@ -139,12 +139,12 @@ async fn each_event_of_a_bundle_gets_an_outcome_and_a_receipt_that_needs_no_payl
         (output.status.code(), outcomes),
         (Some(1), ["event.applied", "event.subject", "event.applied"])
     );
-    assert_eq!(run(here, &["event", "why", "bundle.bin"]).await.status.code(), Some(2));
+    assert_eq!(run(here, &["event", "show", "bundle.bin"]).await.status.code(), Some(2));
 
     let (id, genesis) = (sent["events"][2]["event"].as_str().unwrap(), chain.to_string());
     for (file, options) in [("whole.cmr", &[][..]), ("short.cmr", &["--without-payload"][..])] {
-        answer(here, &[&["receipt", "save", id, "--out", file][..], options].concat()).await;
-        let verified = answer(here, &["verify", "receipt", file, "--genesis", &genesis]).await;
+        answer(here, &[&["proof", "save", id, "--out", file][..], options].concat()).await;
+        let verified = answer(here, &["proof", "verify", file, "--genesis", &genesis]).await;
         let has_payload =
             std::fs::read(here.join(file)).unwrap().windows(8).any(|bytes| bytes == b"a secret");
         assert_eq!((verified["item"].as_str(), has_payload), (Some(id), options.is_empty()));
@@ -161,19 +161,19 @@ async fn exit_codes_distinguish_unreachable_not_found_and_invalid() {
         run(folder(address, genesis).path(), arguments).await.status.code().unwrap()
     };
     let (chain, other) = (node.chain_id(), ChainId(cybermesh_proto::Digest::new([3; 32])));
-    assert_eq!(code(&endpoint.grpc, chain, &["validators", "list"]).await, 0);
-    assert_eq!(code("127.0.0.1:1", chain, &["validators", "list"]).await, 3);
+    assert_eq!(code(&endpoint.grpc, chain, &["status", "--validators"]).await, 0);
+    assert_eq!(code("127.0.0.1:1", chain, &["status", "--validators"]).await, 3);
     assert_eq!(code("127.0.0.1:1", chain, &["status"]).await, 3);
-    assert_eq!(code(&endpoint.grpc, chain, &["block", "show", "99"]).await, 5);
-    assert_eq!(code(&endpoint.grpc, chain, &["state", "show", "user", "nobody"]).await, 5);
-    let old = ["state", "show", "parameters", "--at-height", "1"];
+    assert_eq!(code(&endpoint.grpc, chain, &["proof", "show", "block", "99"]).await, 5);
+    assert_eq!(code(&endpoint.grpc, chain, &["proof", "show", "user", "nobody"]).await, 5);
+    let old = ["proof", "show", "parameters", "--at-height", "1"];
     assert_eq!(code(&endpoint.grpc, chain, &old).await, 0);
     for _ in 0..15 {
         node.decide(Vec::new());
     }
     assert_eq!(code(&endpoint.grpc, chain, &old).await, 5, "a node proves a height only for 10 s");
-    assert_eq!(code(&endpoint.grpc, other, &["validators", "list"]).await, 6);
-    assert_eq!(code(&endpoint.grpc, chain, &["state", "show", "ip", "nonsense"]).await, 2);
+    assert_eq!(code(&endpoint.grpc, other, &["status", "--validators"]).await, 6);
+    assert_eq!(code(&endpoint.grpc, chain, &["proof", "show", "ip", "nonsense"]).await, 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -191,9 +191,9 @@ async fn a_transaction_of_administrators_changes_the_validators() {
     let list = answer(here, &["gov", "list"]).await;
     assert_eq!(list["transactions"][0]["changes"], "change the validators: add 1, remove 0");
     assert_eq!(list["not_proven"], "node-1 claims that the list is complete");
-    let validators = answer(here, &["validators", "list"]).await;
+    let validators = answer(here, &["status", "--validators"]).await;
     assert!(validators["as_of"]["unproven"].to_string().contains("link"), "{validators}");
-    let epoch = answer(here, &["state", "show", "epoch", "1"]).await;
+    let epoch = answer(here, &["proof", "show", "epoch", "1"]).await;
     assert_eq!(epoch["validators"].as_array().unwrap().len(), 5);
 }
 
@@ -255,7 +255,7 @@ async fn cybermesh_home_overrides_the_working_directory() {
     let named = folder(&endpoint.grpc, node.chain_id());
     let here = folder("127.0.0.1:1", node.chain_id());
     let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
-    command.args(["validators", "list"]).current_dir(here.path()).env("CYBERMESH_HOME", named.path());
+    command.args(["status", "--validators"]).current_dir(here.path()).env("CYBERMESH_HOME", named.path());
     let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
@@ -323,7 +323,7 @@ async fn without_a_quorum_the_sender_learns_that_the_event_was_accepted() {
 async fn tenant_with_a_slash_is_refused_with_the_reason() {
     let folder = tempfile::tempdir().unwrap();
     for line in
-        ["init --dir net", "gov propose register-key a.pub", "authz grant key:a", "state show ip 192.0.2.1"]
+        ["cluster init --dir net", "key register a.pub", "authz grant key:a", "proof show ip 192.0.2.1"]
     {
         let arguments: Vec<_> = line.split(' ').chain(["--tenant", "acme/edge"]).collect();
         let error = String::from_utf8(run(folder.path(), &arguments).await.stderr).unwrap();

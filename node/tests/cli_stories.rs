@@ -1,4 +1,4 @@
-//! Tests `rule history`, `event case`, and what `rule explain` says about a rule that has ended.
+//! Tests `rule history`, `event list --timeline`, and what `rule explain` says about a rule that has ended.
 
 use cybermesh_effects::{Account, items, system_items};
 use cybermesh_fixtures::cluster::{GENESIS_TIME_US, producer};
@@ -146,7 +146,7 @@ async fn status_of_a_resource_comes_from_its_newest_applied_event() {
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let folder = folder(&endpoint.grpc, node.chain_id());
 
-    let case = answer(folder.path(), &["event", "case", "INC-1"]).await;
+    let case = answer(folder.path(), &["event", "list", "--timeline", "INC-1"]).await;
     assert_eq!(case["result"], "case INC-1: 8 events about 5 resources");
     let timeline = ["Completed", "Started", "Started", "Started", "isolated", "waiting", "Failed", "Error"];
     assert_eq!(rows(&case, "timeline", &["status"]), timeline);
@@ -158,8 +158,8 @@ async fn status_of_a_resource_comes_from_its_newest_applied_event() {
         "urn:acme:rejected Started alice",
     ];
     assert_eq!(rows(&case, "resources", &["resource", "newest_status", "by"]), statuses);
-    let cut = answer(folder.path(), &["event", "case", "INC-1", "--limit", "2"]).await;
+    let cut = answer(folder.path(), &["event", "list", "--timeline", "INC-1", "--limit", "2"]).await;
     assert_eq!(rows(&cut, "timeline", &["status"]), timeline[6..]);
     assert!(cut["left_out"].is_string() && case["left_out"].is_null(), "{cut}");
-    assert_eq!(run(folder.path(), &["event", "case", "INC-2"]).await.status.code(), Some(5));
+    assert_eq!(run(folder.path(), &["event", "list", "--timeline", "INC-2"]).await.status.code(), Some(5));
 }

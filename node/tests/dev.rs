@@ -14,11 +14,13 @@ mod gateway_policies;
 mod gateway_secrets;
 mod lists;
 mod monitoring;
+mod motions;
 mod pending_rules;
 mod person_commands;
 mod questions;
 mod resume;
 mod security_metrics;
+mod short_ids;
 mod source_states;
 mod tokens;
 mod walkthrough;
@@ -113,15 +115,11 @@ impl Dev {
         }
     }
 
-    /// Proposes a change, signs it with two administrators, and submits it.
-    fn govern(&self, proposal: &[&str]) {
-        let terms = ["--reason", "test", "--until-height", "100000", "--out", "change.gov"];
-        self.ask(&[proposal, &terms].concat());
-        for administrator in ["administrators/admin-1.key", "administrators/admin-2.key"] {
-            self.ask(&["gov", "sign", "change.gov", "--key", administrator]);
-        }
-        assert_eq!(self.ask(&["gov", "submit", "change.gov"])["outcome"], "governance.applied");
-        std::fs::remove_file(self.path("change.gov")).unwrap();
+    /// Applies a change with the keys of two administrators.
+    fn govern(&self, change: &[&str]) {
+        let keys = ["--key", "administrators/admin-1.key", "--key", "administrators/admin-2.key"];
+        let answer = self.ask(&[change, &keys].concat());
+        assert_eq!(answer["outcome"], "governance.applied", "{change:?}: {answer}");
     }
 }
 
@@ -169,7 +167,7 @@ fn dead_letters_are_listed_inspected_and_retried() {
     let dead_letter = with("authn.deny.signature");
     let shown = dev.ask(&["dlq", "show", &text(&dead_letter["name"])]);
     assert_eq!(shown["current_outcome"], "the event is in no block");
-    assert_eq!(dev.ask(&["event", "why", &text(&dead_letter["event"])])["code"], "authn.deny.signature");
+    assert_eq!(dev.ask(&["event", "show", &text(&dead_letter["event"])])["code"], "authn.deny.signature");
     // The same event is accepted with a valid signature.
     std::fs::write(dev.path("valid.bin"), valid).unwrap();
     assert_eq!(dev.ask(&["event", "send", "valid.bin"])["outcome"], "event.applied");
@@ -190,13 +188,13 @@ fn dead_letters_are_listed_inspected_and_retried() {
     assert_eq!(purged["error"], "the broker of `cybermesh dev` cannot delete records");
 
     // A rejected event has used its sequence number. A redrive succeeds only after the cause is removed.
-    dev.ask(&["keys", "create", "ops.key", "--role", "service", "--open-keys"]);
-    dev.govern(&["gov", "propose", "register-key", "ops.key.pub", "--tenant", "acme", "--owner", "ops"]);
+    dev.ask(&["key", "create", "ops.key", "--role", "service", "--open-keys"]);
+    dev.govern(&["key", "register", "ops.key.pub", "--tenant", "acme", "--owner", "ops"]);
     analyst_redrives_after_the_cause_is_removed(&dev, &text(&with("event.dated_ahead")["name"]));
 
     // Every query now reports the redrive as the event's outcome.
     let event = text(&with("event.dated_ahead")["event"]);
-    let why = dev.read(&format!("event why {event}"));
+    let why = dev.read(&format!("event show {event}"));
     assert_eq!(
         (&why["outcome"], &why["subject"]),
         (&"redrive.applied".into(), &"ip 198.51.100.1".into()),
@@ -230,7 +228,7 @@ fn analyst_redrives_after_the_cause_is_removed(dev: &Dev, dead_letter: &str) {
     let (exit, rejected) = dev.ask_with_exit(&redrive);
     assert!(exit == Some(1) && rejected["redrives"][0]["outcome"] == "redrive.rejected", "{rejected}");
     assert!(rejected["redrives"][0]["because"].to_string().contains("event.dated_ahead"), "{rejected}");
-    dev.govern(&["gov", "propose", "change-parameters", "ahead_ms=3600000"]);
+    dev.govern(&["gov", "set", "ahead_ms=3600000"]);
     for outcome in ["redrive.applied", "not needed"] {
         let (exit, answer) = dev.ask_with_exit(&redrive);
         assert!(exit == Some(0) && answer["redrives"][0]["outcome"] == outcome, "{answer}");
@@ -243,7 +241,7 @@ fn a_rejected_redrive_names_the_revoked_key(dev: &Dev, sender: &Sender, producer
     let listed = dev.until(&["dlq", "list", "--code", "event.dated_ahead"], |answer| {
         answer["dead_letters"][0].to_string().contains("198.51.100.6")
     });
-    dev.govern(&["gov", "propose", "revoke-key", &producer.keys.key_list().kid().to_string()]);
+    dev.govern(&["key", "revoke", &producer.keys.key_list().kid().to_string()]);
     let dead_letter = listed["dead_letters"][0]["name"].as_str().unwrap();
     let tried = dev.ask(&["dlq", "retry", dead_letter, "--key", "ops.key"]);
     assert_eq!(tried["redrives"][0]["outcome"], "redrive.rejected", "{tried}");
@@ -263,18 +261,18 @@ fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut 
             .unwrap();
     };
     // The jump is applied at once, and fills the window. The next chunk waits for `gap_ms`, and then closes the gap.
-    dev.govern(&["gov", "propose", "change-parameters", "chunks_max=1", "gap_ms=60000"]);
+    dev.govern(&["gov", "set", "chunks_max=1", "gap_ms=60000"]);
     send(2, "198.51.100.3");
     send(JUMP + 2, "198.51.100.3");
     let wait = Wait::begin();
-    while dev.ask_with_exit(&["state", "show", "stream", &stream]).1["numbers"]["highest_seq"] != JUMP + 2 {
+    while dev.ask_with_exit(&["proof", "show", "stream", &stream]).1["numbers"]["highest_seq"] != JUMP + 2 {
         wait.pause(format_args!("the jump of {stream}"));
     }
     send(JUMP + CHUNK_SEQS + 1, "198.51.100.3");
     dev.until(&["dlq", "stats", "--code", "event.window_full"], |answer| answer["result"] == "1 dead letter");
     let waited = dev.ask(&["dlq", "retry", "--all", "--code", "event.window_full", "--within", "180"]);
     assert_eq!(
-        dev.ask(&["state", "show", "stream", &stream])["numbers"]["highest_seq"],
+        dev.ask(&["proof", "show", "stream", &stream])["numbers"]["highest_seq"],
         JUMP + CHUNK_SEQS + 1,
         "{waited}"
     );
@@ -324,7 +322,7 @@ fn bundle_across_the_end_of_a_closed_gap_loses_no_event(dev: &Dev, sender: &Send
 }
 
 fn misconfigured_gateway_exits_and_logs_the_reason(dev: &Dev) {
-    dev.ask(&["keys", "create", "unknown.key", "--open-keys"]);
+    dev.ask(&["key", "create", "unknown.key", "--open-keys"]);
     for (network, tenant, key, why) in [
         ("cybermesh", "other", "producers/edge-1.key", "tenant other, but the key is registered for acme"),
         ("other", "acme", "producers/edge-1.key", "network other, but the key is registered for cybermesh"),
@@ -354,7 +352,7 @@ fn misconfigured_gateway_exits_and_logs_the_reason(dev: &Dev) {
 fn running_node_passes_doctor_and_exports_all_dashboard_metrics() {
     let dev = Dev::start();
     let node = ["--home", "node-1"];
-    let doctor = [&["doctor"][..], &node].concat();
+    let doctor = [&["node", "doctor"][..], &node].concat();
     let state = |answer: &Value, check: &str| {
         let checks = answer["checks"].as_array().unwrap();
         checks.iter().find(|row| row["check"] == check).map(|row| row["state"].clone())
@@ -366,7 +364,7 @@ fn running_node_passes_doctor_and_exports_all_dashboard_metrics() {
     );
     security_metrics::count_an_attack(&dev);
     security_metrics::count_the_periods_of_a_reader(&dev);
-    let report = dev.ask(&[&["debug", "report", "--out", "-"][..], &node].concat());
+    let report = dev.ask(&[&["node", "doctor", "--report", "-"][..], &node].concat());
     let metrics = report["metrics"].as_array().unwrap();
     let measured = |name: &str| metrics.iter().any(|line| line.as_str().unwrap().starts_with(name));
     assert!(measured("cybermesh_stores_memory_bytes{what=\"new_state\"}"), "{metrics:?}");

@@ -1,4 +1,4 @@
-//! Tests `init --policy`, whose policies the first node adds to the running chain.
+//! Tests `cluster init --policy`, whose policies the first node adds to the running chain.
 
 use std::fs;
 use std::process::{Child, Command, Stdio};
@@ -26,7 +26,7 @@ fn new_chain_gets_its_policies_and_logs_a_refused_change_as_an_error() {
     fs::write(folder.join("own.yaml"), OWN).unwrap();
     let port = reserve_ports();
     let init = format!(
-        "init --dir net --port {port} --open-keys --producer sensor:suricata,sshd --tenant acme \
+        "cluster init --dir net --port {port} --open-keys --producer sensor:suricata,sshd --tenant acme \
          --protect ip=192.0.2.1 --policy sshd --policy own.yaml"
     );
     let mut mistyped = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
@@ -50,7 +50,7 @@ fn new_chain_gets_its_policies_and_logs_a_refused_change_as_an_error() {
         let list = workspace.run(&["policy", "list"], &[("CYBERMESH_HOME", "net")]);
         let list = String::from_utf8(list.stdout).unwrap();
         let waiting = fs::read_dir(folder.join("net/node-1/first-changes")).unwrap().count();
-        if ["*/protected", "*/ssh", "acme/own"].iter().all(|policy| list.contains(policy)) && waiting == 0 {
+        if ["*/protected", "*/sshd", "acme/own"].iter().all(|policy| list.contains(policy)) && waiting == 0 {
             break;
         }
         wait.pause(format_args!("{waiting} files wait: {list}"));
@@ -60,12 +60,17 @@ fn new_chain_gets_its_policies_and_logs_a_refused_change_as_an_error() {
     for version in ["2", "3"] {
         fs::write(folder.join("own.yaml"), OWN.replace("'1'", &format!("'{version}'"))).unwrap();
         let file = format!("net/node-1/first-changes/{version}.gov");
-        for line in [
-            format!("policy add own.yaml --key net/administrators/admin-1.key --proposal {file}"),
-            format!("gov sign {file} --key net/administrators/admin-2.key"),
+        for (exit, line) in [
+            (8, format!("policy add own.yaml --key net/administrators/admin-1.key --motion {file}")),
+            (0, format!("gov sign --offline {file} --key net/administrators/admin-2.key")),
         ] {
             let output = workspace.run(&Vec::from_iter(line.split(' ')), &[("CYBERMESH_HOME", "net")]);
-            assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+            assert_eq!(
+                output.status.code(),
+                Some(exit),
+                "{line}: {}",
+                String::from_utf8_lossy(&output.stderr)
+            );
         }
     }
     drop(first);
@@ -92,7 +97,7 @@ fn policy_that_the_chain_would_refuse_stops_init_before_it_writes_a_file() {
         ("--policy all --policy zeek", "another policy has this name"),
         ("--policy own.yaml --producer sensor --tenant globex", "no key of this tenant"),
     ] {
-        let line = format!("init --dir net --open-keys {options}");
+        let line = format!("cluster init --dir net --open-keys {options}");
         let (exit, error, _) = workspace.fails(&Vec::from_iter(line.split(' ')), &[]);
         assert!(exit == 2 && error.contains(why), "{error}");
         assert!(!workspace.folder.path().join("net").exists());

@@ -5,6 +5,7 @@ mod forged_heights;
 mod forged_history;
 mod forged_lists;
 mod forged_loads;
+mod forged_motions;
 mod forged_rules;
 
 use std::process::Command;
@@ -431,7 +432,7 @@ async fn snapshot_with_a_forged_row_is_not_saved() {
     });
     let folder = tempfile::tempdir().unwrap();
     let save =
-        ["snapshot", "save", "backup", "--node", &proxied.address, "--genesis", &node.chain_id().to_string()];
+        ["node", "backup", "backup", "--node", &proxied.address, "--genesis", &node.chain_id().to_string()];
     let output =
         Command::new(env!("CARGO_BIN_EXE_cybermesh")).args(save).current_dir(&folder).output().unwrap();
     assert!(String::from_utf8_lossy(&output.stderr).contains("snapshot.false"), "{output:?}");

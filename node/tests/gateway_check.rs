@@ -120,7 +120,7 @@ fn unsorted_log_is_replayed_at_its_own_times() {
     );
     assert!(row["first"].as_str().unwrap().contains("10:04:00"), "{row}");
     assert!(
-        row["reason"].as_str().unwrap().contains("*/ssh, clause refused-connections: 5 events in 240 s"),
+        row["reason"].as_str().unwrap().contains("*/sshd, clause refused-connections: 5 events in 240 s"),
         "{row}"
     );
 }

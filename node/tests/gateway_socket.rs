@@ -105,7 +105,7 @@ impl Drop for Signer {
 
 fn workspace() -> Workspace {
     let workspace = Workspace::new();
-    workspace.json(&["keys", "create", "det.key", "--open-keys"]);
+    workspace.json(&["key", "create", "det.key", "--open-keys"]);
     workspace
 }
 
@@ -124,7 +124,7 @@ fn signed_event_verifies_and_refused_requests_use_no_number() {
     assert_eq!(signer.mode(), 0o600);
     let (_, signed) = signer.request(&finding(json!({})));
     fs::write(workspace.folder.path().join("event.bin"), signed).unwrap();
-    let verified = workspace.run(&["event", "verify", "event.bin", "--key", "det.key.pub"], &[]);
+    let verified = workspace.run(&["event", "show", "--offline", "event.bin", "--key", "det.key.pub"], &[]);
     assert_eq!(crate::common::as_read(&verified.stdout)["signatures"], "Ed25519 and ML-DSA-44");
 
     let changes =

@@ -117,7 +117,7 @@ async fn port_that_any_machine_may_reach_names_no_tenant() {
         for options in [of_tenant, Opts::new("cybermesh_test_total", "A test.")] {
             registry.register(Box::new(IntCounter::with_opts(options).unwrap())).unwrap();
         }
-        let filter = AddressFilter::new("admin.listen", &allowed.parse().unwrap(), &registry).unwrap();
+        let filter = AddressFilter::new("admin.listen", &allowed.parse().unwrap(), &registry);
         let listener = admin::bind(listen.parse().unwrap()).await.unwrap();
         let at = SocketAddr::from(([127, 0, 0, 1], listener.local_addr().unwrap().port()));
         let (readiness, stop) =
@@ -158,7 +158,7 @@ async fn health_names_a_missing_peer_and_still_answers_after_a_halt() {
     let halted = health().await;
     let node = &halted["checks"][0];
     assert!(halted["state"] == "failed" && node["seen"] == "halted: another result", "{halted}");
-    assert_eq!(node["command"], "cybermesh debug report --home /srv/node-1");
+    assert_eq!(node["command"], "cybermesh node doctor --report cybermesh-debug.json --home /srv/node-1");
     assert_eq!(halted["checks"][1], *peer, "a halted node keeps its links");
 }
 

@@ -1,4 +1,4 @@
-//! Tests `cybermesh init` with and without brokers.
+//! Tests `cybermesh cluster init` with and without brokers.
 
 use std::fs;
 
@@ -11,7 +11,8 @@ use crate::common::{Workspace, run};
 fn init_fixes_the_same_partitions_with_and_without_a_bridge() {
     for (options, has_bridges) in [(&["--broker", "kafka-1:9092"][..], true), (&[], false)] {
         let folder = tempfile::TempDir::new().unwrap();
-        let created = run(folder.path(), &[&["init", "--dir", "net", "--open-keys"], options].concat(), &[]);
+        let created =
+            run(folder.path(), &[&["cluster", "init", "--dir", "net", "--open-keys"], options].concat(), &[]);
         assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
         let home = Home::open(&folder.path().join("net/node-1"), &[]).unwrap();
         assert_eq!(folder.path().join("net/bridge-1").exists(), has_bridges);
@@ -29,8 +30,10 @@ fn init_with_invalid_peers_or_brokers_creates_nothing() {
         (format!("{join} --peer node-1=a"), "network.peers"),
         ("--broker b".to_owned(), "--broker"),
     ] {
-        let init: Vec<_> =
-            ["init", "--dir", "new", "--open-keys"].into_iter().chain(options.split(' ')).collect();
+        let init: Vec<_> = ["cluster", "init", "--dir", "new", "--open-keys"]
+            .into_iter()
+            .chain(options.split(' '))
+            .collect();
         let (exit, line, _) = workspace.fails(&init, &[]);
         assert!(exit == 2 && line.contains(named), "{options}: {line}");
         assert!(!workspace.folder.path().join("new").exists());
@@ -40,8 +43,11 @@ fn init_with_invalid_peers_or_brokers_creates_nothing() {
 #[test]
 fn init_gives_a_bridge_all_addresses_and_a_token_with_only_its_role() {
     let folder = tempfile::TempDir::new().unwrap();
-    let created =
-        run(folder.path(), &["init", "--dir", "net", "--open-keys", "--broker", "kafka-1:9092"], &[]);
+    let created = run(
+        folder.path(),
+        &["cluster", "init", "--dir", "net", "--open-keys", "--broker", "kafka-1:9092"],
+        &[],
+    );
     assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
     let read = |name: &str| fs::read(folder.path().join("net").join(name)).unwrap();
 

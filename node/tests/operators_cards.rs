@@ -1,4 +1,4 @@
-//! Tests `cybermesh card`: the refusal of bad cards, and homes that are built from a public folder.
+//! Tests a cluster from cards: the refusal of bad cards, and homes that are built from a public folder.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -26,7 +26,7 @@ impl Owners {
         for number in 1..=4 {
             owners.create(&format!("node-{number}"), port + 10 * (number - 1));
         }
-        owners.json("keys create ann.key --role administrator --open-keys");
+        owners.json("key create ann.key --role administrator --open-keys");
         owners
     }
 
@@ -52,7 +52,7 @@ impl Owners {
     }
 
     fn create(&self, name: &str, port: u16) {
-        self.json(&format!("card create {name} --host 127.0.0.1 --port {port} --home {name} --open-keys"));
+        self.json(&format!("cluster card {name} --host 127.0.0.1 --port {port} --home {name} --open-keys"));
     }
 
     /// Combines cards into a folder, and returns the genesis hash.
@@ -70,11 +70,11 @@ impl Owners {
 }
 
 fn combine(cards: &str, folder: &str) -> String {
-    format!("card combine {cards} --dir {folder} --administrator ann.key.pub --threshold 1 --open-keys")
+    format!("cluster init {cards} --dir {folder} --administrator ann.key.pub --threshold 1 --open-keys")
 }
 
 fn install(hash: &str, home: &str) -> String {
-    format!("card install chain/public --genesis {hash} --home {home}")
+    format!("cluster install chain/public --genesis {hash} --home {home}")
 }
 
 fn set_mode(file: &Path, mode: u32) {
@@ -133,7 +133,7 @@ fn duplicated_and_foreign_cards_and_keys_are_refused_by_name() {
         ("--port 7440 --home node-3", "card.duplicate", "a key of node-3.card"),
         ("--port 7440 --home node-5 --network other", "card.other_network", "the network other"),
     ] {
-        owners.json(&format!("card create node-5 --host 127.0.0.1 --open-keys {options}"));
+        owners.json(&format!("cluster card node-5 --host 127.0.0.1 --open-keys {options}"));
         owners.refuses(&with_fifth, &["node-5.card is refused", code, cause]);
     }
     fs::copy(owners.path("ann.key.pub"), owners.path("bob.key.pub")).unwrap();
@@ -147,7 +147,7 @@ fn duplicated_and_foreign_cards_and_keys_are_refused_by_name() {
     assert!(!owners.path("chain").exists());
     for host in ["a,b=c", "fd00::1", "node:7400"] {
         owners.refuses(
-            &format!("card create node-6 --host {host} --home node-6 --open-keys"),
+            &format!("cluster card node-6 --host {host} --home node-6 --open-keys"),
             &["config.field"],
         );
     }
@@ -159,7 +159,7 @@ fn machine_refuses_a_folder_that_the_hash_or_its_keys_do_not_cover() {
     let owners = Owners::new(7400);
     let hash = owners.combine(CARDS, "chain");
     // The impostor has the name and the address of node-4.
-    owners.json("card create node-4 --host 127.0.0.1 --port 7430 --home impostor --open-keys");
+    owners.json("cluster card node-4 --host 127.0.0.1 --port 7430 --home impostor --open-keys");
     let other_hash = owners.combine(CARDS, "other");
     owners.refuses(&install(&other_hash, "node-1"), &["genesis.other", "ask the administrator"]);
     owners.refuses(&install(&hash, "impostor"), &["card.not_in_chain", "impostor/keys/validator.key"]);
@@ -187,7 +187,7 @@ fn certificate_of_the_authority_does_not_reveal_the_salt_of_the_genesis() {
     let owners = Owners::new(7400);
     let salts = [("chain", "node-1"), ("other", "node-2")].map(|(folder, home)| {
         let hash = owners.combine(CARDS, folder);
-        owners.json(&format!("card install {folder}/public --genesis {hash} --home {home}"));
+        owners.json(&format!("cluster install {folder}/public --genesis {hash} --home {home}"));
         let nonce = Home::open(&owners.path(home), &[]).unwrap().genesis.genesis().nonce.0;
         let (salt, binding) = nonce.split_at(16);
 
@@ -230,14 +230,14 @@ fn later_card_gets_a_certificate_but_not_the_name_of_a_validator() {
     let owners = Owners::new(7400);
     let hash = owners.combine(CARDS, "chain");
     owners.create("node-5", 7440);
-    owners.json("card certify node-5.card --dir chain");
+    owners.json("cluster certify node-5.card --dir chain");
     owners.refuses(&install(&hash, "node-5"), &["card.not_in_chain"]);
     owners.json(&format!("{} --join node-5", install(&hash, "node-5")));
     let home = Home::open(&owners.path("node-5"), &[]).unwrap();
     assert!(home.member().is_none() && home.peers().unwrap().len() == 4 && home.tls().unwrap().is_some());
 
-    owners.json("card create node-5 --host moved.example.org --port 7440 --home node-5 --open-keys");
-    owners.json("card certify node-5.card --dir chain");
+    owners.json("cluster card node-5 --host moved.example.org --port 7440 --home node-5 --open-keys");
+    owners.json("cluster certify node-5.card --dir chain");
     owners.json(&format!("{} --join node-5", install(&hash, "node-5")));
     assert_eq!(home.tls().unwrap().unwrap().check().unwrap().names[0], "moved.example.org");
     let nodes = &owners.card("chain/endpoints.json")["nodes"];
@@ -247,13 +247,13 @@ fn later_card_gets_a_certificate_but_not_the_name_of_a_validator() {
         ("--host MOVED.example.org --port 7450 --home node-6", "the host of"),
         ("--host 127.0.0.1 --port 7450 --home node-2", "a key of"),
     ] {
-        owners.json(&format!("card create node-6 {options} --open-keys"));
-        owners.refuses("card certify node-6.card --dir chain", &["node-6.card is refused", cause]);
+        owners.json(&format!("cluster card node-6 {options} --open-keys"));
+        owners.refuses("cluster certify node-6.card --dir chain", &["node-6.card is refused", cause]);
     }
     assert!(!owners.path("chain/public/node-6.tls.crt").exists());
 
-    owners.json("card create node-1 --host 127.0.0.1 --home impostor --open-keys");
-    owners.refuses("card certify node-1.card --dir chain", &["node-1.card is refused", "card.duplicate"]);
+    owners.json("cluster card node-1 --host 127.0.0.1 --home impostor --open-keys");
+    owners.refuses("cluster certify node-1.card --dir chain", &["node-1.card is refused", "card.duplicate"]);
 }
 
 #[test]
@@ -263,7 +263,7 @@ fn nodes_of_four_cards_start_and_serve_the_client_certificate() {
     fs::remove_dir_all(owners.path("node-1")).unwrap();
     fs::write(owners.path("passphrase"), "only the first owner knows\n").unwrap();
     owners.json(&format!(
-        "card create node-1 --host localhost --port {port} --home node-1 --passphrase-file passphrase"
+        "cluster card node-1 --host localhost --port {port} --home node-1 --passphrase-file passphrase"
     ));
     let hash = owners.combine(CARDS, "chain");
     owners.json(&format!("{} --passphrase-file passphrase", install(&hash, "node-1")));

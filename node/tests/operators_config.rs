@@ -90,7 +90,7 @@ fn an_unknown_setting_is_refused_with_the_nearest_known_one() {
     assert_eq!(line, "CYBERMESH_API__LISTENN is not a setting: did you mean api.listen?");
     assert!(unknown("", &[], &[("log.lvl", "x")]).contains("did you mean log.level?"));
     assert!(unknown("listen = 1\n", &[], &[]).starts_with("listen is not a setting"));
-    assert!(unknown("[database]\nurl = \"x\"\n", &[], &[]).contains("config show"));
+    assert!(unknown("[database]\nurl = \"x\"\n", &[], &[]).contains("node config"));
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn the_document_shows_every_setting_with_its_default() {
     let example = Config::example();
     assert!(
         shown == example,
-        "docs/reference/configuration.md is out of date; `cybermesh config example` prints:\n{example}"
+        "docs/reference/configuration.md is out of date; `cybermesh node config --example` prints:\n{example}"
     );
     // The example parses, and sets exactly the settings that have a default.
     let config = read(&example, &[], &[]).unwrap();

@@ -1,4 +1,4 @@
-//! Runs the commands of `docs/operating/cluster.md` as a reader would copy them, from `init` to a fifth validator.
+//! Runs the commands of `docs/operating/cluster.md` as a reader would copy them, from `cluster init` to a fifth validator.
 
 use std::fs;
 
@@ -16,7 +16,7 @@ export CYBERMESH_HOME=four
 cybermesh status --node node-1
 cybermesh --output json status >four.json || echo $? >four.exit
 rm four/client.token
-cybermesh validators list --node node-1 || echo $? >anonymous.exit
+cybermesh status --validators --node node-1 || echo $? >anonymous.exit
 "#;
 
 #[test]
@@ -30,16 +30,17 @@ fn the_guide_leads_from_init_to_a_fifth_validator() {
         .replace(":74", &format!(":{hundreds}"))
         .replace("--port 74", &format!("--port {hundreds}"))
         .replace(
-            "cybermesh init --join",
-            "mkdir four; cp net/endpoints.json net/client.token four; cybermesh init --join",
+            "cybermesh cluster init --join",
+            "mkdir four; cp net/endpoints.json net/client.token four; cybermesh cluster init --join",
         )
         // The new epoch has usually certified nothing yet at this point.
         .replace(
-            "gov submit node-5.gov",
-            "gov submit node-5.gov --node node-1; cybermesh validators list --node node-1 >at-once",
+            "'fifth validator'",
+            "'fifth validator' --until-height 100000 --node node-1
+            cybermesh status --validators --node node-1 >at-once",
         )
-        // The first proposal expires last, so the order in the state differs from the order of decision.
-        .replacen("--until-height 100000", "--until-height 200000", 1);
+        // The first motion expires last, so the order in the state differs from the order of decision.
+        .replace("'new detector'", "'new detector' --until-height 200000");
     let mut reader = Reader::new();
     reader.run(&commands);
     reader.run(QUERIES);

@@ -1,4 +1,4 @@
-//! Tests `init` and invalid homes. Each mistake gives one clear message and an exit code, before any file
+//! Tests `cluster init` and invalid homes. Each mistake gives one clear message and an exit code, before any file
 //! changes.
 
 mod volumes;
@@ -19,14 +19,15 @@ use serde_json::Value;
 
 use crate::common::{Workspace, run};
 
-/// Applies `change` to a new cluster and returns the failure of `config check` on node 1. `start` and
-/// `doctor` must report the same failure.
+/// Applies `change` to a new cluster and returns the failure of `node config --check` on node 1. `start` and
+/// `node doctor` must report the same failure.
 fn failure_after(change: impl FnOnce(&Workspace), variables: &[(&str, &str)]) -> (i32, String, String) {
     let workspace = Workspace::new();
     change(&workspace);
-    let printed = workspace.fails(&["config", "check", "--home", "cluster/node-1"], variables);
+    let printed = workspace.fails(&["node", "config", "--check", "--home", "cluster/node-1"], variables);
     assert_eq!(workspace.fails(&["start", "--with-parent", "--home", "cluster/node-1"], variables), printed);
-    let doctor_output = workspace.run(&["--output", "json", "doctor", "--home", "cluster/node-1"], variables);
+    let doctor_output =
+        workspace.run(&["--output", "json", "node", "doctor", "--home", "cluster/node-1"], variables);
     let home = serde_json::from_slice::<Value>(&doctor_output.stdout).unwrap()["checks"][0].clone();
     assert_eq!((doctor_output.status.code(), home["state"].as_str()), (Some(3), Some("FAILED")));
     assert!(home["seen"].as_str().unwrap().starts_with(&printed.1), "{home}");
@@ -36,7 +37,7 @@ fn failure_after(change: impl FnOnce(&Workspace), variables: &[(&str, &str)]) ->
 #[test]
 fn new_home_passes_config_check() {
     let workspace = Workspace::new();
-    let answer = workspace.json(&["config", "check", "--home", "cluster/node-2"]);
+    let answer = workspace.json(&["node", "config", "--check", "--home", "cluster/node-2"]);
     assert_eq!(answer["node"], "node-2");
     assert_eq!(answer["genesis"], workspace.genesis());
     assert_eq!(answer["validators"], 4);
@@ -90,8 +91,19 @@ fn chain_of_a_newer_protocol_version_is_refused() {
 
         let file = "cluster/node-1/genesis.cbor";
         let peer = "node-1=127.0.0.1:7400";
-        let join =
-            ["init", "--join", file, "--genesis", &chain, "--dir", "new", "--open-keys", "--peer", peer];
+        let join = [
+            "cluster",
+            "init",
+            "--join",
+            file,
+            "--genesis",
+            &chain,
+            "--dir",
+            "new",
+            "--open-keys",
+            "--peer",
+            peer,
+        ];
         assert_eq!(workspace.fails(&join, &[]).2, "protocol.too_new");
     };
     let (exit, line, code) = failure_after(upgrade, &[]);
@@ -116,7 +128,8 @@ fn a_quorum_that_is_not_the_safe_one_is_refused() {
     let (exit, line, code) = failure_after(|_| {}, &[("QUORUM_SIZE", "2")]);
     assert_eq!((exit, line.as_str(), code.as_str()), (1, "chain.quorum is unsafe", "quorum.unsafe"));
     let workspace = Workspace::new();
-    let output = workspace.run(&["config", "check", "--home", "cluster/node-1"], &[("QUORUM_SIZE", "3")]);
+    let output =
+        workspace.run(&["node", "config", "--check", "--home", "cluster/node-1"], &[("QUORUM_SIZE", "3")]);
     assert!(output.status.success());
 }
 
@@ -127,7 +140,7 @@ fn pqc_settings_that_the_node_cannot_meet_are_refused() {
     assert_eq!(line, "pqc.signature_algorithm differs from the genesis");
     let (_, line, _) = failure_after(|_| {}, &[("CYBERMESH_PQC__ENABLED", "require")]);
     assert_eq!(line, "pqc.enabled is `require`, but the API has no TLS");
-    let check = ["config", "check", "--home", "cluster/node-1"];
+    let check = ["node", "config", "--check", "--home", "cluster/node-1"];
     assert!(Workspace::new().run(&check, &[(algorithm, "ML-DSA-65")]).status.success());
 }
 
@@ -156,7 +169,7 @@ fn wrong_key_role_and_non_home_directory_are_refused() {
     };
     let (exit, line, _) = failure_after(producer, &[]);
     assert_eq!((exit, line.as_str()), (1, "cluster/node-1/keys/validator.key contains administrator keys"));
-    let (exit, line, _) = Workspace::new().fails(&["config", "check", "--home", "cluster"], &[]);
+    let (exit, line, _) = Workspace::new().fails(&["node", "config", "--check", "--home", "cluster"], &[]);
     assert_eq!(exit, 2, "{line}");
 }
 
@@ -175,7 +188,8 @@ fn a_validator_with_one_foreign_key_is_found_before_its_peers_refuse_it() {
     write_key_file(&file, &keys.unwrap(), "four words at least").unwrap();
     fs::write(workspace.home(1).join("passphrase"), "four words at least\n").unwrap();
     let variables = [("CYBERMESH_KEYS__PASSPHRASE_FILE", "passphrase")];
-    let (exit, line, _) = workspace.fails(&["config", "check", "--home", "cluster/node-1"], &variables);
+    let (exit, line, _) =
+        workspace.fails(&["node", "config", "--check", "--home", "cluster/node-1"], &variables);
     assert_eq!(
         (exit, line.as_str()),
         (1, "cluster/node-1/keys/validator.key has other keys than the genesis")
@@ -185,7 +199,7 @@ fn a_validator_with_one_foreign_key_is_found_before_its_peers_refuse_it() {
 #[test]
 fn init_makes_a_cluster_once_and_prints_the_hash_to_keep() {
     let folder = tempfile::tempdir().unwrap();
-    let init = ["--output", "json", "init", "--dir", "net", "--open-keys", "--producer", "det-1"];
+    let init = ["--output", "json", "cluster", "init", "--dir", "net", "--open-keys", "--producer", "det-1"];
     let output = run(folder.path(), &init, &[]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let answer: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
@@ -215,7 +229,7 @@ fn encrypted_keys_open_with_the_passphrase_file_that_the_home_names() {
     fs::write(folder.path().join("passphrase"), "four words at least please\n").unwrap();
     let workspace = Workspace::new();
     let genesis = workspace.folder.path().join("cluster/genesis.cbor");
-    let join = ["init", "--dir", "new", "--join", genesis.to_str().unwrap(), "--name", "node-5"];
+    let join = ["cluster", "init", "--dir", "new", "--join", genesis.to_str().unwrap(), "--name", "node-5"];
     let more = [
         "--genesis",
         &workspace.genesis(),
@@ -234,7 +248,10 @@ fn encrypted_keys_open_with_the_passphrase_file_that_the_home_names() {
     // The home was moved to its machine without the passphrase file.
     fs::remove_file(folder.path().join("passphrase")).unwrap();
     let printed = String::from_utf8(run(folder.path(), &["start", "--home", "new"], &[]).stderr).unwrap();
-    assert!(printed.contains("keys.passphrase_file") && !printed.contains("cybermesh init"), "{printed}");
+    assert!(
+        printed.contains("keys.passphrase_file") && !printed.contains("cybermesh cluster init"),
+        "{printed}"
+    );
 }
 
 #[test]
@@ -277,8 +294,11 @@ fn clients_find_each_machine_of_a_cluster() {
     let folder = tempfile::TempDir::new().unwrap();
     let hosts = ["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4"];
     let addresses: Vec<_> = hosts.iter().flat_map(|host| ["--host", *host]).collect();
-    let created =
-        run(folder.path(), &[&["init", "--dir", "net", "--open-keys"][..], &addresses].concat(), &[]);
+    let created = run(
+        folder.path(),
+        &[&["cluster", "init", "--dir", "net", "--open-keys"][..], &addresses].concat(),
+        &[],
+    );
     assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
     let file = fs::read(folder.path().join("net/endpoints.json")).unwrap();
     let endpoints = cybermesh_client::Endpoints::from_json(&file).unwrap();
@@ -291,7 +311,7 @@ fn doctor_reports_failed_checks_with_remedies() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let workspace = Workspace::of(&ClusterPlan::local(4, taken.local_addr().unwrap().port()));
     let doctor_output = || {
-        let output = workspace.run(&["--output", "json", "doctor", "--home", "cluster/node-1"], &[]);
+        let output = workspace.run(&["--output", "json", "node", "doctor", "--home", "cluster/node-1"], &[]);
         let answer: Value = serde_json::from_slice(&output.stdout).unwrap();
         let checks = answer["checks"].as_array().unwrap().clone();
         let found =
@@ -321,7 +341,8 @@ fn required_encryption_stops_the_start_and_fails_doctor_on_a_plain_device() {
     // This part is not encrypted, even if the machine's disk is.
     std::os::unix::fs::symlink("/dev/null", workspace.home(1).join("data/audit")).unwrap();
     let state = |variables: &[(&str, &str)]| {
-        let output = workspace.run(&["--output", "json", "doctor", "--home", "cluster/node-1"], variables);
+        let output =
+            workspace.run(&["--output", "json", "node", "doctor", "--home", "cluster/node-1"], variables);
         let answer: Value = serde_json::from_slice(&output.stdout).unwrap();
         let row =
             answer["checks"].as_array().unwrap().iter().find(|row| row["check"] == "encryption").unwrap();
@@ -334,7 +355,7 @@ fn required_encryption_stops_the_start_and_fails_doctor_on_a_plain_device() {
     let ports = ["CYBERMESH_API__LISTEN", "CYBERMESH_HTTP__LISTEN", "CYBERMESH_ADMIN__LISTEN"];
     let addresses = ["127.0.0.1:27301", "127.0.0.1:27302", "127.0.0.1:27303"];
     let variables: Vec<_> = ports.into_iter().zip(addresses).chain([required]).collect();
-    for command in [&["start", "--with-parent"][..], &["snapshot", "load", "-"]] {
+    for command in [&["start", "--with-parent"][..], &["node", "restore", "-"]] {
         let (_, error, _) = workspace.fails(&[command, &["--home", "cluster/node-1"]].concat(), &variables);
         assert_eq!(error, "storage.require_encryption is set, but not met");
     }
@@ -344,9 +365,10 @@ fn required_encryption_stops_the_start_and_fails_doctor_on_a_plain_device() {
 #[test]
 fn doctor_warns_if_clients_get_a_role_by_their_address_and_init_gives_them_none() {
     let workspace = Workspace::new();
-    workspace.json(&["init", "--dir", "net", "--open-keys", "--port", "1"]);
+    workspace.json(&["cluster", "init", "--dir", "net", "--open-keys", "--port", "1"]);
     let state = |variables: &[(&str, &str)]| {
-        let output = workspace.run(&["--output", "json", "doctor", "--home", "net/node-1"], variables);
+        let output =
+            workspace.run(&["--output", "json", "node", "doctor", "--home", "net/node-1"], variables);
         let answer: Value = serde_json::from_slice(&output.stdout).unwrap();
         answer["checks"].as_array().unwrap().iter().find(|row| row["check"] == "access").unwrap()["state"]
             .clone()
@@ -358,9 +380,9 @@ fn doctor_warns_if_clients_get_a_role_by_their_address_and_init_gives_them_none(
 }
 
 #[test]
-fn debug_report_contains_settings_and_no_key() {
+fn report_of_doctor_contains_settings_and_no_key() {
     let workspace = Workspace::new();
-    let output = workspace.run(&["debug", "report", "--home", "cluster/node-1", "--out", "-"], &[]);
+    let output = workspace.run(&["node", "doctor", "--report", "-", "--home", "cluster/node-1"], &[]);
     let text = String::from_utf8(output.stdout).unwrap();
     let report: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(report["settings"]["chain.genesis"]["value"], workspace.genesis());
@@ -380,15 +402,22 @@ fn a_public_listener_without_tls_fails_the_check_as_it_fails_the_start() {
 fn the_folder_of_a_cluster_is_not_taken_for_a_home() {
     let workspace = Workspace::new();
     let cluster = ("CYBERMESH_HOME", "cluster");
-    for command in ["debug report", "doctor", "health", "config show", "audit verify", "start"] {
+    for command in [
+        "node doctor --report report.json",
+        "node doctor",
+        "node doctor --ready",
+        "node config",
+        "audit verify",
+        "start",
+    ] {
         let arguments: Vec<_> = command.split(' ').chain(["--home", "cluster"]).collect();
         let printed = String::from_utf8(workspace.run(&arguments, &[]).stderr).unwrap();
         assert!(printed.contains("--home: cluster/node-1, cluster/node-2"), "{command}: {printed}");
     }
-    assert_eq!(workspace.fails(&["debug", "report"], &[cluster]).0, 2);
-    assert!(!workspace.folder.path().join("cybermesh-debug.json").exists());
+    assert_eq!(workspace.fails(&["node", "doctor", "--report", "report.json"], &[cluster]).0, 2);
+    assert!(!workspace.folder.path().join("report.json").exists());
     let node = ("CYBERMESH_NODE_HOME", "cluster/node-1");
-    assert!(workspace.run(&["config", "check"], &[cluster, node]).status.success());
+    assert!(workspace.run(&["node", "config", "--check"], &[cluster, node]).status.success());
     assert!(include_str!("../../deploy/image/Dockerfile").contains(node.0));
 }
 
@@ -401,7 +430,7 @@ fn dev_refuses_the_cluster_of_init() {
 #[test]
 fn a_closed_pipe_ends_a_command_quietly() {
     let workspace = Workspace::new();
-    for line in ["config schema", "config show", "completions bash", "man"] {
+    for line in ["node config --schema", "node config", "--completions bash", "--reference"] {
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         // A process that another test is starting can inherit the reader for a moment.
@@ -418,6 +447,7 @@ fn a_closed_pipe_ends_a_command_quietly() {
 fn one_passphrase_for_nodes_and_administrators_is_refused() {
     let workspace = Workspace::new();
     fs::write(workspace.folder.path().join("one"), "four words at least\n").unwrap();
-    let init = ["init", "--dir", "net", "--passphrase-file", "one", "--admin-passphrase-file", "one"];
+    let init =
+        ["cluster", "init", "--dir", "net", "--passphrase-file", "one", "--admin-passphrase-file", "one"];
     assert_eq!(workspace.fails(&init, &[]).1, "nodes and administrators have the same passphrase");
 }

@@ -1,4 +1,4 @@
-//! A new program checks the stored results before it runs, and `cybermesh rollback` undoes the uncertified ones.
+//! A new program checks the stored results before it runs, and `cybermesh node rollback` undoes the uncertified ones.
 
 use std::fs;
 use std::net::TcpListener;
@@ -84,7 +84,8 @@ impl Node {
     }
 
     fn roll_back(&self, options: &[&str]) -> String {
-        let answer = self.workspace.json(&[&["rollback", "--home", "cluster/node-1"], options].concat());
+        let answer =
+            self.workspace.json(&[&["node", "rollback", "--home", "cluster/node-1"], options].concat());
         answer["result"].as_str().unwrap().to_owned()
     }
 
@@ -161,9 +162,12 @@ fn program_with_another_certified_result_starts_only_with_the_option() {
 fn other_uncertified_result_needs_a_rollback_which_changes_only_the_pledge_of_the_record() {
     let node = Node::new(Some(4));
     let pledged = node.pledge(8);
-    expect(&node.start(PROGRAM, &[]), &["build.rollback_needed", "uncertified height 4", "rollback --yes"]);
+    expect(
+        &node.start(PROGRAM, &[]),
+        &["build.rollback_needed", "uncertified height 4", "node rollback --yes"],
+    );
     assert_eq!(node.roll_back(&[]), "would undo 2 results above the certified height 3");
-    let warning = &node.workspace.json(&["rollback", "--home", "cluster/node-1"])["warning"];
+    let warning = &node.workspace.json(&["node", "rollback", "--home", "cluster/node-1"])["warning"];
     expect(warning.as_str().unwrap(), &["a block names height 4 as certified"]);
     assert_eq!((node.height(), node.record()), (5, pledged.clone()));
 
@@ -183,7 +187,8 @@ fn rollback_refuses_a_running_node_and_never_makes_an_outdated_record_current() 
     let node = Node::new(None);
     let outdated = node.pledge(7);
     let running = node.home.lock_data().unwrap();
-    let (_, message, _) = node.workspace.fails(&["rollback", "--home", "cluster/node-1", "--yes"], &[]);
+    let (_, message, _) =
+        node.workspace.fails(&["node", "rollback", "--home", "cluster/node-1", "--yes"], &[]);
     assert!(message.ends_with("is in use"), "{message}");
     drop(running);
     node.roll_back(&["--yes"]);
@@ -223,7 +228,8 @@ fn store_of_a_newer_program_is_refused_unchanged_with_the_version_that_it_needs(
     };
     let before = contents();
     expect(&node.start(PROGRAM, &["--skip-replay-check"]), &["store.too_new", "protocol version 23"]);
-    let (exit, _, code) = node.workspace.fails(&["rollback", "--home", "cluster/node-1", "--yes"], &[]);
+    let (exit, _, code) =
+        node.workspace.fails(&["node", "rollback", "--home", "cluster/node-1", "--yes"], &[]);
     assert_eq!((exit, code.as_str()), (7, "store.too_new"));
     assert!(contents() == before, "the refusal changed a file");
 }

@@ -73,7 +73,7 @@ fn corrupt_store_is_reported_with_a_remedy() {
     let workspace = Workspace::new();
     start_with_port_taken(&workspace, "network.listen");
     fs::write(workspace.home(1).join("data/payload/CURRENT"), "nonsense").unwrap();
-    let doctor_output = workspace.run(&["doctor", "--home", "cluster/node-1"], &[]);
+    let doctor_output = workspace.run(&["node", "doctor", "--home", "cluster/node-1"], &[]);
     assert!(
         String::from_utf8_lossy(&doctor_output.stdout).contains("data/payload is damaged"),
         "{doctor_output:?}"

@@ -1,4 +1,4 @@
-//! Tests mutual TLS on a cluster from `cybermesh init`. Only clients with a certificate from the cluster's CA
+//! Tests mutual TLS on a cluster from `cybermesh cluster init`. Only clients with a certificate from the cluster's CA
 //! are accepted.
 
 use std::error::Error as _;
@@ -42,7 +42,7 @@ fn cluster(hosts: [&str; 4], port: u16, key_flags: &[&str]) -> TempDir {
     let folder = TempDir::new().unwrap();
     let port = port.to_string();
     let addresses = hosts.iter().flat_map(|host| ["--host", *host]);
-    let init: Vec<_> = ["init", "--dir", "net", "--port", &port]
+    let init: Vec<_> = ["cluster", "init", "--dir", "net", "--port", &port]
         .into_iter()
         .chain(addresses)
         .chain(key_flags.iter().copied())
@@ -157,8 +157,8 @@ async fn client_without_valid_certificate_is_refused_and_audited() {
     let status = run(ours.path(), &["--output", "json", "status"], &[("CYBERMESH_HOME", "net")]);
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();
     assert_eq!(status["nodes"][0]["state"], "waiting", "{status}");
-    let doctor = run(&net, &["doctor", "--home", "node-1"], &[]);
-    assert_eq!(doctor.status.code(), Some(3), "doctor must fail without a quorum: {doctor:?}");
+    let doctor = run(&net, &["node", "doctor", "--home", "node-1"], &[]);
+    assert_eq!(doctor.status.code(), Some(3), "node doctor must fail without a quorum: {doctor:?}");
 
     let endpoints = Endpoints::from_json(&fs::read(net.join("endpoints.json")).unwrap()).unwrap();
     let first = &endpoints.nodes[0];
@@ -268,7 +268,7 @@ fn encrypted_ca_key_issues_certificates_only_with_its_passphrase() {
     assert!(fs::read_to_string(net.join("administrators/ca.key")).unwrap().contains("ENCRYPTED"));
 
     let ca = ["--ca", "net/administrators/ca.key", "--passphrase-file", "passphrase"];
-    run_ok(workspace.path(), &[&["keys", "certificate", "alice"][..], &ca].concat());
+    run_ok(workspace.path(), &[&["cluster", "certify", "--name", "alice"][..], &ca].concat());
     Channels::new(Some(&TlsSettings::in_directory(&workspace.path().join("alice")))).unwrap();
     let pem = CertificateDer::from_pem_file(workspace.path().join("alice/tls.crt")).unwrap();
     let begins = x509_parser::parse_x509_certificate(&pem).unwrap().1.validity().not_before.timestamp();
@@ -276,20 +276,29 @@ fn encrypted_ca_key_issues_certificates_only_with_its_passphrase() {
     assert!((59..3600).contains(&(made - begins)), "a client certificate begins a minute before it is made");
     run_ok(
         &net,
-        &["keys", "certificate", "node-1", "--host", "10.0.0.1", "--passphrase-file", "../passphrase"],
+        &[
+            "cluster",
+            "certify",
+            "--name",
+            "node-1",
+            "--host",
+            "10.0.0.1",
+            "--passphrase-file",
+            "../passphrase",
+        ],
     );
     assert!(net.join("node-1-tls/tls.crt").exists(), "the certificate of a node goes beside its home");
-    let again = run(workspace.path(), &[&["keys", "certificate", "alice"][..], &ca].concat(), &[]);
+    let again = run(workspace.path(), &[&["cluster", "certify", "--name", "alice"][..], &ca].concat(), &[]);
     assert_eq!(again.status.code(), Some(1), "nothing is overwritten");
     let port = run(
         workspace.path(),
-        &[&["keys", "certificate", "bob", "--host", "10.0.0.1:7401"][..], &ca].concat(),
+        &[&["cluster", "certify", "--name", "bob", "--host", "10.0.0.1:7401"][..], &ca].concat(),
         &[],
     );
     assert_eq!(port.status.code(), Some(2));
 
     fs::write(workspace.path().join("passphrase"), "another passphrase\n").unwrap();
-    let wrong = run(workspace.path(), &[&["keys", "certificate", "bob"][..], &ca].concat(), &[]);
+    let wrong = run(workspace.path(), &[&["cluster", "certify", "--name", "bob"][..], &ca].concat(), &[]);
     assert!(!wrong.status.success() && !workspace.path().join("bob").exists());
 }
 
@@ -297,7 +306,8 @@ fn encrypted_ca_key_issues_certificates_only_with_its_passphrase() {
 fn doctor_reports_expired_and_mismatched_certificates() {
     let workspace = cluster(["localhost"; 4], 7400, &["--open-keys"]);
     let doctor_output = |check: &str| {
-        let output = run(workspace.path(), &["--output", "json", "doctor", "--home", "net/node-1"], &[]);
+        let output =
+            run(workspace.path(), &["--output", "json", "node", "doctor", "--home", "net/node-1"], &[]);
         let answer: Value = serde_json::from_slice(&output.stdout).unwrap();
         let checks = answer["checks"].as_array().unwrap().clone();
         checks.into_iter().find(|row| row["check"] == check).unwrap()

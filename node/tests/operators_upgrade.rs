@@ -14,7 +14,7 @@ use serde_json::Value;
 use crate::common::Workspace;
 
 const NEWEST: &str = "CYBERMESH_TEST_PROTOCOL_MAX";
-const PROPOSE: &str = "gov propose upgrade 2 --reason test --out upgrade.gov";
+const PROPOSE: &str = "gov upgrade 2 --reason test --motion upgrade.gov";
 const EVENT: &str = r#"{"type": "Anomaly.Found.v1", "network": "cybermesh", "tenant": "acme", "seq": 1,
     "entity_kind": "ip", "entity_value": "203.0.113.7", "severity_id": 4, "confidence_bp": 9000}"#;
 
@@ -35,7 +35,10 @@ struct Net {
 impl Net {
     fn new() -> Self {
         let net = Self { workspace: Workspace::new(), port: reserve_ports() };
-        net.ask(&format!("init --dir net --port {} --open-keys --producer sensor --tenant acme", net.port));
+        net.ask(&format!(
+            "cluster init --dir net --port {} --open-keys --producer sensor --tenant acme",
+            net.port
+        ));
         net
     }
 
@@ -86,8 +89,8 @@ fn old_validator_blocks_an_upgrade_serves_after_a_forced_one_and_votes_again_wit
     let net = Net::new();
     let [_first @ .., fourth] = [1, 2, 3, 4].map(|node| net.start(node, true));
     until("200 OK", || net.admin(1, "/readyz"));
-    assert_eq!(net.ask("validators list")["epoch"], 0);
-    until("proposed: activate protocol version 2", || net.ask(PROPOSE));
+    assert_eq!(net.ask("status --validators")["epoch"], 0);
+    until("not in force yet: activate protocol version 2", || net.ask(PROPOSE));
     let path = |name: &str| net.workspace.folder.path().join(name);
 
     // The chain learns of a node that has gone back.
@@ -100,21 +103,21 @@ fn old_validator_blocks_an_upgrade_serves_after_a_forced_one_and_votes_again_wit
     assert!(status["protocol"] == 1 && nodes[0]["protocol_max"] == 2 && nodes[3]["protocol_max"] == 1);
     let build = nodes[3]["build"].as_str().unwrap();
     assert!(build.starts_with(concat!(env!("CARGO_PKG_VERSION"), "+")), "{build}");
-    until(build, || net.ask("peers list --node node-1"));
+    until(build, || net.ask("status --peers --node node-1"));
 
     fs::remove_file(path("upgrade.gov")).unwrap();
     let forced = net.ask(&format!("{PROPOSE} --force"));
     let risk = "no vote from node-4 (supports 1); the chain tolerates 0 further faults, counting liars";
     assert_eq!(forced["afterwards"], risk);
-    net.ask("gov sign upgrade.gov --key net/administrators/admin-1.key");
-    net.ask("gov sign upgrade.gov --key net/administrators/admin-2.key");
+    net.ask("gov sign --offline upgrade.gov --key net/administrators/admin-1.key");
+    net.ask("gov sign --offline upgrade.gov --key net/administrators/admin-2.key");
     assert_eq!(net.ask("gov submit upgrade.gov")["outcome"], "governance.applied");
     let status = until("upgrade needed", || net.ask("status"));
     assert!(status["protocol"] == 2 && status["nodes"][3]["linked"][2].is_string(), "{status}");
     assert_eq!(net.ask(PROPOSE)["code"], "governance.upgrade_old");
-    assert_eq!(net.ask("validators list --node node-4")["epoch"], 1);
-    until("runbooks.md#upgradeneeded", || net.ask("doctor --home net/node-4"));
-    until("\"epoch\":1", || net.ask("block show"));
+    assert_eq!(net.ask("status --validators --node node-4")["epoch"], 1);
+    until("runbooks.md#upgradeneeded", || net.ask("node doctor --home net/node-4"));
+    until("\"epoch\":1", || net.ask("proof show block"));
 
     // An old client goes on, although the old node refuses its event.
     fs::write(path("event.json"), EVENT).unwrap();
@@ -137,12 +140,12 @@ fn old_validator_blocks_an_upgrade_serves_after_a_forced_one_and_votes_again_wit
     until("4 of 4 nodes ready", || net.ask("status"));
     until("cybermesh_engine_protocol_version 2", || net.admin(4, "/metrics"));
 
-    net.ask("snapshot save backup.snapshot");
+    net.ask("node backup backup.snapshot");
     let arguments = format!("backup.snapshot --genesis {}", status["chain"].as_str().unwrap());
-    for command in ["snapshot verify", "recover"] {
+    for command in ["proof verify --snapshot", "cluster recover"] {
         assert_eq!(net.ask_as("1", &format!("{command} {arguments}"))["code"], "protocol.too_new");
     }
-    net.ask(&format!("recover {arguments}"));
+    net.ask(&format!("cluster recover {arguments}"));
     let continued: Genesis = decode_canonical(&fs::read(path("genesis.new.cbor")).unwrap()).unwrap();
     assert_eq!(continued.protocol_version, 2);
 }

@@ -147,8 +147,11 @@ async fn commands_ask_the_next_node_for_pruned_data() {
     let endpoints = Endpoints::new(first.chain_id(), vec![one, other]);
     endpoints.write(folder.path()).unwrap();
     let id = first.event(1).identity().unwrap().to_string();
-    let commands: [&[&str]; 3] =
-        [&["event", "why", &id], &["receipt", "save", &id, "--out", "event.cmr"], &["block", "show", "1"]];
+    let commands: [&[&str]; 3] = [
+        &["event", "show", &id],
+        &["proof", "save", &id, "--out", "event.cmr"],
+        &["proof", "show", "block", "1"],
+    ];
     for command in commands {
         let (exit, answer) = cli(folder.path(), command);
         assert_eq!(exit, 0, "{command:?}: {answer}");

@@ -34,7 +34,7 @@ fn receipt_names_only_its_event_and_the_validators() {
     let port = reserve_ports();
     // The broker gives the genesis the principals of bridges.
     run(&format!(
-        "init --dir net --port {port} --open-keys --producer sensor --producer honeypot --tenant initech \
+        "cluster init --dir net --port {port} --open-keys --producer sensor --producer honeypot --tenant initech \
          --protect ip=192.0.2.1 --broker 127.0.0.1:1"
     ));
     let _nodes = ["net/node-1", "net/node-2", "net/node-3", "net/node-4"].map(|home| {

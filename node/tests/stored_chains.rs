@@ -109,16 +109,18 @@ fn stores_open_and_every_block_has_its_stored_result() {
 fn receipts_records_and_the_snapshot_verify_and_the_snapshot_loads_and_founds_a_chain() {
     for chain in [PROTOCOL_VERSION, LATER].into_iter().flat_map(StoredChain::all) {
         for receipt in ["receipts/1.cmr", "receipts/2.cmr"] {
-            chain.ask(&["verify", "receipt", receipt]);
+            chain.ask(&["proof", "verify", receipt]);
         }
-        chain.ask(&["verify", "records", "records"]);
-        let height = Height::new(chain.ask(&["snapshot", "verify", "snapshot"])["height"].as_u64().unwrap());
-        chain.ask(&["recover", "snapshot"]);
+        chain.ask(&["proof", "verify", "--records", "records"]);
+        let height = Height::new(
+            chain.ask(&["proof", "verify", "--snapshot", "snapshot"])["height"].as_u64().unwrap(),
+        );
+        chain.ask(&["cluster", "recover", "snapshot"]);
         assert!(chain.path("genesis.new.cbor").exists());
         let decision = || chain.home().stores().unwrap().state.reader().decision(height).unwrap();
         let stored = decision();
         fs::remove_dir_all(chain.path("home/data")).unwrap();
-        chain.ask(&["snapshot", "load", "snapshot", "--home", "home"]);
+        chain.ask(&["node", "restore", "snapshot", "--home", "home"]);
         assert_eq!(decision(), stored);
     }
 }
@@ -149,7 +151,7 @@ fn stores_migrate_only_after_an_activation_and_keep_their_data() {
         stores.state.commit(&Commit { synced_generation, ..block.commit() }).unwrap();
         drop(stores);
 
-        chain.ask(&["rollback", "--home", "home"]);
+        chain.ask(&["node", "rollback", "--home", "home"]);
         assert_eq!(format(), before, "only a start migrates");
         let log = start();
         assert_eq!(format(), "2\nprotocol 2\n", "{log}");

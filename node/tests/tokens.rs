@@ -178,20 +178,20 @@ fn commands_create_move_show_and_use_keys_in_a_token() {
     };
     let uri = |name| format!("{}&pin-source=file:{}", SoftToken::uri(name), pin_file.display());
 
-    let created = json(&["keys", "create", "new.key", "--role", "administrator", "--pkcs11", &uri("new")]);
+    let created = json(&["key", "create", "new.key", "--role", "administrator", "--pkcs11", &uri("new")]);
     assert_eq!(created["ed25519"], uri("new"));
-    assert_eq!(json(&["keys", "show", "new.key.pub"])["kid"], created["kid"]);
+    assert_eq!(json(&["key", "show", "new.key.pub"])["kid"], created["kid"]);
 
-    let before = workspace.json(&["keys", "create", "old.key", "--open-keys"]);
+    let before = workspace.json(&["key", "create", "old.key", "--open-keys"]);
     assert_eq!(before["ed25519"], "in the file");
-    json(&["keys", "move", "old.key", "--pkcs11", &uri("old")]);
-    let after = json(&["keys", "show", "old.key"]);
+    json(&["key", "move", "old.key", "--pkcs11", &uri("old")]);
+    let after = json(&["key", "show", "old.key"]);
     assert_eq!((&after["kid"], &after["ed25519"]), (&before["kid"], &uri("old").into()));
     let file = fs::read_to_string(workspace.folder.path().join("old.key")).unwrap();
     assert_eq!((file.matches("BEGIN").count(), file.contains(PIN)), (1, false));
 
     token.unplug();
-    let (exit, _, code) = workspace.fails(&["keys", "show", "old.key"], &variables);
+    let (exit, _, code) = workspace.fails(&["key", "show", "old.key"], &variables);
     assert_eq!((exit, code.as_str()), (3, "key.token"));
 }
 
@@ -202,12 +202,22 @@ fn init_passes_its_passphrase_command_to_the_node_and_a_failing_command_stops_it
     fs::write(folder.join("vault"), "a passphrase, from a vault\n").unwrap();
     let genesis = workspace.home(1).join("genesis.cbor");
     let command = format!("cat \"{}\"", folder.join("vault").display());
-    let join =
-        ["init", "--dir", "new", "--join", genesis.to_str().unwrap(), "--name", "node-5", "--port", "7440"];
+    let join = [
+        "cluster",
+        "init",
+        "--dir",
+        "new",
+        "--join",
+        genesis.to_str().unwrap(),
+        "--name",
+        "node-5",
+        "--port",
+        "7440",
+    ];
     let chain = ["--genesis", &workspace.genesis(), "--peer", "node-1=127.0.0.1:7400"];
     let made = run(folder, &[&join[..], &chain, &["--passphrase-command", &command]].concat(), &[]);
     assert!(made.status.success(), "{made:?}");
-    workspace.json(&["config", "check", "--home", "new"]);
+    workspace.json(&["node", "config", "--check", "--home", "new"]);
 
     fs::remove_file(folder.join("vault")).unwrap();
     let failed = workspace.run(&["start", "--home", "new"], &[]);
@@ -216,5 +226,5 @@ fn init_passes_its_passphrase_command_to_the_node_and_a_failing_command_stops_it
         "{failed:?}"
     );
     let both = [("CYBERMESH_KEYS__PASSPHRASE_FILE", "vault")];
-    assert_eq!(workspace.fails(&["config", "check", "--home", "new"], &both).2, "config.home");
+    assert_eq!(workspace.fails(&["node", "config", "--check", "--home", "new"], &both).2, "config.home");
 }

@@ -12,8 +12,8 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::event_type::{is_covered, is_type_pattern};
 use crate::limits::{EVENT_TEXT_MAX, NAME_BYTES_MAX};
-use crate::message::pb::control::v1 as pb;
-use crate::message::pb::event::v1::Event;
+use crate::protobuf::pb::control::v1 as pb;
+use crate::protobuf::pb::event::v1::Event;
 use crate::scope::is_tenant;
 pub use crate::scope::{ALL_TENANTS, is_short_name};
 use crate::wire::{List, NUMBER_MAX, Text};

@@ -10,7 +10,7 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 use crate::access::PrincipalName;
 use crate::limits::{NAME_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::merkle::leaf_hash;
-use crate::refusal::ensure;
+use crate::refusal::ensure_with;
 use crate::scope::{Scope, source_of};
 use crate::wire::{Blob, Fixed, List, Text, Wire, encode_canonical, union};
 use crate::{Code, Count, Digest, Height, ItemId, Kid, Refusal, TimeUs, numbered};
@@ -216,7 +216,7 @@ impl Wire for AuditLeaf {
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let known = self.version == Self::VERSION;
-        ensure(known, Code::WireVersion, || format!("unsupported audit leaf version {}", self.version).into())
+        ensure_with(known, Code::WireVersion, || format!("unsupported audit leaf version {}", self.version))
     }
 }
 
@@ -230,6 +230,7 @@ impl AuditEntry {
         let gap = |SeqRange { kid, stream, first, last, .. }: &SeqRange| {
             named(&[("key", kid), ("stream", stream), ("first", first), ("last", last)])
         };
+
         match self {
             Self::Gap(range) => ("gap", gap(range)),
             Self::GapClosed(range) => ("gap_closed", gap(range)),

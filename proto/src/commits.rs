@@ -7,8 +7,8 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::consensus::{Decision, EpochChange, OutboxHeads};
 use crate::limits::{DECISION_BYTES_MAX, QC_BYTES_MAX};
-use crate::message::pb::control::v1::{Commit, NewEpoch};
-use crate::message::{StrictCodes, decode_strict};
+use crate::protobuf::pb::control::v1::{Commit, NewEpoch};
+use crate::protobuf::{StrictCodes, decode_strict};
 use crate::receipt::DecisionProof;
 use crate::refusal::ensure;
 use crate::wire::{Wire, decode_canonical, encode_canonical};
@@ -35,11 +35,11 @@ impl Wire for CommitsRecord {
         self.decision_proof.check_shape()?;
         self.heads.check_shape()?;
         let named = self.decision.outbox.heads_hash == self.heads.hash();
-        ensure(named, Code::RecordHeads, || "the heads do not match the decision".into())?;
+        ensure(named, Code::RecordHeads, "the heads do not match the decision")?;
         // A height without records has the heads of the previous height, so its commits record could replace
         // the real one.
         let sends = self.decision.outbox.count.get() > 0;
-        ensure(sends, Code::RecordHeads, || "a height without outbound records has no commits record".into())
+        ensure(sends, Code::RecordHeads, "a height without outbound records has no commits record")
     }
 }
 
@@ -110,7 +110,7 @@ pub fn decode_value<T: Announced>(bytes: &[u8]) -> Result<T, Refusal> {
     let codes = StrictCodes { name: T::NAME, too_large: Code::WireTooLarge, malformed: Code::WireMalformed };
     let value = decode_strict(bytes, T::BYTES_MAX.saturating_add(FIELDS_BYTES_MAX), &codes)?;
     let proof: T = decode_canonical(T::proof(&value))?;
-    ensure(proof.value() == value, Code::RecordField, || "a readable field differs from the proof".into())?;
+    ensure(proof.value() == value, Code::RecordField, "a readable field differs from the proof")?;
     Ok(proof)
 }
 

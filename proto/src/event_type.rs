@@ -81,21 +81,12 @@ pub fn may_sign<'a>(patterns: impl IntoIterator<Item = &'a str>, event_type: &st
 /// Returns whether any of these patterns covers this type.
 #[must_use]
 pub fn is_covered<'a>(patterns: impl IntoIterator<Item = &'a str>, event_type: &str) -> bool {
-    patterns.into_iter().any(|pattern| TypePattern(pattern).covers(event_type))
-}
-
-/// A pattern of event types.
-struct TypePattern<'a>(pub &'a str);
-
-impl TypePattern<'_> {
-    /// The pattern `*` does not cover reserved types. A key must be granted those types explicitly.
-    fn covers(&self, event_type: &str) -> bool {
-        match self.0.strip_suffix('*') {
-            Some("") => !is_reserved(event_type),
-            Some(prefix) => event_type.starts_with(prefix),
-            None => self.0 == event_type,
-        }
-    }
+    patterns.into_iter().any(|pattern| match pattern.strip_suffix('*') {
+        // The pattern `*` does not cover reserved types. A key must be granted those types explicitly.
+        Some("") => !is_reserved(event_type),
+        Some(prefix) => event_type.starts_with(prefix),
+        None => pattern == event_type,
+    })
 }
 
 fn is_word(word: &str) -> bool {

@@ -9,8 +9,8 @@ use crate::consensus::{Evidence, Item, LogReport};
 use crate::domain::Domain;
 use crate::event::{Bundle, SignedEvent, values};
 use crate::hash::tagged;
-use crate::message::pb::control::v1::Redrive;
 use crate::message::{SignedGovernance, SignedRedrive};
+use crate::protobuf::pb::control::v1::Redrive;
 use crate::wire::{decode_canonical, encode_canonical};
 use crate::{Code, Digest, ItemId, Kid, Refusal};
 

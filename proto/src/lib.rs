@@ -55,6 +55,7 @@ pub mod network;
 pub mod pae;
 pub mod peer;
 pub mod planted;
+mod protobuf;
 pub mod protocol;
 pub mod reader;
 pub mod receipt;

@@ -132,7 +132,7 @@ impl Kind {
     }
 }
 
-/// Returns the range that counts as one source: the IPv4 address itself, or the /64 of an IPv6 address, which
+/// Returns the range that counts as one sender: the IPv4 address itself, or the /64 of an IPv6 address, which
 /// one host can control.
 #[must_use]
 pub fn address_range(address: IpAddr) -> IpAddr {

@@ -3,6 +3,8 @@
 //! Without the feature `planted-faults`, [`planted`] is a constant `false` and the faulty branches are
 //! compiled out. With the feature, a test enables one fault for each thread at run time. The consensus rules
 //! also count how often they apply ([`reached`]), so that a test can prove its coverage.
+//!
+//! A fault here switches one term or one step. Faults that need code of their own are in `tests/sim/src/planted.rs`.
 
 /// A deliberate bug. R1 to R18 are the rules in the documentation of `cybermesh-consensus`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -11,8 +13,6 @@ pub enum Fault {
     DecideOnHeight,
     /// R2 does not check that the QC certifies the parent.
     ParentUntied,
-    /// R8: a vote is sent before the safety record is on disk.
-    VoteBeforePersist,
     /// R2 does not compare with `last_voted_view`.
     ForgetLastVoted,
     /// The quorum size is too small by one.
@@ -25,7 +25,7 @@ pub enum Fault {
     TcWithoutQc,
     /// R5: one author counts twice.
     DuplicateSigner,
-    /// R7 decides the newest ancestor first.
+    /// R7 decides the newest ancestor first. The simulator and the model check reorder the effects.
     AncestorsOutOfOrder,
     /// R4: a timeout is sent once.
     TimeoutSentOnce,
@@ -37,8 +37,6 @@ pub enum Fault {
     AttestOnlyLive,
     /// A lagging node always waits for the newest certificate that it has seen, so its target keeps moving.
     NewestAwaited,
-    /// R12: leaders are derived from local observations instead of the chain.
-    LeaderFromLocal,
     /// R12: the number of excluded leaders has no limit.
     ExclusionUncapped,
     /// Synced blocks are accepted without verification of their certificates.
@@ -47,20 +45,12 @@ pub enum Fault {
     QcIsDecision,
     /// R15: a validator that has lost its safety record votes immediately.
     RejoinVotesAtOnce,
-    /// R15: the fence is kept in memory only.
-    FenceNotInRecord,
     /// R15: the marker for a lost safety record is cleared when the first block is applied.
     MarkDroppedEarly,
-    /// The state store records a generation of the safety record before its sync has completed.
-    GenerationBeforeSync,
-    /// The safety record that is read at startup is not synced before the other slot is overwritten.
-    FoundNotSynced,
     /// R2: a vote does not wait for block and batches to be on disk.
     PayloadNotDurable,
     /// R2: the mempool reports a batch as available while it is being written.
     VoteBeforeBatchWrite,
-    /// R10: a validator set takes effect before the block that names it is certified.
-    SetFromUndecided,
     /// Statements are compared by view alone, regardless of their epoch.
     EpochlessStatements,
     /// R9: a leader may date a block as early as it likes.
@@ -75,8 +65,6 @@ pub enum Fault {
     CompareSignatures,
     /// R17: a validator attests an undecided block after it has timed out the block's view.
     AttestAfterTimeout,
-    /// R8: an attestation is sent before the safety record is on disk.
-    AttestBeforePersist,
     /// R17: quarantines, due times and the end of the epoch follow an early result.
     EarlyResultTakesEffect,
     /// R7: an early result is written, whichever block of its height was decided.
@@ -85,12 +73,8 @@ pub enum Fault {
     ResultsComparedByHeight,
     /// R17: a validator does not attest a decided block after it has timed out the block's view.
     DecidedNotAttestedAfterTimeout,
-    /// R15: the answer to a starting validator omits its attestation.
-    AttestationNotShown,
     /// R18: a validator attests its results whatever it has attested before.
     PledgeIgnored,
-    /// R18: a validator skips only the attestation that differs from its newest one.
-    OnlyChangedAttestationSkipped,
     /// R13: the short view timer and the leader's pause end with an effect although nothing waits any more.
     TimersDoNotLookAgain,
     /// A voter does not count the bytes of a block's batches.
@@ -98,8 +82,6 @@ pub enum Fault {
     /// Batches of system items are filled up with events, and so get stuck when only system items may be
     /// ordered.
     SystemItemsBehindEvents,
-    /// The items of an abandoned block are queued again although their batch may still be ordered.
-    ItemsReturnTwice,
     /// The mempool forgets which batches were ordered.
     OrderedForgotten,
     /// A restarted node numbers its batches by the clock alone.
@@ -124,10 +106,6 @@ pub enum Fault {
     PruneIgnoresConsensus,
     /// The executor does not check whether an event's sequence number is already used.
     SeqUsedAgain,
-    /// The executor takes the rest of a bundle for duplicates once one of its numbers is used.
-    PartlyUsedBundleSkipped,
-    /// A voter trusts the author of a batch with the signatures of its bundles.
-    BundlesOfBatchUnverified,
     /// The executor reads the table of the newest version that its program supports, instead of the epoch's.
     RuleFromBuild,
     /// A reducer of the executor panics at an event of type `Planted.Panic.v1`, after it has written.
@@ -179,71 +157,4 @@ pub fn planted(fault: Fault) -> bool {
 #[must_use]
 pub const fn planted(_fault: Fault) -> bool {
     false
-}
-
-impl Fault {
-    /// The faults in consensus, the mempool and the executor that the simulator must detect.
-    pub const ALL: [Self; 61] = [
-        Self::DecideOnHeight,
-        Self::ParentUntied,
-        Self::VoteBeforePersist,
-        Self::ForgetLastVoted,
-        Self::QuorumTooSmall,
-        Self::TimeoutSkipsLock,
-        Self::IgnoreTcQc,
-        Self::TcWithoutQc,
-        Self::DuplicateSigner,
-        Self::AncestorsOutOfOrder,
-        Self::TimeoutSentOnce,
-        Self::IgnoreLateQc,
-        Self::LaggardsUnanswered,
-        Self::AttestOnlyLive,
-        Self::NewestAwaited,
-        Self::LeaderFromLocal,
-        Self::ExclusionUncapped,
-        Self::SyncUnverified,
-        Self::QcIsDecision,
-        Self::RejoinVotesAtOnce,
-        Self::FenceNotInRecord,
-        Self::MarkDroppedEarly,
-        Self::GenerationBeforeSync,
-        Self::FoundNotSynced,
-        Self::PayloadNotDurable,
-        Self::VoteBeforeBatchWrite,
-        Self::SetFromUndecided,
-        Self::EpochlessStatements,
-        Self::NoLowerTimeBound,
-        Self::DueUnbounded,
-        Self::OrderingUnbounded,
-        Self::NoIdleTimer,
-        Self::CompareSignatures,
-        Self::AttestAfterTimeout,
-        Self::AttestBeforePersist,
-        Self::EarlyResultTakesEffect,
-        Self::AnyEarlyResultCommitted,
-        Self::ResultsComparedByHeight,
-        Self::DecidedNotAttestedAfterTimeout,
-        Self::AttestationNotShown,
-        Self::PledgeIgnored,
-        Self::OnlyChangedAttestationSkipped,
-        Self::TimersDoNotLookAgain,
-        Self::PayloadUnbounded,
-        Self::SystemItemsBehindEvents,
-        Self::ItemsReturnTwice,
-        Self::OrderedForgotten,
-        Self::BatchNumberNotRecovered,
-        Self::AbandonedBatchesRequested,
-        Self::AbandonedBatchesKept,
-        Self::DiskQuotaIgnored,
-        Self::DecidedBatchesChecked,
-        Self::DecidedBatchesDeleted,
-        Self::OnePeerForcesSnapshot,
-        Self::TrickleDelaysSnapshot,
-        Self::SnapshotPartUnverified,
-        Self::PruneIgnoresConsensus,
-        Self::SeqUsedAgain,
-        Self::PartlyUsedBundleSkipped,
-        Self::BundlesOfBatchUnverified,
-        Self::RuleFromBuild,
-    ];
 }

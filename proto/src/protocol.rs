@@ -10,7 +10,7 @@ use core::fmt;
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use crate::refusal::ensure;
+use crate::refusal::ensure_with;
 use crate::{Code, Refusal};
 
 /// The newest released version. A new chain begins with it.
@@ -115,8 +115,8 @@ impl fmt::Display for Supported {
 
 /// Refuses a version above the range of this program. Nodes make this check, and verifiers of proofs do not.
 pub fn check_not_too_new(version: u32) -> Result<(), Refusal> {
-    ensure(version <= Supported::by_this_program().max, Code::ProtocolTooNew, || {
-        format!("protocol version {version} is too new for this program").into()
+    ensure_with(version <= Supported::by_this_program().max, Code::ProtocolTooNew, || {
+        format!("protocol version {version} is too new for this program")
     })
 }
 

@@ -9,14 +9,14 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::domain::Domain;
 use crate::hash::sha256;
-use crate::message::pb::event::v1::Event;
+use crate::protobuf::pb::event::v1::Event;
 use crate::refusal::ensure;
 use crate::scope::is_short_name;
 use crate::wire::{Blob, NUMBER_MAX, Wire};
 use crate::{Code, Digest, Refusal};
 
 /// One public key of a reader, with the time for which producers use it.
-pub type Period = crate::message::pb::control::v1::ReaderPeriod;
+pub type Period = crate::protobuf::pb::control::v1::ReaderPeriod;
 
 /// The number of the only scheme: HPKE's base mode with MLKEM768-X25519, HKDF-SHA256 and AES-256-GCM.
 pub const SCHEME: u32 = 1;
@@ -63,7 +63,7 @@ impl Wire for Reader {
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let is_valid = is_short_name(&self.name) && periods_are_valid(&self.periods);
-        ensure(is_valid, Code::WireMalformed, || "the reader's name or periods are invalid".into())
+        ensure(is_valid, Code::WireMalformed, "the reader's name or periods are invalid")
     }
 }
 

@@ -56,6 +56,24 @@ union!(DecisionProof {
 });
 
 impl DecisionProof {
+    /// Returns the certificate.
+    #[must_use]
+    pub fn certificate(&self) -> &DecisionCertificate {
+        match self {
+            Self::Certificate(certificate) => certificate,
+            Self::History(proof) => &proof.certificate,
+        }
+    }
+
+    /// Returns the decision that the certificate must certify: `proven` itself, or the newer decision.
+    #[must_use]
+    pub fn top<'a>(&'a self, proven: &'a Decision) -> &'a Decision {
+        match self {
+            Self::Certificate(_) => proven,
+            Self::History(proof) => &proof.decision,
+        }
+    }
+
     /// Checks the rules that need only the proof.
     pub fn check_shape(&self) -> Result<(), Refusal> {
         match self {

@@ -37,11 +37,13 @@ impl Refusal {
 }
 
 /// Returns a refusal if the condition is false.
-pub(crate) fn ensure(
-    condition: bool,
-    code: Code,
-    note: impl FnOnce() -> Cow<'static, str>,
-) -> Result<(), Refusal> {
+#[inline]
+pub fn ensure(condition: bool, code: Code, note: &'static str) -> Result<(), Refusal> {
+    if condition { Ok(()) } else { Err(Refusal::new(code, note)) }
+}
+
+/// Works like [`ensure`], and builds the note only for a refusal.
+pub fn ensure_with(condition: bool, code: Code, note: impl FnOnce() -> String) -> Result<(), Refusal> {
     if condition { Ok(()) } else { Err(Refusal::new(code, note())) }
 }
 

@@ -16,7 +16,7 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::consensus::{BatchRef, Decision, DecisionCertificate, EpochChange, Header, LogState, Proposal};
 use crate::limits::{BLOCK_BATCHES_MAX, STATE_RANGE_LEAVES_MAX};
-use crate::merkle::{Frontier, root_of};
+use crate::merkle::Frontier;
 use crate::refusal::ensure;
 use crate::scope::SCOPE_BYTES_MAX;
 use crate::state_proof::{LAST_HASH, StateKey, StateValue, next_hash};
@@ -176,16 +176,6 @@ pub struct TileSpan {
     pub count: u64,
 }
 
-impl TileSpan {
-    /// Computes the tile from all leaf hashes of a log.
-    #[must_use]
-    pub fn of_leaves(&self, leaves: &[Digest]) -> Vec<Digest> {
-        let size = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
-        let subtrees = leaves.chunks_exact(size(TILE.saturating_pow(self.level.into())));
-        subtrees.skip(size(self.first)).take(size(self.count)).map(root_of).collect()
-    }
-}
-
 impl TiledLog {
     fn state(self, decision: &Decision) -> LogState {
         match self {
@@ -264,9 +254,9 @@ impl SnapshotHead {
     fn check_tiles(&self, log: TiledLog) -> Result<(), Refusal> {
         let sizes = self.hashes(log).iter().map(|tile| tile.len() as u64);
         let complete = sizes.eq(log.spans(&self.decision).iter().map(|span| span.count));
-        ensure(complete, Code::SnapshotFalse, || "the tiles do not match the size of their log".into())?;
+        ensure(complete, Code::SnapshotFalse, "the tiles do not match the size of their log")?;
         let rooted = self.frontier(log).is_some_and(|edge| edge.root() == log.state(&self.decision).root);
-        ensure(rooted, Code::SnapshotFalse, || "the open tiles lead to a different root".into())
+        ensure(rooted, Code::SnapshotFalse, "the open tiles lead to a different root")
     }
 
     fn check_shape(&self) -> Result<(), Refusal> {
@@ -292,9 +282,9 @@ pub struct PastBlock {
 impl PastBlock {
     fn check_shape(&self) -> Result<(), Refusal> {
         let named = self.header.id() == self.decision.block && self.header.view == self.decision.view;
-        ensure(named, Code::SnapshotFalse, || "a header does not match its decision".into())?;
+        ensure(named, Code::SnapshotFalse, "a header does not match its decision")?;
         let ordered = Proposal::payload_root(&self.batches) == self.header.payload_root;
-        ensure(ordered, Code::SnapshotFalse, || "the batches of a block do not match its header".into())
+        ensure(ordered, Code::SnapshotFalse, "the batches of a block do not match its header")
     }
 }
 
@@ -327,7 +317,7 @@ impl Wire for SnapshotRequest {
             Self::Blocks(blocks) => Height::ZERO < blocks.oldest && blocks.oldest <= blocks.newest,
             Self::Part(part) => part.from <= part.to,
         };
-        ensure(valid, Code::WireMalformed, || "the requested range is invalid".into())
+        ensure(valid, Code::WireMalformed, "the requested range is invalid")
     }
 }
 

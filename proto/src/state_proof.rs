@@ -22,7 +22,7 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::hash::sha256;
 use crate::limits::{STATE_KEY_BYTES_MAX, STATE_PROOF_STEPS_MAX, STATE_VALUE_BYTES_MAX};
-use crate::refusal::ensure;
+use crate::refusal::{ensure, ensure_with};
 use crate::scope::{SCOPE_BYTES_MAX, tenant_of};
 use crate::wire::{Blob, List, Wire, check_format};
 use crate::{Code, Digest, Height, Refusal};
@@ -237,9 +237,8 @@ impl StateProof {
         let key = self.key.as_slice();
         let value = self.value.as_ref().map(Blob::as_slice);
         let rows = climb(key, value, self.neighbour.as_ref(), &self.siblings)?;
-        ensure(rows == self.subtree.rows().0, Code::StateProofRoot, || {
-            "the path does not lead to the root of the key's subtree".into()
-        })?;
+        let is_rooted = rows == self.subtree.rows().0;
+        ensure(is_rooted, Code::StateProofRoot, "the path does not lead to the root of the key's subtree")?;
         self.subtree.root(subtree_of(key).unwrap_or_default())
     }
 }
@@ -256,7 +255,7 @@ impl Wire for StateProof {
     fn check_shape(&self) -> Result<(), Refusal> {
         check_format(Self::NAME, self.version, Self::VERSION)?;
         let has_scope = scope_of(self.key.as_slice()).is_some();
-        ensure(has_scope, Code::StateProofForm, || "the key has no scope".into())
+        ensure(has_scope, Code::StateProofForm, "the key has no scope")
     }
 }
 
@@ -277,13 +276,14 @@ fn climb(
         (None, Some(leaf)) => {
             // The neighbour proves absence only if it is on the key's path and has a different key.
             let shared = (0..KEY_BITS).take_while(|at| bit(&leaf.key, *at) == bit(&key, *at)).count();
-            ensure(shared >= depth && leaf.key != key, Code::StateProofNeighbour, || {
-                format!("invalid neighbour: {shared} bits shared at depth {depth}").into()
+            ensure_with(shared >= depth && leaf.key != key, Code::StateProofNeighbour, || {
+                format!("invalid neighbour: {shared} bits shared at depth {depth}")
             })?;
             leaf.hash()
         }
         (None, None) => EMPTY_STATE,
     };
+
     Ok(siblings.iter().zip((0..depth).rev()).fold(end, |own, (sibling, at)| {
         if bit(&key, at) { inner_hash(sibling, &own) } else { inner_hash(&own, sibling) }
     }))

@@ -6,7 +6,7 @@
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::limits::{STATE_PROOF_STEPS_MAX, STATE_RANGE_LEAVES_MAX, STATE_RANGE_SHAPE_MAX};
-use crate::refusal::ensure;
+use crate::refusal::{ensure, ensure_with};
 use crate::state_proof::{EMPTY_STATE, StateLeaf, inner_hash};
 use crate::wire::{Blob, List, Wire, check_format};
 use crate::{Code, Digest, Height, Refusal};
@@ -55,7 +55,7 @@ impl StateRange {
         };
         let root = reader.subtree(Span::ALL)?;
         let rest = reader.shape.len().max(reader.leaves.len()).max(reader.outside.len());
-        ensure(rest == 0, Code::StateProofForm, || format!("the proof has {rest} unused elements").into())?;
+        ensure_with(rest == 0, Code::StateProofForm, || format!("the proof has {rest} unused elements"))?;
         Ok((root, reader.found))
     }
 }
@@ -69,7 +69,7 @@ impl Wire for StateRange {
 
     fn check_shape(&self) -> Result<(), Refusal> {
         check_format(Self::NAME, self.version, Self::VERSION)?;
-        ensure(self.from <= self.to, Code::StateProofForm, || "the range ends before it begins".into())
+        ensure(self.from <= self.to, Code::StateProofForm, "the range ends before it begins")
     }
 }
 
@@ -141,6 +141,7 @@ impl Reader<'_> {
         if !span.overlaps(from, to) {
             return self.outside.next().copied().ok_or_else(short);
         }
+
         match self.shape.next().copied().ok_or_else(short)? {
             StateRange::EMPTY => Ok(EMPTY_STATE),
             StateRange::LEAF => {

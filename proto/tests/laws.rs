@@ -1,7 +1,6 @@
-//! Property tests of trees, encodings and index sets.
+//! Property tests of encodings and index sets.
 
 use cybermesh_proto::consensus::{Decision, IndexSet, LogState, Outbox};
-use cybermesh_proto::merkle::{BlockTree, Frontier, Log, leaf_hash, verify_consistency, verify_inclusion};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::*;
 use proptest::prelude::*;
@@ -67,44 +66,5 @@ proptest! {
         prop_assert_eq!(members, indexes.into_iter().collect::<Vec<_>>());
         let bytes = encode_canonical(&set);
         prop_assert!(bytes.len() <= 17 && (set.is_empty() || bytes.last() != Some(&0)));
-    }
-
-    #[test]
-    fn frontier_log_and_block_tree_have_one_root(leaves in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..40), 0..80)) {
-        let (mut log, mut frontier) = (Log::default(), Frontier::default());
-        for leaf in &leaves {
-            log.append(leaf);
-            frontier.append(leaf);
-        }
-        let root = log.root(leaves.len()).unwrap();
-        prop_assert_eq!(frontier.root(), root);
-        prop_assert_eq!(BlockTree::new(leaves.iter().map(Vec::as_slice)).root(), root);
-        let again = Frontier::from_parts(frontier.size(), frontier.peaks().to_vec());
-        prop_assert_eq!(again, Some(frontier));
-    }
-
-    #[test]
-    fn proof_is_valid_only_for_its_index(size in 1_usize..200, a in any::<prop::sample::Index>(), b in any::<prop::sample::Index>()) {
-        let mut log = Log::default();
-        (0..size).for_each(|index| log.append(&index.to_le_bytes()));
-        let (index, other) = (a.index(size), b.index(size));
-        let (path, root) = (log.inclusion(index, size).unwrap(), log.root(size).unwrap());
-        let leaf = leaf_hash(&index.to_le_bytes());
-        let at = |index: usize| verify_inclusion(&leaf, index as u64, size as u64, &path, &root).is_ok();
-        prop_assert!(at(index));
-        prop_assert!(index == other || !at(other));
-        let old = b.index(size + 1);
-        let proof = log.consistency(old, size).unwrap();
-        let before = log.root(old).unwrap();
-        prop_assert!(verify_consistency((old as u64, &before), (size as u64, &root), &proof).is_ok());
-        prop_assert!(old == 0 || verify_consistency((old as u64, &leaf_hash(b"x")), (size as u64, &root), &proof).is_err());
-    }
-
-    #[test]
-    fn arbitrary_sizes_are_refused_without_panic(index in any::<u64>(), size in any::<u64>(), steps in 0_usize..70) {
-        let path = vec![Digest::ZERO; steps];
-        prop_assert!(verify_inclusion(&Digest::ZERO, index, size, &path, &Digest::ZERO).is_err());
-        let state = (index, &Digest::ZERO);
-        prop_assert!(verify_consistency(state, (size, &leaf_hash(b"")), &path).is_err());
     }
 }

@@ -103,7 +103,7 @@ impl Bench {
         let tree = Tree::default().update(&writes, |_| Digest::ZERO).unwrap();
         test_chain.parent.state_root = tree.tree.root();
         let block = test_chain.trusted.genesis().first_header().id();
-        let first = InitialState { writes: &writes, tree: &tree, block, quarantines: &[], due: None };
+        let first = InitialState { writes: &writes, tree: &tree, block };
         let owner = Owner { chain: test_chain.chain.id, instance: InstanceId([1; 16]) };
         let path = directory.path().join("state");
         StateStore::create(&path, &owner, &MemoryBudget::default(), &first).unwrap();

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::db::{self, DbSpec};
-use crate::error::StateError;
+use crate::error::{Result, StateError};
 use crate::family::{DEFAULT, Family};
 use crate::{payload, store};
 
@@ -32,7 +32,7 @@ impl Store {
     }
 
     /// Refuses a store of another format, without opening it. A missing store passes.
-    pub fn check_format(self, path: &Path) -> Result<(), StateError> {
+    pub fn check_format(self, path: &Path) -> Result<()> {
         match db::check_exists(self.spec(), path) {
             Err(StateError::Missing { .. }) => Ok(()),
             checked => checked,

@@ -26,7 +26,7 @@ use rocksdb::{
 };
 
 use crate::counter::Counter;
-use crate::error::{StateError, is_out_of_space};
+use crate::error::{Result, StateError, is_out_of_space};
 use crate::expiry::{Expiry, Floors};
 use crate::failpoints::{self, Failpoint, SyncKind};
 use crate::family::{self, AccessPattern, Family, MemoryBudget};
@@ -55,7 +55,7 @@ pub type WaitForSpace = Box<dyn Fn() -> bool + Send + Sync>;
 impl DbSpec {
     fn descriptor(&self, family: &Family, memory: &MemoryBudget, expired: &Floors) -> ColumnFamilyDescriptor {
         let mut options = family::options(family, memory);
-        if let Some(expiry) = self.expiring.iter().find(|Expiry(one, ..)| one == family) {
+        if let Some(expiry) = self.expiring.iter().find(|Expiry(own, ..)| own == family) {
             expiry.configure(&mut options, expired.clone());
         }
         ColumnFamilyDescriptor::new(family.name, options)
@@ -106,22 +106,25 @@ impl Db {
         path: &Path,
         memory: &MemoryBudget,
         first: impl FnOnce(&mut Batch<'_>),
-    ) -> Result<(), StateError> {
+    ) -> Result<()> {
         let to_error = |cause: std::io::Error| StateError::disk(spec.name, "create the database", cause);
         let staging = path.with_added_extension("unfinished");
         if path.exists() {
             return Err(StateError::disk(spec.name, "create the database", "the path already exists"));
         }
+
         if staging.exists() {
             fs::remove_dir_all(&staging).map_err(to_error)?;
         }
         fs::create_dir_all(&staging).map_err(to_error)?;
         // RocksDB syncs the directory afterwards.
         format::FIRST.write(&staging).map_err(to_error)?;
+
         let db = Self::open(spec, &staging, memory, Access::Create)?;
         let mut batch = db.batch();
         first(&mut batch);
         db.write(batch)?;
+
         db.inner.cancel_all_background_work(true);
         drop(db);
         fs::rename(&staging, path).map_err(to_error)?;
@@ -129,26 +132,24 @@ impl Db {
     }
 
     /// Opens a database.
-    pub(crate) fn open(
-        spec: DbSpec,
-        path: &Path,
-        memory: &MemoryBudget,
-        access: Access,
-    ) -> Result<Self, StateError> {
+    pub(crate) fn open(spec: DbSpec, path: &Path, memory: &MemoryBudget, access: Access) -> Result<Self> {
         let is_new = access == Access::Create;
         if !is_new {
             check_exists(spec, path)?;
         }
+
         let to_error = |cause: rocksdb::Error| StateError::disk(spec.name, "open the database", cause);
         let mut options = family::database(memory).map_err(to_error)?;
         options.create_if_missing(is_new);
         options.create_missing_column_families(is_new);
+
         let expired = Floors::default();
-        let families = spec.families.iter().map(|one| spec.descriptor(one, memory, &expired));
+        let families = spec.families.iter().map(|own| spec.descriptor(own, memory, &expired));
         let inner = match access {
             Access::ReadOnly => DB::open_cf_descriptors_read_only(&options, path, families, false),
             Access::ReadWrite | Access::Create => DB::open_cf_descriptors(&options, path, families),
         };
+
         Ok(Self {
             spec,
             inner: inner.map_err(to_error)?,
@@ -160,7 +161,7 @@ impl Db {
     }
 
     /// Returns [`StateError::Poisoned`] if an earlier write failed.
-    pub(crate) fn check_not_poisoned(&self) -> Result<(), StateError> {
+    pub(crate) fn check_not_poisoned(&self) -> Result<()> {
         match self.poison.get() {
             None => Ok(()),
             Some(cause) => Err(StateError::Poisoned { store: self.spec.name, cause: cause.clone() }),
@@ -173,7 +174,7 @@ impl Db {
     }
 
     /// Runs a call that writes, and repeats it while the disk is full. Any other failure poisons the database.
-    fn persist(&self, write: impl Fn() -> Result<(), rocksdb::Error>) -> Result<(), StateError> {
+    fn persist(&self, write: impl Fn() -> Result<(), rocksdb::Error>) -> Result<()> {
         while let Err(cause) = write() {
             if !is_out_of_space(cause.as_ref()) {
                 return Err(self.poisoned(cause));
@@ -190,7 +191,7 @@ impl Db {
         StateError::Poisoned { store: self.spec.name, cause }
     }
 
-    fn handle(&self, name: &'static str) -> Result<&ColumnFamily, StateError> {
+    fn handle(&self, name: &'static str) -> Result<&ColumnFamily> {
         let missing = || StateError::disk(self.spec.name, "find a column family", name);
         self.inner.cf_handle(name).ok_or_else(missing)
     }
@@ -204,16 +205,18 @@ impl Db {
     }
 
     /// Writes the batch atomically and returns after it is synced to disk.
-    pub(crate) fn write(&self, batch: Batch<'_>) -> Result<(), StateError> {
+    pub(crate) fn write(&self, batch: Batch<'_>) -> Result<()> {
         self.check_not_poisoned()?;
         if let Some(name) = batch.missing {
             return Err(StateError::disk(self.spec.name, "find a column family", name));
         }
+
         failpoints::hit(self.spec.before);
         let mut options = WriteOptions::default();
         options.set_sync(failpoints::sync_enabled(self.spec.sync));
         // The bindings consume a batch, so each attempt needs a copy.
         self.persist(|| self.inner.write_opt(WriteBatch::from_data(batch.inner.data()), &options))?;
+
         Counter::Keys.add(batch.len());
         Counter::Bytes.add(batch.size_in_bytes());
         Counter::Syncs.add(1);
@@ -222,7 +225,7 @@ impl Db {
     }
 
     /// Returns the value of `key`, after verifying its checksum.
-    pub(crate) fn get(&self, family: &Family, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
+    pub(crate) fn get(&self, family: &Family, key: &[u8]) -> Result<Option<Vec<u8>>> {
         self.get_with(family, key, |value| Ok(value.to_vec()))
     }
 
@@ -231,8 +234,8 @@ impl Db {
         &self,
         family: &Family,
         key: &[u8],
-        decode: impl FnOnce(&[u8]) -> Result<T, StateError>,
-    ) -> Result<Option<T>, StateError> {
+        decode: impl FnOnce(&[u8]) -> Result<T>,
+    ) -> Result<Option<T>> {
         self.get_opt(family, key, &ReadOptions::default(), decode)
     }
 
@@ -241,8 +244,8 @@ impl Db {
         family: &Family,
         key: &[u8],
         options: &ReadOptions,
-        decode: impl FnOnce(&[u8]) -> Result<T, StateError>,
-    ) -> Result<Option<T>, StateError> {
+        decode: impl FnOnce(&[u8]) -> Result<T>,
+    ) -> Result<Option<T>> {
         self.check_not_poisoned()?;
         let handle = self.handle(family.name)?;
         Counter::Reads.add(1);
@@ -252,7 +255,7 @@ impl Db {
     }
 
     /// Returns the value of `key`, and treats a missing row as corruption.
-    pub(crate) fn get_required(&self, family: &Family, key: &[u8]) -> Result<Vec<u8>, StateError> {
+    pub(crate) fn get_required(&self, family: &Family, key: &[u8]) -> Result<Vec<u8>> {
         self.get(family, key)?.ok_or_else(|| family.damaged(key, "missing row"))
     }
 
@@ -262,22 +265,17 @@ impl Db {
         family: &Family,
         from: &[u8],
         below: &[u8],
-    ) -> Result<impl Iterator<Item = Result<Row, StateError>> + '_, StateError> {
+    ) -> Result<impl Iterator<Item = Result<Row>> + '_> {
         self.iterate(family, from, below, Direction::Forward)
     }
 
     /// Returns the last row with `from <= key < below`.
-    pub(crate) fn last(&self, family: &Family, from: &[u8], below: &[u8]) -> Result<Option<Row>, StateError> {
+    pub(crate) fn last(&self, family: &Family, from: &[u8], below: &[u8]) -> Result<Option<Row>> {
         self.iterate(family, from, below, Direction::Reverse)?.next().transpose()
     }
 
     /// Returns the first row with `from <= key < below`.
-    pub(crate) fn first(
-        &self,
-        family: &Family,
-        from: &[u8],
-        below: &[u8],
-    ) -> Result<Option<Row>, StateError> {
+    pub(crate) fn first(&self, family: &Family, from: &[u8], below: &[u8]) -> Result<Option<Row>> {
         self.iterate(family, from, below, Direction::Forward)?.next().transpose()
     }
 
@@ -287,9 +285,10 @@ impl Db {
         from: &[u8],
         below: &[u8],
         order: Direction,
-    ) -> Result<impl Iterator<Item = Result<Row, StateError>> + '_, StateError> {
+    ) -> Result<impl Iterator<Item = Result<Row>> + '_> {
         self.check_not_poisoned()?;
         let handle = self.handle(family.name)?;
+
         let below = below.max(from);
         let mut options = ReadOptions::default();
         options.set_iterate_lower_bound(from);
@@ -304,6 +303,7 @@ impl Db {
             }
             _ => options.set_total_order_seek(true),
         }
+
         let mode = match order {
             Direction::Forward => IteratorMode::From(from, Direction::Forward),
             Direction::Reverse => IteratorMode::End,
@@ -375,7 +375,7 @@ impl<'a> Batch<'a> {
     }
 }
 
-fn verify_row<'a>(family: &Family, key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], StateError> {
+fn verify_row<'a>(family: &Family, key: &[u8], stored: &'a [u8]) -> Result<&'a [u8]> {
     checksum::verify(family.name, key, stored)
         .ok_or_else(|| family.damaged(key, crate::error::CHECKSUM_MISMATCH))
 }

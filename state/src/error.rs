@@ -108,6 +108,9 @@ pub enum StateError {
     Tree(String),
 }
 
+/// The result of a store operation.
+pub(crate) type Result<T, E = StateError> = std::result::Result<T, E>;
+
 impl StateError {
     /// Returns whether the error threatens durability or integrity. In that case the node aborts
     /// ([`end_process`]) or refuses to start.
@@ -191,7 +194,7 @@ pub(crate) fn ensure_equal<T: PartialEq + std::fmt::Debug>(
     what: &'static str,
     expected: &T,
     found: &T,
-) -> Result<(), StateError> {
+) -> Result<()> {
     if expected == found {
         return Ok(());
     }
@@ -199,7 +202,7 @@ pub(crate) fn ensure_equal<T: PartialEq + std::fmt::Debug>(
 }
 
 /// Returns [`StateError::TooLarge`] if `size` exceeds `limit`.
-pub(crate) const fn ensure_within(what: &'static str, size: usize, limit: usize) -> Result<(), StateError> {
+pub(crate) const fn ensure_within(what: &'static str, size: usize, limit: usize) -> Result<()> {
     if size <= limit { Ok(()) } else { Err(StateError::TooLarge { what, size, limit }) }
 }
 

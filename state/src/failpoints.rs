@@ -6,70 +6,46 @@
 //! - `CYBERMESH_FAILPOINT=<point>:<n>` aborts the process when it hits that failpoint for the n-th time.
 //! - `CYBERMESH_SKIP_SYNC=<kind>` skips one kind of sync, to show that the crash tests detect the omission.
 
-/// A point in the code just before or after a write becomes durable.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[repr(u8)]
-pub enum Failpoint {
-    /// The payload store is about to write a batch.
-    PayloadBefore = 0,
-    /// The payload store has synced a batch.
-    PayloadAfter = 1,
-    /// The state store is about to write a batch.
-    StateBefore = 2,
-    /// The state store has synced a batch.
-    StateAfter = 3,
-    /// The safety record is about to be written.
-    RecordBefore = 4,
-    /// The safety record is written but not synced.
-    RecordWritten = 5,
-    /// The safety record is synced.
-    RecordSynced = 6,
-    /// The record's directory is synced, and the first-boot marker is not yet removed.
-    DirectorySynced = 7,
-    /// The first-boot marker is removed, but the removal is not synced.
-    MarkerRemoved = 8,
-    /// Pruning has written one of its batches.
-    Pruning = 9,
-    /// A range of rows has expired, but its files still exist.
-    RangeDropped = 10,
-    /// An import has written one part of a snapshot.
-    ImportPart = 11,
-    /// An import has built its store, but has not marked it as ready.
-    ImportBuilt = 12,
-    /// An import has marked its store as ready.
-    ImportReady = 13,
-    /// The old state store has left its place, and the imported store has not taken it.
-    ImportMovedAside = 14,
-    /// The imported store is in its place, and the old store is not yet deleted.
-    ImportInstalled = 15,
-    /// After a table file of the index is written, and before RocksDB has it.
-    IndexWritten = 16,
-    /// After RocksDB has a table file of the index, and before the mark that says so.
-    IndexIngested = 17,
-}
-
-impl Failpoint {
-    /// All failpoints in numeric order.
-    pub const ALL: [Self; 18] = [
-        Self::PayloadBefore,
-        Self::PayloadAfter,
-        Self::StateBefore,
-        Self::StateAfter,
-        Self::RecordBefore,
-        Self::RecordWritten,
-        Self::RecordSynced,
-        Self::DirectorySynced,
-        Self::MarkerRemoved,
-        Self::Pruning,
-        Self::RangeDropped,
-        Self::ImportPart,
-        Self::ImportBuilt,
-        Self::ImportReady,
-        Self::ImportMovedAside,
-        Self::ImportInstalled,
-        Self::IndexWritten,
-        Self::IndexIngested,
-    ];
+cybermesh_proto::numbered! {
+    /// A point in the code just before or after a write becomes durable.
+    Failpoint {
+        /// The payload store is about to write a batch.
+        PayloadBefore = 0 "payload before",
+        /// The payload store has synced a batch.
+        PayloadAfter = 1 "payload after",
+        /// The state store is about to write a batch.
+        StateBefore = 2 "state before",
+        /// The state store has synced a batch.
+        StateAfter = 3 "state after",
+        /// The safety record is about to be written.
+        RecordBefore = 4 "record before",
+        /// The safety record is written but not synced.
+        RecordWritten = 5 "record written",
+        /// The safety record is synced.
+        RecordSynced = 6 "record synced",
+        /// The record's directory is synced, and the first-boot marker is not yet removed.
+        DirectorySynced = 7 "directory synced",
+        /// The first-boot marker is removed, but the removal is not synced.
+        MarkerRemoved = 8 "marker removed",
+        /// Pruning has written one of its batches.
+        Pruning = 9 "pruning",
+        /// A range of rows has expired, but its files still exist.
+        RangeDropped = 10 "range dropped",
+        /// An import has written one part of a snapshot.
+        ImportPart = 11 "import part",
+        /// An import has built its store, but has not marked it as ready.
+        ImportBuilt = 12 "import built",
+        /// An import has marked its store as ready.
+        ImportReady = 13 "import ready",
+        /// The old state store has left its place, and the imported store has not taken it.
+        ImportMovedAside = 14 "import moved aside",
+        /// The imported store is in its place, and the old store is not yet deleted.
+        ImportInstalled = 15 "import installed",
+        /// After a table file of the index is written, and before RocksDB has it.
+        IndexWritten = 16 "index written",
+        /// After RocksDB has a table file of the index, and before the mark that says so.
+        IndexIngested = 17 "index ingested",
+    }
 }
 
 /// A kind of sync that a test can skip.

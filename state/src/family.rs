@@ -126,11 +126,13 @@ pub(crate) fn database(memory: &MemoryBudget) -> Result<Options, rocksdb::Error>
     // writes.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     options.set_track_and_verify_wals_in_manifest(true);
+
     // Rarely written families would otherwise pin old write-ahead logs.
     options.set_max_total_wal_size(memory.buffer_bytes as u64);
     options.set_recycle_log_file_num(0);
     options.set_unordered_write(false);
     options.set_enable_pipelined_write(false);
+
     options.set_max_open_files(OPEN_FILES_MAX);
     // By default, each opening starts 15 threads for each family, although it loads only a few files.
     options.set_max_file_opening_threads(1);
@@ -140,6 +142,7 @@ pub(crate) fn database(memory: &MemoryBudget) -> Result<Options, rocksdb::Error>
     options.set_log_level(LogLevel::Warn);
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
+
     options.set_max_background_jobs(2);
     // Incremental syncs of table files avoid a burst of I/O that would delay the sync of a commit.
     options.set_bytes_per_sync(1024 * 1024);
@@ -174,6 +177,7 @@ pub(crate) fn options(family: &Family, memory: &MemoryBudget) -> Options {
     table.set_partition_filters(true);
     table.set_metadata_block_size(SCATTERED_BLOCK_BYTES);
     table.set_pin_top_level_index_and_filter(true);
+
     let mut options = Options::default();
     options.set_compression_type(DBCompressionType::None);
     match family.shape {
@@ -200,6 +204,7 @@ pub(crate) fn options(family: &Family, memory: &MemoryBudget) -> Options {
             options.set_prefix_extractor(SliceTransform::create_fixed_prefix(shared));
         }
     }
+
     if family.shape == AccessPattern::Rewritten {
         merge_in_runs(&mut options);
     } else {
@@ -207,6 +212,7 @@ pub(crate) fn options(family: &Family, memory: &MemoryBudget) -> Options {
         // old marks would trigger that at almost every flush, and each time rewrite all rows.
         options.add_compact_on_deletion_collector_factory(4096, 2048, 0.5);
     }
+
     options.set_block_based_table_factory(&table);
     options.set_write_buffer_size(memory.buffer_bytes);
     options.set_max_write_buffer_number(MEMTABLES_MAX);

@@ -5,9 +5,9 @@
 
 use cybermesh_proto::ChainId;
 
-use crate::error::{StateError, ensure_equal};
+use crate::error::{Result, ensure_equal};
 
-/// The random ID of an installation, chosen once by `init`.
+/// The random ID of an installation, chosen once by `cluster init`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct InstanceId(pub [u8; 16]);
 
@@ -27,7 +27,7 @@ impl Owner {
     }
 
     /// Returns an error unless `found` encodes this owner.
-    pub(crate) fn check(self, what: &'static str, found: &[u8]) -> Result<(), StateError> {
+    pub(crate) fn check(self, what: &'static str, found: &[u8]) -> Result<()> {
         ensure_equal(what, &hex::encode(self.to_bytes()), &hex::encode(found))
     }
 }

@@ -27,7 +27,7 @@ use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
 
 use crate::bytes::number_from;
 use crate::db::{Access, Batch, Db, DbSpec, WaitForSpace};
-use crate::error::{StateError, ensure_within};
+use crate::error::{Result, StateError, ensure_within};
 use crate::expiry::{Expiry, Floor, HeightAt};
 use crate::failpoints::{Failpoint, SyncKind};
 use crate::family::{AccessPattern, DEFAULT, Family, MemoryBudget};
@@ -117,22 +117,22 @@ impl PayloadStore {
     }
 
     /// Creates an empty store. The call fails if `path` exists.
-    pub fn create(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<(), StateError> {
+    pub fn create(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<()> {
         Db::create(SPEC, path, memory, |batch| batch.put(&MARKS, OWNER_KEY, &owner.to_bytes()))
     }
 
     /// Opens the store and checks that it belongs to `owner`.
-    pub fn open(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<Self, StateError> {
+    pub fn open(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<Self> {
         Self::from_db(Db::open(SPEC, path, memory, Access::ReadWrite)?, owner)
     }
 
     /// Checks that the store would open, without modifying it. No other process may write to the store
     /// meanwhile.
-    pub fn check(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<(), StateError> {
+    pub fn check(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<()> {
         Self::from_db(Db::open(SPEC, path, memory, Access::ReadOnly)?, owner).map(drop)
     }
 
-    fn from_db(db: Db, owner: &Owner) -> Result<Self, StateError> {
+    fn from_db(db: Db, owner: &Owner) -> Result<Self> {
         owner.check("the owner of the payload store", &db.get_required(&MARKS, OWNER_KEY)?)?;
         Ok(Self { db, write_lock: Mutex::default(), deferred: Mutex::default() })
     }
@@ -143,7 +143,7 @@ impl PayloadStore {
     }
 
     /// Returns the size of all memtables in bytes.
-    pub fn memtable_bytes(&self) -> Result<u64, StateError> {
+    pub fn memtable_bytes(&self) -> Result<u64> {
         self.db.memtable_bytes()
     }
 
@@ -165,9 +165,14 @@ impl PayloadStore {
         self.deferred.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn lock_writes(&self) -> MutexGuard<'_, Place> {
+        self.write_lock.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Writes all payloads and the held certificates atomically, and returns after they are synced to disk.
-    pub fn put(&self, payloads: &[Payload<'_>]) -> Result<(), StateError> {
-        let mut newest = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn put(&self, payloads: &[Payload<'_>]) -> Result<()> {
+        let mut newest = self.lock_writes();
+
         let mut batch = self.db.batch();
         let deferred = self.deferred().clone();
         let certificates = deferred.iter().map(|(height, bytes)| Payload::Certificate(*height, bytes));
@@ -191,6 +196,7 @@ impl PayloadStore {
             }
             ensure_within("total size of a payload write", batch.size_in_bytes(), PUT_BYTES_MAX)?;
         }
+
         if batch.len() == 0 {
             return self.db.check_not_poisoned();
         }
@@ -206,11 +212,12 @@ impl PayloadStore {
         place: Place,
         id: &Digest,
         bytes: &[u8],
-    ) -> Result<(), StateError> {
+    ) -> Result<()> {
         ensure_within(kind.family.name, bytes.len(), kind.limit)?;
         if place.height < self.db.expired.get(kind.floor) || self.place(kind, id)?.is_some() {
             return Ok(());
         }
+
         let key = place.key(id);
         if kind.family == BATCHES {
             chunks::put(batch, &key, bytes);
@@ -223,7 +230,7 @@ impl PayloadStore {
     }
 
     /// Returns the place of a stored body.
-    fn place(&self, kind: BodyKind, id: &Digest) -> Result<Option<Place>, StateError> {
+    fn place(&self, kind: BodyKind, id: &Digest) -> Result<Option<Place>> {
         let key = index_key(kind, id);
         let invalid = || HEIGHTS.damaged(&key, "invalid height");
         self.db.get_with(&HEIGHTS, &key, |found| Place::from_bytes(found).ok_or_else(invalid))
@@ -231,14 +238,14 @@ impl PayloadStore {
 
     /// Runs a read. A concurrent drop between the index read and the body read looks like corruption, so a
     /// failed read is retried under the write lock.
-    fn retrying<T>(&self, read: impl Fn() -> Result<T, StateError>) -> Result<T, StateError> {
+    fn retrying<T>(&self, read: impl Fn() -> Result<T>) -> Result<T> {
         read().or_else(|_| {
-            let _guard = self.write_lock.lock().unwrap_or_else(PoisonError::into_inner);
+            let _guard = self.lock_writes();
             read()
         })
     }
 
-    fn read(&self, kind: BodyKind, id: &Digest) -> Result<Option<Vec<u8>>, StateError> {
+    fn read(&self, kind: BodyKind, id: &Digest) -> Result<Option<Vec<u8>>> {
         let Some(place) = self.place(kind, id)? else {
             return Ok(None);
         };
@@ -253,13 +260,13 @@ impl PayloadStore {
     }
 
     /// Returns the encoded batch, if it is stored.
-    pub fn batch(&self, id: &BatchId) -> Result<Option<Vec<u8>>, StateError> {
+    pub fn batch(&self, id: &BatchId) -> Result<Option<Vec<u8>>> {
         self.retrying(|| self.read(BATCH_KIND, &id.0))
     }
 
     /// Reads the item that contains a transaction of a batch, without loading the whole batch. The result also has the
     /// index of the transaction in that item. Returns `None` if the batch is not stored or has no such transaction.
-    pub fn item(&self, batch: &BatchId, index: u32) -> Result<Option<(Item, usize)>, StateError> {
+    pub fn item(&self, batch: &BatchId, index: u32) -> Result<Option<(Item, usize)>> {
         self.retrying(|| {
             let Some(place) = self.place(BATCH_KIND, &batch.0)? else { return Ok(None) };
             chunks::item(&self.db, &place.key(&batch.0), index)
@@ -267,29 +274,29 @@ impl PayloadStore {
     }
 
     /// Returns the IDs of the batches whose registry height is in `first..=last`.
-    pub fn batches_between(&self, first: Height, last: Height) -> Result<Vec<BatchId>, StateError> {
+    pub fn batches_between(&self, first: Height, last: Height) -> Result<Vec<BatchId>> {
         let [from, below] = [first, last.next()].map(|height| list_key(BATCH_KIND, height, &Digest::ZERO));
         self.db.scan(&BODIES, &from, &below)?.map(|row| listed_id(&row?.0).map(BatchId)).collect()
     }
 
     /// Returns whether a batch is stored, without reading its body.
-    pub fn contains_batch(&self, id: &BatchId) -> Result<bool, StateError> {
+    pub fn contains_batch(&self, id: &BatchId) -> Result<bool> {
         Ok(self.place(BATCH_KIND, &id.0)?.is_some())
     }
 
     /// Returns whether a block is stored, without reading its body.
-    pub fn contains_block(&self, id: &BlockId) -> Result<bool, StateError> {
+    pub fn contains_block(&self, id: &BlockId) -> Result<bool> {
         Ok(self.place(BLOCK_KIND, &id.0)?.is_some())
     }
 
     /// Returns the encoded block, if it is stored.
-    pub fn block(&self, id: &BlockId) -> Result<Option<Vec<u8>>, StateError> {
+    pub fn block(&self, id: &BlockId) -> Result<Option<Vec<u8>>> {
         self.retrying(|| self.read(BLOCK_KIND, &id.0))
     }
 
     /// Returns the first decision certificate at or above `height`. A later certificate also proves `height`,
     /// through the history root.
-    pub fn certificate_from(&self, height: Height) -> Result<Option<(Height, Vec<u8>)>, StateError> {
+    pub fn certificate_from(&self, height: Height) -> Result<Option<(Height, Vec<u8>)>> {
         let height = height.max(self.db.expired.get(Floor::Blocks));
         // A put moves certificates from memory to disk, so this order misses none.
         let deferred = self.deferred().range(height..).next().map(|(at, bytes)| (*at, bytes.to_vec()));
@@ -298,48 +305,49 @@ impl PayloadStore {
     }
 
     /// Returns the newest decision certificate at or below `height`.
-    pub fn certificate_to(&self, height: Height) -> Result<Option<(Height, Vec<u8>)>, StateError> {
+    pub fn certificate_to(&self, height: Height) -> Result<Option<(Height, Vec<u8>)>> {
         let deferred = self.deferred().range(..=height).next_back().map(|(at, bytes)| (*at, bytes.to_vec()));
         Ok(self.synced_certificate_to(height)?.into_iter().chain(deferred).max_by_key(|(at, _)| *at))
     }
 
     /// Returns the newest decision certificate at or below `height` that survives a crash.
-    pub fn synced_certificate_to(&self, height: Height) -> Result<Option<(Height, Vec<u8>)>, StateError> {
+    pub fn synced_certificate_to(&self, height: Height) -> Result<Option<(Height, Vec<u8>)>> {
         let oldest = number_key(self.db.expired.get(Floor::Blocks).get());
         parse_certificate(self.db.last(&CERTIFICATES, &oldest, &number_key(height.next().get()))?)
     }
 
     /// Returns the encoded epoch change that ends `epoch`.
-    pub fn epoch_change(&self, epoch: Epoch) -> Result<Option<Vec<u8>>, StateError> {
+    pub fn epoch_change(&self, epoch: Epoch) -> Result<Option<Vec<u8>>> {
         self.db.get(&EPOCH_CHANGES, &number_key(epoch.get()))
     }
 
     /// Returns the size of the memtables and the current table files in bytes.
-    pub fn stored_bytes(&self) -> Result<u64, StateError> {
+    pub fn stored_bytes(&self) -> Result<u64> {
         self.db.stored_bytes()
     }
 
     /// Merges some runs of small table files. Regular calls keep the number of files proportional to the data.
-    pub fn merge_small_files(&self) -> Result<(), StateError> {
+    pub fn merge_small_files(&self) -> Result<()> {
         self.db.merge_small_files()
     }
 
     /// Returns the size of each family's table files in bytes.
-    pub fn table_bytes(&self) -> Result<Vec<(&'static str, u64)>, StateError> {
+    pub fn table_bytes(&self) -> Result<Vec<(&'static str, u64)>> {
         self.db.table_bytes()
     }
 
     /// Reclaims the disk space of dropped data. The call is slow.
-    pub fn compact(&self) -> Result<(), StateError> {
+    pub fn compact(&self) -> Result<()> {
         self.db.compact()
     }
 
     /// Checks for the [scrub](crate::scrub) the body that a row of `bodies` lists, and returns its size. Decoding
     /// a body compares its content with the hashes in its header.
-    pub(crate) fn scrub_row(&self, family: &Family, key: &[u8]) -> Result<usize, StateError> {
+    pub(crate) fn scrub_row(&self, family: &Family, key: &[u8]) -> Result<usize> {
         if *family != BODIES {
             return Ok(0);
         }
+
         let is_batch = key.get(1) == Some(&BATCH_KIND.number);
         let kind = if is_batch { BATCH_KIND } else { BLOCK_KIND };
         let id = listed_id(key)?;
@@ -350,6 +358,7 @@ impl PayloadStore {
             body => Ok(body),
         })?;
         let Some(body) = body else { return Ok(0) };
+
         let found = if is_batch {
             decode_canonical::<BatchMessage>(&body).map(|batch| batch.header.id().0)
         } else {
@@ -373,7 +382,7 @@ fn list_key(kind: BodyKind, height: Height, id: &Digest) -> Vec<u8> {
 }
 
 /// Decodes the ID at the end of a [`list_key`].
-fn listed_id(key: &[u8]) -> Result<Digest, StateError> {
+fn listed_id(key: &[u8]) -> Result<Digest> {
     let id = key.last_chunk().ok_or_else(|| BODIES.damaged(key, "invalid ID"))?;
     Ok(Digest::new(*id))
 }
@@ -383,7 +392,7 @@ fn number_key(number: u64) -> Vec<u8> {
     [&[KEY_VERSION], number.to_be_bytes().as_slice()].concat()
 }
 
-fn parse_certificate(row: Option<(Vec<u8>, Vec<u8>)>) -> Result<Option<(Height, Vec<u8>)>, StateError> {
+fn parse_certificate(row: Option<(Vec<u8>, Vec<u8>)>) -> Result<Option<(Height, Vec<u8>)>> {
     let Some((key, bytes)) = row else {
         return Ok(None);
     };

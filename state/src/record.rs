@@ -22,7 +22,7 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::error::{StateError, ensure_within};
+use crate::error::{Result, StateError, ensure_within};
 use crate::failpoints::{self, Failpoint, SyncKind};
 use crate::owner::Owner;
 use crate::{checksum, directory};
@@ -59,17 +59,17 @@ pub struct RecordFile {
 impl RecordFile {
     /// Creates the first-boot marker and then the owner file. An interrupted call leaves no owner file and
     /// can be repeated. The call fails if the directory already has an owner file or a record.
-    pub fn create(directory: &Path, owner: &Owner) -> Result<(), StateError> {
+    pub fn create(directory: &Path, owner: &Owner) -> Result<()> {
         Self::initialize(directory, owner, true)
     }
 
     /// Recreates the directory after the safety record was lost. The node may have signed statements before,
     /// so this function writes no first-boot marker and removes an existing one.
-    pub fn create_after_loss(directory: &Path, owner: &Owner) -> Result<(), StateError> {
+    pub fn create_after_loss(directory: &Path, owner: &Owner) -> Result<()> {
         Self::initialize(directory, owner, false)
     }
 
-    fn initialize(directory: &Path, owner: &Owner, first_boot: bool) -> Result<(), StateError> {
+    fn initialize(directory: &Path, owner: &Owner, first_boot: bool) -> Result<()> {
         check_unused(directory)?;
         let initialize = || -> io::Result<()> {
             fs::create_dir_all(directory)?;
@@ -81,6 +81,7 @@ impl RecordFile {
                 fs::remove_file(&marker)?;
                 directory::sync(directory)?;
             }
+
             let stored = checksum::append(NAME, &[], &owner.to_bytes());
             directory::write_synced(&directory.join(OWNER_UNFINISHED), &stored)?;
             directory::sync(directory)?;
@@ -92,7 +93,7 @@ impl RecordFile {
 
     /// Checks that a starting node could open or create the record, without changing any file. Returns the
     /// content of an existing record.
-    pub fn check(directory: &Path, owner: &Owner) -> Result<Option<FoundRecord>, StateError> {
+    pub fn check(directory: &Path, owner: &Owner) -> Result<Option<FoundRecord>> {
         if directory.join(OWNER_FILE).exists() {
             return Self::open(directory, owner).map(|(_, found)| Some(found));
         }
@@ -100,13 +101,14 @@ impl RecordFile {
     }
 
     /// Opens the record and returns it together with the content found on disk.
-    pub fn open(directory: &Path, owner: &Owner) -> Result<(Self, FoundRecord), StateError> {
+    pub fn open(directory: &Path, owner: &Owner) -> Result<(Self, FoundRecord)> {
         let Some(stored) = read(&directory.join(OWNER_FILE), OWNER_BYTES_MAX)? else {
             return Err(StateError::Missing { store: NAME, location: directory.display().to_string() });
         };
         let found = checksum::verify(NAME, &[], &stored)
             .ok_or_else(|| StateError::damaged(NAME, OWNER_FILE.as_bytes(), "checksum mismatch"))?;
         owner.check("the owner of the safety record", found)?;
+
         let first_boot = directory.join(MARKER_FILE).exists();
         let path = directory.join(RECORD_FILE);
         let file = path.exists().then(|| open_synced(directory));
@@ -114,6 +116,7 @@ impl RecordFile {
         // A truncated file may lack any number of writes, so it counts as missing.
         let bytes = read(&path, RECORD_BYTES_MAX)?.filter(|bytes| bytes.len() == RECORD_BYTES_MAX);
         let file = file.filter(|_| bytes.is_some());
+
         // The directory entry of an existing file may not be durable yet, so the first write syncs it.
         let record = Self { directory: directory.to_owned(), file, first_write_pending: true, poison: None };
         Ok((record, FoundRecord { bytes: bytes.unwrap_or_default(), first_boot }))
@@ -121,15 +124,14 @@ impl RecordFile {
 
     /// Writes `bytes` at `offset` and returns after they are on disk. After an I/O error, every later call
     /// fails. Only after [`StateError::Full`] may the caller repeat the write.
-    pub fn write(&mut self, offset: usize, bytes: &[u8]) -> Result<(), StateError> {
+    pub fn write(&mut self, offset: usize, bytes: &[u8]) -> Result<()> {
         if let Some(cause) = &self.poison {
             return Err(StateError::Poisoned { store: NAME, cause: cause.clone() });
         }
-        ensure_within(
-            "end of a write to the safety record",
-            offset.saturating_add(bytes.len()),
-            RECORD_BYTES_MAX,
-        )?;
+
+        let end = offset.saturating_add(bytes.len());
+        ensure_within("end of a write to the safety record", end, RECORD_BYTES_MAX)?;
+
         let synced = match self.write_slot(offset, bytes) {
             // No sync has failed, so the kernel has dropped no page, and the synced pages are untouched.
             Err(cause) if cause.kind() == io::ErrorKind::StorageFull => {
@@ -182,7 +184,7 @@ impl RecordFile {
 }
 
 /// Refuses a directory that has an owner file or a record.
-fn check_unused(directory: &Path) -> Result<(), StateError> {
+fn check_unused(directory: &Path) -> Result<()> {
     match [OWNER_FILE, RECORD_FILE].into_iter().find(|name| directory.join(name).exists()) {
         Some(name) => Err(disk("create the directory", format!("{name} already exists"))),
         None => Ok(()),
@@ -218,7 +220,7 @@ fn open_record(directory: &Path) -> io::Result<File> {
 }
 
 /// Reads a file of at most `limit` bytes, or returns `None` if the file does not exist.
-fn read(path: &Path, limit: usize) -> Result<Option<Vec<u8>>, StateError> {
+fn read(path: &Path, limit: usize) -> Result<Option<Vec<u8>>> {
     let to_error = |cause: io::Error| disk("read", cause);
     let file = match File::open(path) {
         Ok(file) => file,

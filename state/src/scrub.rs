@@ -15,7 +15,7 @@ use cybermesh_proto::Height;
 use crate::bytes::{Reader, put_bytes, put_varint};
 use crate::databases::Store;
 use crate::db::Db;
-use crate::error::StateError;
+use crate::error::{Result, StateError};
 use crate::expiry::leading_height;
 use crate::family::Family;
 use crate::payload::PayloadStore;
@@ -76,11 +76,7 @@ impl Scrub {
     }
 
     /// Checks the next rows. An error proves no damage, and the next call reads the same rows again.
-    pub fn step(
-        &mut self,
-        state: &StateReader,
-        payload: &PayloadStore,
-    ) -> Result<Option<Damage>, StateError> {
+    pub fn step(&mut self, state: &StateReader, payload: &PayloadStore) -> Result<Option<Damage>> {
         let (store, stage, more) = match stages().nth(self.stage) {
             None => return Ok(None),
             Some(Stage::Rows(Store::Payload, family)) => {
@@ -94,6 +90,7 @@ impl Scrub {
             Some(Stage::History) => (Store::State, "history", self.history(state, payload)),
             Some(Stage::Tree) => (Store::State, "tree", self.tree(state)),
         };
+
         let is_second_read = std::mem::take(&mut self.is_suspect);
         let damage = match more {
             // The next step begins at the new floor.
@@ -112,21 +109,18 @@ impl Scrub {
             }
             Err(error) => Some(Damage { store, stage, error }),
         };
+
         *self = Self { stage: self.stage + 1, ..Self::default() };
         Ok(damage)
     }
 
     /// Checks rows of a family, and returns whether more follow. `check` returns the bytes that it has read.
-    fn rows(
-        &mut self,
-        db: &Db,
-        family: &Family,
-        check: impl Fn(&[u8]) -> Result<usize, StateError>,
-    ) -> Result<bool, StateError> {
+    fn rows(&mut self, db: &Db, family: &Family, check: impl Fn(&[u8]) -> Result<usize>) -> Result<bool> {
         if self.below.is_empty() {
             let Some(last) = db.last_key(family)? else { return Ok(false) };
             self.below = [last.as_slice(), &[0]].concat();
         }
+
         let mut rows = db.cursor(family, &self.from, &self.below, false)?;
         let mut bytes = 0;
         while let Some(key) = rows.key()? {
@@ -144,10 +138,11 @@ impl Scrub {
         Ok(false)
     }
 
-    fn history(&mut self, state: &StateReader, payload: &PayloadStore) -> Result<bool, StateError> {
+    fn history(&mut self, state: &StateReader, payload: &PayloadStore) -> Result<bool> {
         let end = state.newest().height.next();
         let end = leading_height(&self.below).map_or(end, |below| below.min(end));
         self.below = keys::at(end);
+
         let mut bytes = 0;
         while bytes < STEP_BYTES {
             let height = leading_height(&self.from).unwrap_or(Height::ZERO).max(state.oldest_decision());
@@ -163,7 +158,7 @@ impl Scrub {
         Ok(true)
     }
 
-    fn tree(&mut self, state: &StateReader) -> Result<bool, StateError> {
+    fn tree(&mut self, state: &StateReader) -> Result<bool> {
         let Some(next) = state.scrub_leaves(&self.from, STEP_BYTES / ROW_BYTES_MIN)? else {
             return Ok(false);
         };
@@ -186,12 +181,8 @@ impl Scrub {
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader::new(bytes);
         let stage = usize::try_from(reader.varint()?).ok()?;
-        let scrub = Self {
-            stage,
-            from: reader.bytes()?.to_vec(),
-            below: reader.bytes()?.to_vec(),
-            is_suspect: false,
-        };
-        reader.is_empty().then_some(scrub)
+        let from = reader.bytes()?.to_vec();
+        let below = reader.bytes()?.to_vec();
+        reader.is_empty().then_some(Self { stage, from, below, is_suspect: false })
     }
 }

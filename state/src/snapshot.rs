@@ -26,7 +26,7 @@ use cybermesh_proto::{Epoch, Height};
 use cybermesh_verify::{VerifiedHead, VerifiedPart};
 
 use crate::directory;
-use crate::error::{StateError, ensure_equal};
+use crate::error::{Result, StateError, ensure_equal};
 use crate::failpoints::{self, Failpoint};
 use crate::family::MemoryBudget;
 use crate::owner::Owner;
@@ -47,7 +47,7 @@ pub fn read_piece(
     payload: &PayloadStore,
     version: &Version,
     request: &SnapshotRequest,
-) -> Result<SnapshotPiece, StateError> {
+) -> Result<SnapshotPiece> {
     Ok(match request {
         // The requester refuses the head of another chain.
         SnapshotRequest::Head(_) => read_head(state, payload, version.height())?,
@@ -70,11 +70,7 @@ pub fn read_piece(
     })
 }
 
-fn read_head(
-    state: &StateReader,
-    payload: &PayloadStore,
-    height: Height,
-) -> Result<SnapshotPiece, StateError> {
+fn read_head(state: &StateReader, payload: &PayloadStore, height: Height) -> Result<SnapshotPiece> {
     let found = payload.certificate_to(height)?.filter(|(certified, _)| *certified == height);
     let (_, bytes) = found.ok_or_else(|| missing(format!("the certificate of height {height}")))?;
     let certificate = decode_stored("certificates", height.get(), &bytes)?;
@@ -83,7 +79,7 @@ fn read_head(
     Ok(SnapshotPiece::Head(Box::new(head)))
 }
 
-fn read_block(state: &StateReader, height: Height) -> Result<PastBlock, StateError> {
+fn read_block(state: &StateReader, height: Height) -> Result<PastBlock> {
     Ok(PastBlock {
         decision: read_decision(state, height)?,
         header: state.header(height)?.ok_or_else(|| missing(format!("the header of height {height}")))?,
@@ -92,11 +88,11 @@ fn read_block(state: &StateReader, height: Height) -> Result<PastBlock, StateErr
     })
 }
 
-fn read_decision(state: &StateReader, height: Height) -> Result<Decision, StateError> {
+fn read_decision(state: &StateReader, height: Height) -> Result<Decision> {
     state.decision(height)?.ok_or_else(|| missing(format!("the decision of height {height}")))
 }
 
-fn decode_stored<T: Wire>(family: &'static str, key: u64, bytes: &[u8]) -> Result<T, StateError> {
+fn decode_stored<T: Wire>(family: &'static str, key: u64, bytes: &[u8]) -> Result<T> {
     decode_canonical(bytes).map_err(|_| StateError::damaged(family, &key.to_be_bytes(), "invalid encoding"))
 }
 
@@ -126,12 +122,7 @@ impl Drop for TemporaryFolder {
 impl SnapshotImport {
     /// Starts an import for the state store at `state`, and discards every earlier import. Only one import
     /// may exist at a time.
-    pub fn begin(
-        state: &Path,
-        owner: &Owner,
-        memory: &MemoryBudget,
-        head: VerifiedHead,
-    ) -> Result<Self, StateError> {
+    pub fn begin(state: &Path, owner: &Owner, memory: &MemoryBudget, head: VerifiedHead) -> Result<Self> {
         ensure_equal("chain of the snapshot", &owner.chain, &head.decision().chain)?;
         let folder = TemporaryFolder(state.with_extension(IMPORT));
         if is_ready(state) {
@@ -144,7 +135,7 @@ impl SnapshotImport {
     }
 
     /// Writes the rows of a part. Parts may come in any order, and more than once.
-    pub fn add(&mut self, part: &VerifiedPart) -> Result<(), StateError> {
+    pub fn add(&mut self, part: &VerifiedPart) -> Result<()> {
         self.store.add(part)?;
         failpoints::hit(Failpoint::ImportPart);
         Ok(())
@@ -158,10 +149,11 @@ impl SnapshotImport {
         self,
         chain: &Chain,
         synced_generation: u64,
-        progress: impl FnMut(u64) -> Result<(), StateError>,
-    ) -> Result<(), StateError> {
+        progress: impl FnMut(u64) -> Result<()>,
+    ) -> Result<()> {
         let Self { store, folder, head, owner, memory } = self;
         store.finish(chain, &head, synced_generation, progress)?;
+
         let proofs = open_or_create(&folder.0.with_extension(PROOFS), &owner, &memory)?;
         for change in head.epoch_changes() {
             proofs.put(&[Payload::EpochChange(change.decision.epoch, &encode_canonical(change))])?;
@@ -170,6 +162,7 @@ impl SnapshotImport {
         proofs.put(&[Payload::Certificate(certificate.height, &encode_canonical(certificate))])?;
         drop(proofs);
         failpoints::hit(Failpoint::ImportBuilt);
+
         rename(&folder.0, &folder.0.with_extension(READY))?;
         failpoints::hit(Failpoint::ImportReady);
         Ok(())
@@ -187,12 +180,7 @@ pub fn is_ready(state: &Path) -> bool {
 ///
 /// The payload store keeps its content, because this node's votes promise that content. A missing payload
 /// store is created, so the caller must have recorded its loss.
-pub fn install(
-    state: &Path,
-    payload: &Path,
-    owner: &Owner,
-    memory: &MemoryBudget,
-) -> Result<bool, StateError> {
+pub fn install(state: &Path, payload: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<bool> {
     let ready = is_ready(state);
     if ready {
         // The proofs go first. They are true beside the old store too, and the new store is useless without them.
@@ -210,7 +198,7 @@ pub fn install(
 }
 
 /// Copies the certificate last, because the certificate that ends an epoch must never lack its epoch change.
-fn copy_proofs(from: &PayloadStore, to: &PayloadStore) -> Result<(), StateError> {
+fn copy_proofs(from: &PayloadStore, to: &PayloadStore) -> Result<()> {
     let mut epoch = Epoch::ZERO;
     while let Some(bytes) = from.epoch_change(epoch)? {
         to.put(&[Payload::EpochChange(epoch, &bytes)])?;
@@ -220,27 +208,27 @@ fn copy_proofs(from: &PayloadStore, to: &PayloadStore) -> Result<(), StateError>
     to.put(&[Payload::Certificate(height, &bytes)])
 }
 
-fn open_or_create(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<PayloadStore, StateError> {
+fn open_or_create(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<PayloadStore> {
     if !path.exists() {
         PayloadStore::create(path, owner, memory)?;
     }
     PayloadStore::open(path, owner, memory)
 }
 
-fn remove_leftovers(state: &Path) -> Result<(), StateError> {
+fn remove_leftovers(state: &Path) -> Result<()> {
     // A killed process may have left a rename unsynced. A deletion must not reach the disk before that rename.
     directory::sync_parent(state).map_err(|cause| StateError::disk(NAME, "sync the data folder", cause))?;
     [IMPORT, PROOFS, OLD].iter().try_for_each(|name| remove(&state.with_extension(name)))
 }
 
 /// Renames a folder durably, after deleting any folder with the new name.
-fn rename(from: &Path, to: &Path) -> Result<(), StateError> {
+fn rename(from: &Path, to: &Path) -> Result<()> {
     remove(to)?;
     let renamed = fs::rename(from, to).and_then(|()| directory::sync_parent(to));
     renamed.map_err(|cause| StateError::disk(NAME, "rename a store", cause))
 }
 
-fn remove(folder: &Path) -> Result<(), StateError> {
+fn remove(folder: &Path) -> Result<()> {
     match fs::remove_dir_all(folder) {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
             Err(StateError::disk(NAME, "delete a store", cause))

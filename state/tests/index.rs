@@ -48,6 +48,7 @@ fn expect_all_found(reader: &StateReader, blocks: &[TestBlock]) {
         for (index, item) in (0..).zip(&block.applied.items) {
             let position = ItemPosition { height: block.header.height, index };
             assert_eq!(reader.positions_of(&item.id).unwrap(), [position]);
+            assert_eq!(reader.ids_with_prefix(&item.id.0.as_bytes()[..8]).unwrap(), [item.id]);
             if let Some(found_by) = &item.search_keys {
                 cases.entry((&found_by.tenant, &found_by.correlation)).or_default().push(position);
             }

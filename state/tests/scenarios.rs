@@ -59,8 +59,7 @@ impl TestDir {
         let dir = Self { directory: TempDir::new().unwrap(), owner };
         let first = GenesisState::new(&test_chain.trusted).unwrap();
         let block = test_chain.trusted.genesis().first_header().id();
-        let first =
-            InitialState { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };
+        let first = InitialState { writes: &first.writes, tree: &first.tree, block };
         StateStore::create(&dir.directory.path().join("state"), &dir.owner, &memory(), &first).unwrap();
         dir
     }
@@ -218,7 +217,8 @@ fn receipt_and_record_proofs_verify() {
                         .unwrap()
                 }
             };
-            let path = store.reader().outbox_path(height, leaf.position).unwrap().unwrap();
+            let path = cybermesh_blocks::outbox_path(&store.reader().outbox(height).unwrap(), leaf.position)
+                .unwrap();
             let (hash, outbox) = (outbox_leaf_hash(&rebuilt).unwrap(), &decision.outbox);
             verify_inclusion(&hash, leaf.position.into(), outbox.count.get(), &path, &outbox.root).unwrap();
         }

@@ -67,7 +67,7 @@ impl Source {
         let [path, payload] = ["source", "source-payload"].map(|name| directory.path().join(name));
         let GenesisState { writes, tree, .. } = GenesisState::new(&chain.trusted).unwrap();
         let block = chain.trusted.genesis().first_header().id();
-        let first = InitialState { writes: &writes, tree: &tree, block, quarantines: &[], due: None };
+        let first = InitialState { writes: &writes, tree: &tree, block };
         StateStore::create(&path, &owner, &memory(), &first).unwrap();
         let mut state = StateStore::open(&path, &owner, &memory()).unwrap();
         let mut blocks = Vec::new();

@@ -263,7 +263,7 @@ fn outbound_leaves_are_rebuilt_in_order_and_proven() {
         for (leaf, row) in found.iter().zip(&block.applied.outbound) {
             assert_eq!((leaf.height, &leaf.row), (decision.height, row));
             let bytes = cybermesh_blocks::leaf_bytes(leaf);
-            let path = reader.outbox_path(leaf.height, leaf.position).unwrap().unwrap();
+            let path = cybermesh_blocks::outbox_path(&found, leaf.position).unwrap();
             let (hash, position) = (leaf_hash(&bytes), u64::from(leaf.position));
             verify_inclusion(&hash, position, decision.outbox.count.get(), &path, &decision.outbox.root)
                 .unwrap();

@@ -32,32 +32,32 @@ cat >event.json <<'JSON'
 JSON
 
 for level in 44 65 87; do
-    expect 0 "keys with ML-DSA-$level made by Rust" in_rust keys create "$level.key" --ml-dsa $level
+    expect 0 "keys with ML-DSA-$level made by Rust" in_rust key create "$level.key" --ml-dsa $level
     expect 0 "an event signed by Python with them" in_python sign-event --key "$level.key" \
         --passphrase-file passphrase --event event.json --out "python-$level.bin"
-    expect 0 'accepted by cybermesh event verify' in_rust event verify "python-$level.bin" --key "$level.key.pub"
+    expect 0 'accepted by Rust' in_rust event show --offline "python-$level.bin" --key "$level.key.pub"
     expect 0 'an event signed by Rust with them' in_rust event sign event.json --key "$level.key" --out "rust-$level.bin"
     expect 0 'accepted by Python' in_python verify-event "rust-$level.bin" --key "$level.key.pub"
-    expect 0 'open keys made by Rust' "$binary" keys create "open-$level.key" --ml-dsa $level --open-keys
+    expect 0 'open keys made by Rust' "$binary" key create "open-$level.key" --ml-dsa $level --open-keys
     expect 0 'used by Python without a passphrase' in_python sign-event --key "open-$level.key" \
         --event event.json --out "open-$level.bin"
-    expect 0 'accepted by cybermesh event verify' in_rust event verify "open-$level.bin" --key "open-$level.key.pub"
+    expect 0 'accepted by Rust' in_rust event show --offline "open-$level.bin" --key "open-$level.key.pub"
     for by in rust python; do
         sed 's/acme/acmf/' "$by-$level.bin" >"altered-$by.bin"
-        expect 6 "altered, refused by Rust" in_rust event verify "altered-$by.bin" --key "$level.key.pub"
+        expect 6 "altered, refused by Rust" in_rust event show --offline "altered-$by.bin" --key "$level.key.pub"
         expect 6 "altered, refused by Python" in_python verify-event "altered-$by.bin" --key "$level.key.pub"
     done
 done
 mkdir tokens && echo "directories.tokendir = $work/tokens" >softhsm2.conf
 export SOFTHSM2_CONF=$work/softhsm2.conf
 expect 0 'a token of SoftHSM' softhsm2-util --init-token --free --label test --pin "$(cat passphrase)" --so-pin officer
-expect 0 'a key moved into it by Rust' in_rust keys move 87.key \
+expect 0 'a key moved into it by Rust' in_rust key move 87.key \
     --pkcs11 "pkcs11:token=test;object=87?module-path=$1"
 expect 0 'an event signed by Rust with the token' in_rust event sign event.json --key 87.key --out token.bin
 expect 0 'accepted by Python' in_python verify-event token.bin --key 87.key.pub
 in_python sign-event --key 87.key --passphrase-file passphrase --event event.json --out none.bin 2>refusal
 expect 0 'the key in the token, refused by Python' grep -q key.token refusal
-expect 6 'another producer, refused by Rust' in_rust event verify python-44.bin --key 65.key.pub
+expect 6 'another producer, refused by Rust' in_rust event show --offline python-44.bin --key 65.key.pub
 expect 6 'another producer, refused by Python' in_python verify-event rust-44.bin --key 65.key.pub
 
 echo "$passed passed, $failed failed"

@@ -1,4 +1,4 @@
-// Makes the README's picture: the README's alert goes through the gateway, and Chromium shows the blocked address.
+// Makes the README's picture: the start page's alert goes through the gateway, and Chromium shows the blocked address.
 //
 //   . scripts/env.sh && PROGRAM=$CYBERMESH_BUILD/target/debug/cybermesh node tests/console/picture.js
 //
@@ -15,7 +15,7 @@ import { eventually } from './support/wait.js';
 
 const ATTACKER = '203.0.113.66';
 const PICTURE = fileURLToPath(new URL('../../docs/pictures/console.png', import.meta.url));
-const [appendAlert] = readFileSync(new URL('../../README.md', import.meta.url), 'utf8').match(
+const [appendAlert] = readFileSync(new URL('../../docs/start.md', import.meta.url), 'utf8').match(
   /^echo .*>>eve\.json$/m,
 );
 

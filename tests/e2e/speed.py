@@ -54,7 +54,7 @@ class AnyNodes(Nodes):
             self.wait_until_healthy(node, "--home", self.home / name)
 
     def wait_until_healthy(self, process: Process, *options) -> None:
-        command = [self.program, "health", *options]
+        command = [self.program, "node", "doctor", "--ready", *options]
         process.until(
             "it is ready", lambda: subprocess.run(command, capture_output=True, check=False).returncode == 0
         )

@@ -12,7 +12,7 @@ from support import TIMEOUT_S, Process, free_port, open_url, run
 
 
 class Cluster:
-    """A cluster in the folder that `cybermesh dev` or `cybermesh init` has written."""
+    """A cluster in the folder that `cybermesh dev` or `cybermesh cluster init` has written."""
 
     def __init__(self, program: str, home: Path):
         self.program, self.home, self.env = program, home, os.environ | {"CYBERMESH_HOME": str(home)}
@@ -38,12 +38,13 @@ class Cluster:
 
 
 class Nodes(Cluster):
-    """A cluster of `cybermesh init`, whose nodes the test starts and stops. The stack ends them."""
+    """A cluster of `cybermesh cluster init`, whose nodes the test starts and stops. The stack ends them."""
 
     def __init__(self, program: str, home: Path, logs: Path, stack: ExitStack, start: bool, options: tuple):
         run(
             [
                 program,
+                "cluster",
                 "init",
                 "--dir",
                 home,

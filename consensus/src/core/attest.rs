@@ -120,7 +120,7 @@ impl Attestations {
     }
 
     fn certificate(&self, statement: &AttestationStatement, quorum: usize) -> Option<DecisionCertificate> {
-        let signed = self.equal_to(statement).take(quorum).map(|one| (one.author, one.signature.clone()));
+        let signed = self.equal_to(statement).take(quorum).map(|by| (by.author, by.signature.clone()));
         let attestations = QuorumSignatures::new(signed.collect())?;
         let AttestationStatement { epoch, view, height, decision, .. } = *statement;
         Some(DecisionCertificate { epoch, view, height, decision, attestations })
@@ -134,6 +134,7 @@ impl Attestations {
         if self.collected.contains_key(&(view, author, decision)) {
             return false;
         }
+
         self.collected.insert((view, author, decision), attestation);
         let is_other = |signed: &Attestation| {
             signed.author == author && signed.statement.height == height && !self.agrees(&signed.statement)
@@ -164,6 +165,7 @@ impl Core {
         if self.halted || self.me.is_none() || (planted(Fault::AttestOnlyLive) && self.fetch.is_behind()) {
             return;
         }
+
         let standing = self.standing();
         if let Some(height) = standing.changed()
             && self.attestations.abstains.is_none()
@@ -171,11 +173,13 @@ impl Core {
             reached(18);
             self.push(Effect::Alarm(Alarm::Abstains(height)));
         }
+
         self.attestations.abstains = standing.changed();
         let uncovered = self.attestations.results.range(self.certificates.known().next()..);
         let due: Vec<_> = uncovered
             .take_while(|(height, _)| **height <= self.window_end())
-            .filter(|(_, (_, statement))| self.keeps_pledge(standing, statement) && self.is_due(statement))
+            .filter(|(_, (_, statement))| standing.permits(statement.height) || planted(Fault::PledgeIgnored))
+            .filter(|(_, (_, statement))| self.is_due(statement))
             .map(|(_, (decision, statement))| (statement.clone(), self.vouched_by(decision, statement)))
             .collect();
         for (statement, vouched) in due {
@@ -204,15 +208,6 @@ impl Core {
             None => results.get(&pledge.height).map(|(_, statement)| statement.decision),
         };
         pledge.standing(base, next.map(|(_, statement)| statement))
-    }
-
-    fn keeps_pledge(&self, standing: Standing, statement: &AttestationStatement) -> bool {
-        if planted(Fault::OnlyChangedAttestationSkipped) {
-            let last = self.safety.record().last_attestation.as_ref();
-            return last
-                .is_none_or(|last| last.statement.view != statement.view || last.statement == *statement);
-        }
-        standing.permits(statement.height) || planted(Fault::PledgeIgnored)
     }
 
     /// R18: returns the pledge of one attestation. An early result builds on the result of the newest decided block.
@@ -270,6 +265,7 @@ impl Core {
         if self.handle_other_epoch(statement.epoch, from) {
             return;
         }
+
         self.check_own_attestation(&attestation);
         let is_new = self.tally.attestation(&attestation);
         if statement.height <= self.ledger.certified() {
@@ -279,6 +275,7 @@ impl Core {
             }
             return;
         }
+
         // R16: the sender has a QC that this node lacks, or has decided blocks that this node has not.
         if statement.view > self.safety.record().high_qc.view
             || statement.height.get() > self.tree.root().height.get().saturating_add(2)
@@ -320,6 +317,7 @@ impl Core {
         if self.attestations.equal_to(statement).count() < quorum {
             return;
         }
+
         self.attestations.attested = self.attestations.attested.max(statement.view);
         let height = statement.height;
         let applied = self.attestations.result_for(statement).filter(|_| height <= self.ledger.applied());
@@ -327,6 +325,7 @@ impl Core {
         if own != statement {
             return self.halt(Halt::Diverged { height, own: own.decision, certified: statement.decision });
         }
+
         if let Some(certificate) = self.attestations.certificate(statement, quorum) {
             self.adopt_certificate(Arc::new((decision.clone(), certificate)));
         }

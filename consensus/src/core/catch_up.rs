@@ -37,9 +37,6 @@ pub(super) enum ResponseKind {
     OwnStatements,
 }
 
-/// The epoch, view and certified height of a node.
-type Progress = (Epoch, View, Height);
-
 /// The open requests and the rate limits of catch-up.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(super) struct CatchUp {
@@ -48,7 +45,7 @@ pub(super) struct CatchUp {
     /// The peers that had no newer certificate in this tick.
     exhausted: BTreeSet<Peer>,
     /// The number of responses in this tick and the last position answered, by peer and kind.
-    answered: BTreeMap<(Peer, ResponseKind), (u8, Progress)>,
+    answered: BTreeMap<(Peer, ResponseKind), (u8, Position)>,
     ticking: bool,
     /// The round-robin counter with which an observer polls validators.
     turn: u32,
@@ -91,8 +88,7 @@ impl Core {
         if state.open.len() >= PEERS_MAX || state.exhausted.contains(&peer) || !state.open.insert(peer) {
             return;
         }
-        let position = self.position();
-        self.push(Effect::Send(Recipient::Peer(peer), Outbound::CatchUpRequest(position)));
+        self.send(Recipient::Peer(peer), Outbound::CatchUpRequest(self.position()));
         self.schedule_retry();
     }
 
@@ -100,15 +96,13 @@ impl Core {
     pub(super) fn poll_next_validator(&mut self) {
         self.catch_up.turn = self.catch_up.turn.wrapping_add(1);
         if let Some(member) = self.nth_other_validator(self.catch_up.turn) {
-            let position = self.position();
-            self.push(Effect::Send(Recipient::Validator(member), Outbound::CatchUpRequest(position)));
+            self.send(Recipient::Validator(member), Outbound::CatchUpRequest(self.position()));
         }
     }
 
-    fn position(&self) -> Position {
+    pub(super) fn position(&self) -> Position {
         let chain = self.committee.chain;
-        let epoch = self.epoch();
-        Position { chain, epoch, view: self.view(), height: self.ledger.certified() }
+        Position { chain, epoch: self.epoch(), view: self.view(), height: self.ledger.certified() }
     }
 
     /// Selects the other validators in turn, starting after this node's index.
@@ -139,10 +133,12 @@ impl Core {
             self.catch_up.reset_backoff();
             return;
         }
+
         self.catch_up.rounds = self.catch_up.rounds.saturating_add(1);
         if is_retry_tick(self.catch_up.rounds) {
             self.repeat_recovery_requests();
         }
+
         self.want_missing();
         self.schedule_retry();
     }
@@ -152,20 +148,22 @@ impl Core {
         if asked.chain != self.committee.chain {
             return;
         }
+
         self.report_floor(from, asked.height);
         if asked.epoch < self.epoch() {
             return self.answer_old_epoch(from, asked.epoch);
         }
-        if !self.may_answer(from, ResponseKind::CatchUpResponse, (asked.epoch, asked.view, asked.height)) {
+        if !self.may_answer(from, ResponseKind::CatchUpResponse, asked) {
             return;
         }
+
         let response = if asked.epoch == self.epoch() {
             self.newer_than(asked.view, asked.height)
         } else {
             self.request_catch_up(from);
             CatchUpResponse::default()
         };
-        self.push(Effect::Send(Recipient::Peer(from), Outbound::CatchUpResponse(Box::new(response))));
+        self.send(Recipient::Peer(from), Outbound::CatchUpResponse(Box::new(response)));
     }
 
     fn newer_than(&self, view: View, height: Height) -> CatchUpResponse {
@@ -190,7 +188,7 @@ impl Core {
     }
 
     fn send_certificates(&mut self, to: Peer, view: View, height: Height) {
-        let ours = (self.epoch(), self.view(), self.ledger.certified());
+        let ours = self.position();
         if planted(Fault::LaggardsUnanswered) || !self.may_answer(to, ResponseKind::Statement, ours) {
             return;
         }
@@ -198,31 +196,31 @@ impl Core {
         reached(16);
         let response = self.newer_than(view, height);
         if response != CatchUpResponse::default() {
-            self.push(Effect::Send(Recipient::Peer(to), Outbound::CatchUpResponse(Box::new(response))));
+            self.send(Recipient::Peer(to), Outbound::CatchUpResponse(Box::new(response)));
         }
     }
 
     /// R16: responds to a statement of a past epoch.
     pub(super) fn answer_old_epoch(&mut self, to: Peer, epoch: Epoch) {
-        if !planted(Fault::LaggardsUnanswered)
-            && self.may_answer(to, ResponseKind::EpochChange, (epoch, View::ZERO, Height::ZERO))
-        {
+        let start = Position { chain: self.committee.chain, epoch, view: View::ZERO, height: Height::ZERO };
+        if !planted(Fault::LaggardsUnanswered) && self.may_answer(to, ResponseKind::EpochChange, start) {
             self.push(Effect::ServeEpochChange(to, epoch));
         }
     }
 
     /// Applies the rate limit: one response per peer, kind and position in each tick. Requests also have a
     /// fixed cap, because the requester chooses the position.
-    pub(super) fn may_answer(&mut self, to: Peer, kind: ResponseKind, progress: Progress) -> bool {
+    pub(super) fn may_answer(&mut self, to: Peer, kind: ResponseKind, position: Position) -> bool {
         let state = &mut self.catch_up;
         if state.answered.len() >= PEERS_MAX {
             state.answered.clear();
         }
-        let (count, last) = state.answered.entry((to, kind)).or_insert((0, progress));
-        let fresh = *count == 0 || *last != progress;
+        let (count, last) = state.answered.entry((to, kind)).or_insert((0, position));
+        let fresh = *count == 0 || *last != position;
         let may = fresh && (*count < RESPONSES_MAX || kind == ResponseKind::Statement);
         if may {
-            (*count, *last) = (count.saturating_add(1), progress);
+            *count = count.saturating_add(1);
+            *last = position;
         }
         self.schedule_retry();
         may
@@ -238,11 +236,12 @@ impl Core {
         if let Some(qc) = qc {
             self.adopt_qc(&qc, Some(from));
         }
+
         if let Some(tc) = tc {
             self.adopt_tc(&tc, Some(from));
         }
-        let certified =
-            decision.or(epoch_change.map(|epoch_change| (epoch_change.decision, epoch_change.certificate)));
+
+        let certified = decision.or(epoch_change.map(|change| (change.decision, change.certificate)));
         if let Some((decision, certificate)) =
             certified.filter(|(decision, _)| decision.epoch == before.epoch)
             && before.epoch == self.epoch()
@@ -250,6 +249,7 @@ impl Core {
             self.want(decision.block, decision.height, Some(from));
             self.adopt_certificate(Arc::new((decision, certificate)));
         }
+
         if nothing || (self.position() == before && self.certificates.known() == known) {
             if asked {
                 self.catch_up.exhausted.insert(from);

@@ -22,7 +22,7 @@ use crate::effect::{Alarm, Effect, Halt};
 pub(super) type SharedCertificate = Arc<(Decision, DecisionCertificate)>;
 
 /// The newest known certificates, and the progress of their writes.
-#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(super) struct Certificates {
     /// The newest certificate of an applied height.
     newest: Option<SharedCertificate>,
@@ -43,15 +43,7 @@ pub(super) struct Certificates {
 
 impl Certificates {
     pub(super) fn new(newest: Option<SharedCertificate>, certified: Height, committed: Height) -> Self {
-        Self {
-            newest,
-            target: None,
-            next: None,
-            requested: certified,
-            awaits_disk: false,
-            committed,
-            announced: certified,
-        }
+        Self { newest, requested: certified, committed, announced: certified, ..Self::default() }
     }
 
     pub(super) fn newest(&self) -> Option<&(Decision, DecisionCertificate)> {
@@ -80,13 +72,13 @@ impl Certificates {
         let (_, certificate) = self.target().or(self.newest())?;
         let quorum = &certificate.attestations;
         let (_, signature) =
-            quorum.signers.iter().zip(quorum.signatures.iter()).find(|one| one.0 == author)?;
+            quorum.signers.iter().zip(quorum.signatures.iter()).find(|(signer, _)| *signer == author)?;
         Some(Attestation { statement: certificate.statement(chain), author, signature: signature.clone() })
     }
 
     /// Returns the certificate that has waited for this height.
     fn waiting_for(&self, height: Height) -> Option<&SharedCertificate> {
-        self.next.iter().chain(&self.target).find(|one| one.0.height == height)
+        self.next.iter().chain(&self.target).find(|waiting| waiting.0.height == height)
     }
 }
 
@@ -98,6 +90,7 @@ impl Core {
         if self.certificates.known() >= height {
             return;
         }
+
         let own = if planted(Fault::ResultsComparedByHeight) {
             self.attestations.result(height).map(Decision::hash)
         } else {
@@ -107,11 +100,15 @@ impl Core {
         if let Some(own) = own.filter(|own| *own != decision) {
             return self.halt(Halt::Diverged { height, own, certified: decision });
         }
+
         if height <= self.ledger.applied() {
             return self.use_certificate(certified);
         }
-        self.certificates.next.take_if(|_| planted(Fault::NewestAwaited));
-        self.certificates.next.get_or_insert_with(|| Arc::clone(&certified));
+
+        if self.certificates.next.is_none() || planted(Fault::NewestAwaited) {
+            self.certificates.next = Some(Arc::clone(&certified));
+        }
+
         self.certificates.target = Some(certified);
         self.decide_target();
     }
@@ -146,8 +143,8 @@ impl Core {
         let height = certified.0.height;
         let certificates = &mut self.certificates;
         certificates.newest = Some(certified);
-        certificates.target.take_if(|one| one.0.height <= height);
-        if certificates.next.take_if(|one| one.0.height <= height).is_some() {
+        certificates.target.take_if(|waiting| waiting.0.height <= height);
+        if certificates.next.take_if(|waiting| waiting.0.height <= height).is_some() {
             certificates.next = certificates.target.clone();
         }
         self.ledger.certify(height);

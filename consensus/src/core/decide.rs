@@ -19,6 +19,7 @@ use cybermesh_proto::{BlockId, DecisionHash, Height, TimeUs};
 use super::Core;
 use crate::effect::Effect;
 use crate::invariants;
+use crate::tree::BlockInfo;
 
 /// This node's own decisions.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -111,26 +112,26 @@ impl Core {
         if core::mem::replace(&mut node.certified, true) {
             return;
         }
-        let header = &node.block.header;
-        let parent = header.parent;
-        let child = (header.height, header.view);
-        let anchor = header.anchor_height;
-        if planted(Fault::QcIsDecision) {
-            return self.decide(id);
-        }
+
+        let parent = node.block.header.parent;
+        let child = BlockInfo::named(id, &node.block.header);
         let Some(parent) = self.tree.info(parent) else { return };
         // The block's own QC certifies its parent.
         self.certify(parent.id);
+
         // R7
-        let decides = invariants::decides((parent.height, parent.view), child);
+        let decides = invariants::decides(&parent, &child);
         if decides {
             reached(7);
         }
+
         if decides && parent.id != self.tree.root().id {
             self.decide(parent.id);
         }
+
         // R7: an honest voter had decided the anchor. All nodes may have lost its certificate in a power cut,
         // and no leader can build on this block before it has applied the anchor.
+        let anchor = if planted(Fault::QcIsDecision) { child.height } else { child.anchor.height };
         let branch = self.tree.branch(id).unwrap_or_default();
         if let Some(anchor) = branch.iter().find(|node| node.block.header.height == anchor) {
             self.decide(anchor.block.header.id());
@@ -139,10 +140,8 @@ impl Core {
 
     /// Decides a block and all its undecided ancestors.
     pub(super) fn decide(&mut self, tip: BlockId) {
-        let Some((mut decided, abandoned)) = self.tree.decide(tip, self.committee.set.n()) else { return };
-        if planted(Fault::AncestorsOutOfOrder) {
-            decided.reverse();
-        }
+        let Some((decided, abandoned)) = self.tree.decide(tip, self.committee.set.n()) else { return };
+
         self.pacemaker.decided(self.tree.root().view);
         if !abandoned.is_empty() {
             self.push(Effect::Forget(abandoned));
@@ -160,11 +159,7 @@ impl Core {
 
     /// Decides the block of the newest decision certificate, or requests that block if it is missing.
     pub(super) fn decide_target(&mut self) {
-        let Some((block, height)) =
-            self.certificates.target().map(|(decision, _)| (decision.block, decision.height))
-        else {
-            return;
-        };
+        let Some(&(Decision { block, height, .. }, _)) = self.certificates.target() else { return };
         if self.tree.get(block).is_some() {
             self.decide(block);
         } else if height > self.tree.root().height {

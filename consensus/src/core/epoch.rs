@@ -11,7 +11,7 @@
 
 use std::sync::Arc;
 
-use cybermesh_proto::consensus::{Decision, EpochChange, ValidatorSet};
+use cybermesh_proto::consensus::{Anchor, Decision, EpochChange, ValidatorSet};
 use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Epoch, Height, ValidatorIndex, View};
@@ -49,16 +49,12 @@ impl Core {
         if !void.is_empty() {
             self.push(Effect::Void(void));
         }
-        if planted(Fault::SetFromUndecided) {
-            self.enter_after(decision);
-        }
     }
 
     /// Builds the epoch change if the certificate is for the epoch's last decision.
     pub(super) fn epoch_change_of(&self, certified: &SharedCertificate) -> Option<EpochChange> {
         let epoch_end = self.epoch_end.as_ref().filter(|epoch_end| epoch_end.height == certified.0.height)?;
-        let decision = certified.0.clone();
-        let certificate = certified.1.clone();
+        let (decision, certificate) = (**certified).clone();
         Some(EpochChange { decision, certificate, next: epoch_end.next.clone() })
     }
 
@@ -82,12 +78,14 @@ impl Core {
             let write = self.safety.enter(&committee);
             self.push(write);
         }
+
         // The undecided blocks of the old epoch are released, so that their items return to the mempool.
         let undecided: Vec<_> = self.tree.ids().collect();
         if !undecided.is_empty() {
             self.push(Effect::Forget(undecided));
         }
-        let anchor = cybermesh_proto::consensus::Anchor { height: last.height, decision: last.hash() };
+
+        let anchor = Anchor { height: last.height, decision: last.hash() };
         let root =
             BlockInfo { id: last.block, height: last.height, view: View::ZERO, time: last.time_us, anchor };
         self.tree = Tree::new(root, last.height, &[]);
@@ -96,6 +94,7 @@ impl Core {
         if !planted(Fault::EpochlessStatements) {
             self.tally = Tally::default();
         }
+
         // Views and validator indexes change their meaning with the epoch.
         self.attestations = Attestations::default();
         self.evidence.enter_epoch(committee.epoch);
@@ -105,11 +104,13 @@ impl Core {
         self.fetch = Fetch::default();
         self.push(Effect::EnteredEpoch(Box::new((*committee).clone())));
         self.announce_unlinked();
+
         let view = view_of(self.safety.record(), &committee);
         self.pacemaker = Pacemaker::new(committee.epoch, view, View::ZERO);
         if self.needs_upgrade() {
             return self.push(Effect::Halt(Halt::UpgradeNeeded { version: committee.protocol }));
         }
+
         self.arm_view();
         self.begin_recovery_check();
         self.want_missing();

@@ -47,13 +47,16 @@ impl Core {
         {
             self.commit(&block, *execution);
         }
+
         if self.halted || matches!(self.executor, Executor::Running(_)) {
             return;
         }
+
         let Some(block) = self.next_decided().or_else(|| self.next_undecided()) else { return };
         if matches!(&self.executor, Executor::Done(executed, _) if executed.header == block.header) {
             return;
         }
+
         let block = Arc::clone(block);
         self.attestations.drop_result(block.header.height);
         self.executor = Executor::Running(Arc::clone(&block));
@@ -82,6 +85,7 @@ impl Core {
             Executor::Running(block) if decision.block == block.header.id() => block,
             _ => return self.halt(Halt::Invariant { rule: 7, what: "the result is for another block" }),
         };
+
         // An epoch change is valid only if its decision announces the next epoch. The node could not decode
         // an invalid epoch change after storing it.
         if decision.ends_epoch() != execution.next.is_some() {
@@ -90,9 +94,11 @@ impl Core {
                 what: "the decision and the next validator set disagree on whether the epoch ends",
             });
         }
+
         if planted(Fault::EarlyResultTakesEffect) {
             self.follow(&execution);
         }
+
         self.pace.execution = duration;
         self.add_result(decision.clone());
         self.executor = Executor::Done(block, execution);

@@ -32,7 +32,7 @@ use cybermesh_proto::{BlockId, Height};
 
 use super::Core;
 use super::catch_up::{PEERS_MAX, is_retry_tick};
-use crate::effect::{Effect, Outbound, Recipient};
+use crate::effect::{Outbound, Recipient};
 use crate::input::Peer;
 
 /// The core tracks 64 missing blocks, which is more than a busy chain certifies during one request.
@@ -125,6 +125,7 @@ impl Core {
         if self.tree.info(tip).is_some() || height <= root {
             return;
         }
+
         let wanted = &mut self.fetch.wanted;
         let is_new = !wanted.contains_key(&tip);
         if is_new && wanted.len() >= WANTED_MAX {
@@ -132,10 +133,12 @@ impl Core {
             let lowest = wanted.iter().min_by_key(|(_, want)| want.height).map(|(id, _)| *id);
             wanted.retain(|id, _| Some(*id) != lowest);
         }
+
         wanted.entry(tip).or_insert(MissingBlock { height, ..MissingBlock::default() });
         if self.take_candidate(tip) {
             return;
         }
+
         if self.is_near(height) {
             let hinted = &mut self.fetch.hinted;
             if is_new || from.is_some_and(|peer| hinted.len() < PEERS_MAX && hinted.insert((tip, peer))) {
@@ -248,7 +251,7 @@ impl Core {
             (None, None) => return,
         };
         let branch = Branch { chain: self.committee.chain, above, tip };
-        self.push(Effect::Send(to, Outbound::BlocksRequest(branch)));
+        self.send(to, Outbound::BlocksRequest(branch));
     }
 
     /// Counts a tick, and repeats the requests that are due with the next validator.
@@ -258,10 +261,12 @@ impl Core {
         self.fetch.wanted.retain(|_, want| want.height > root);
         let requesting = self.has_execution_capacity(0);
         self.fetch.track_stall(root, requesting);
+
         // While execution lags, the core neither requests blocks nor advances their backoff.
         if !requesting {
             return;
         }
+
         let near = self.fetch.wanted.iter().filter(|(_, want)| self.is_near(want.height));
         for tip in near.map(|(id, _)| *id).collect::<Vec<_>>() {
             let Some(want) = self.fetch.wanted.get_mut(&tip) else { continue };
@@ -270,6 +275,7 @@ impl Core {
                 self.request_near(tip, None, root);
             }
         }
+
         if let Some(open) = &mut self.fetch.download {
             open.ticks = open.ticks.saturating_add(1);
             if is_retry_tick(open.ticks) {
@@ -293,6 +299,7 @@ impl Core {
                 reached = Some(height);
             }
         }
+
         let Some(reached) = reached else { return };
         self.catch_up.reset_backoff();
         self.insert_orphans();

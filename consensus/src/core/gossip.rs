@@ -32,7 +32,7 @@ const VIEWS_APART: u64 = 2;
 impl Core {
     /// Sends a statement to all validators.
     pub(super) fn broadcast(&mut self, statement: Outbound) {
-        self.push(Effect::Send(Recipient::All, statement.clone()));
+        self.send(Recipient::All, statement.clone());
         self.gossip(statement);
     }
 
@@ -109,11 +109,8 @@ impl Core {
                 let author = attestation.get().author;
                 let oldest = View::new(self.view().get().saturating_sub(VIEWS_APART));
                 let counts = !self.is_surplus_attestation(statement);
-                (
-                    statement.epoch,
-                    Some(author),
-                    if counts { statement.view.max(oldest) } else { statement.view },
-                )
+                let view = if counts { statement.view.max(oldest) } else { statement.view };
+                (statement.epoch, Some(author), view)
             }
             Message::CatchUpResponse(certificates) => match certificates.get() {
                 CatchUpResponse { qc: Some(qc), tc: None, decision: None, epoch_change: None } => {
@@ -155,10 +152,12 @@ impl GossipLimiter {
         if epoch != core.epoch() || view.get().abs_diff(core.view().get()) > VIEWS_APART {
             return false;
         }
+
         let oldest = (epoch, View::new(core.view().get().saturating_sub(VIEWS_APART)));
         while let Some(slot) = self.forwarded.first_entry().filter(|slot| slot.key().0 < oldest) {
             slot.remove();
         }
+
         let agrees = match message {
             Message::Attestation(attestation) => Some(core.attestations.agrees(&attestation.get().statement)),
             _ => None,
@@ -168,6 +167,7 @@ impl GossipLimiter {
         if self.forwarded.get(&slot).is_some_and(is_recent) {
             return false;
         }
+
         self.forwarded.insert(slot, core.clock);
         true
     }

@@ -86,6 +86,7 @@ impl Core {
                 _ => None,
             };
         }
+
         let (height, periods) = self.links.stall;
         let waits = height == self.ledger.certified() && self.work_waits();
         self.links.stall = (self.ledger.certified(), if waits { periods.saturating_add(1) } else { 0 });
@@ -104,6 +105,7 @@ impl Core {
             }
             _ => (Some(0), apart_us),
         };
+
         *hearing = Hearing { skewed, skew_us, ..Hearing::default() };
         if skewed >= Some(ALARM_AFTER) {
             self.push(Effect::Alarm(Alarm::Clock(author)));

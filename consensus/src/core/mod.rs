@@ -180,7 +180,7 @@ impl Core {
             Message::Vote(vote) => self.on_vote(from, vote.into_inner()),
             Message::Timeout(timeout) => {
                 if let Some(acknowledgement) = self.on_timeout(from, timeout.into_inner()) {
-                    self.push(Effect::Send(Recipient::Peer(from), acknowledgement));
+                    self.send(Recipient::Peer(from), acknowledgement);
                 }
             }
             Message::Attestation(attestation) => self.on_attestation(from, attestation.into_inner()),
@@ -227,15 +227,16 @@ impl Core {
         self.try_vote();
         self.try_propose();
         self.arm_busy_timer();
-        for released in self.safety.released_early() {
-            self.release(released);
-        }
     }
 
     fn push(&mut self, effect: Effect) {
         if !self.halted {
             self.out.push(effect);
         }
+    }
+
+    fn send(&mut self, to: Recipient, message: Outbound) {
+        self.push(Effect::Send(to, message));
     }
 
     fn halt(&mut self, halt: Halt) {
@@ -245,6 +246,10 @@ impl Core {
 
     fn epoch(&self) -> Epoch {
         self.committee.epoch
+    }
+
+    fn is_current(&self, epoch: Epoch, view: View) -> bool {
+        epoch == self.epoch() && view == self.view()
     }
 
     fn n(&self) -> usize {
@@ -373,7 +378,7 @@ impl Core {
         if self.evidence.insert_own(&evidence) {
             let (offender, _) = evidence.offender();
             self.push(Effect::Misbehaved(offender, Misbehaviour::Equivocation));
-            self.push(Effect::Send(Recipient::All, Outbound::Evidence(Box::new(evidence.clone()))));
+            self.send(Recipient::All, Outbound::Evidence(Box::new(evidence.clone())));
             self.push(Effect::Evidence(Box::new(evidence)));
         }
     }
@@ -388,7 +393,7 @@ impl Core {
     fn on_signed(&mut self, signed: SignedStatement) {
         match signed {
             SignedStatement::Heartbeat(heartbeat) => {
-                self.push(Effect::Send(Recipient::All, Outbound::Heartbeat(heartbeat)))
+                self.send(Recipient::All, Outbound::Heartbeat(heartbeat))
             }
             SignedStatement::RecoveryReport(report) => self.report_signed(report),
             SignedStatement::Proposal(_)
@@ -400,24 +405,19 @@ impl Core {
         }
     }
 
-    /// R8: releases the statements that waited for this write of the record.
+    /// R8: sends and counts the statements that waited for this write of the record.
     fn on_persisted(&mut self, generation: Generation) {
         // R8
         for released in self.safety.persisted(generation) {
-            self.release(released);
+            match released {
+                Released::Proposal(proposal) => self.release_proposal(proposal),
+                Released::Vote(vote) => self.release_vote(vote),
+                Released::Timeout(timeout) => self.release_timeout(timeout),
+                Released::Attestation(attestation) => self.release_attestation(attestation),
+                Released::Record => {}
+            }
         }
         self.fence_persisted(generation);
-    }
-
-    /// Sends a persisted statement and counts it locally.
-    fn release(&mut self, released: Released) {
-        match released {
-            Released::Proposal(proposal) => self.release_proposal(proposal),
-            Released::Vote(vote) => self.release_vote(vote),
-            Released::Timeout(timeout) => self.release_timeout(timeout),
-            Released::Attestation(attestation) => self.release_attestation(attestation),
-            Released::Record => {}
-        }
     }
 }
 

@@ -8,11 +8,11 @@
 use core::time::Duration;
 use std::sync::Arc;
 
-use cybermesh_proto::consensus::{BatchRef, Header, IndexSet, Proposal};
+use cybermesh_proto::consensus::{Anchor, BatchRef, Header, IndexSet, Proposal};
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::wire::{Blob, List};
-use cybermesh_proto::{BlockId, Count, Epoch, TimeUs, ValidatorIndex, View};
+use cybermesh_proto::{BlockId, Count, Epoch, TimeUs, View};
 
 use super::Core;
 use crate::effect::{Build, Effect, Misbehaviour, Outbound, Recipient};
@@ -75,6 +75,7 @@ impl Core {
         if self.proposing.done || self.proposing.building || !self.may_sign() {
             return;
         }
+
         let parent = self.safety.record().high_qc.block;
         if self.proposing.parent != Some(parent) {
             let Some(leads) = self.leads_on(parent) else { return };
@@ -82,10 +83,12 @@ impl Core {
             self.proposing.leads = leads;
             self.proposing.nothing_to_order = false;
         }
+
         // R1
         if !self.proposing.leads || !invariants::may_propose(self.safety.record(), self.view()) {
             return;
         }
+
         let Some(parent) = self.tree.info(parent) else { return };
         // If only some leaders get QCs, voters may be refusing the payload of the others, as on nearly full
         // disks. An empty block then decides the blocks that wait.
@@ -95,6 +98,7 @@ impl Core {
         if wants_payload && !self.proposing.nothing_to_order {
             return self.pace_payload(&parent);
         }
+
         if self.proposing.pause_over || self.must_propose(&parent) {
             return self.propose(&parent, Vec::new());
         }
@@ -122,13 +126,14 @@ impl Core {
                 self.push(Effect::Schedule(Timer::Pace(self.epoch(), self.view()), rest));
             }
         }
+
         if self.proposing.wait == Wait::Over {
             self.request_payload(parent);
         }
     }
 
     pub(super) fn on_pace_timer(&mut self, epoch: Epoch, view: View) {
-        if (epoch, view) == (self.epoch(), self.view()) {
+        if self.is_current(epoch, view) {
             self.proposing.wait = Wait::Over;
         }
     }
@@ -141,6 +146,7 @@ impl Core {
         if !core::mem::replace(&mut self.proposing.idle_timer, true) {
             self.push(Effect::Schedule(Timer::IdleBlock(self.epoch(), self.view()), self.config.idle_block));
         }
+
         // R13
         let pause = match self.demand() {
             Some(_) => Some(self.config.busy_block),
@@ -154,6 +160,7 @@ impl Core {
         {
             return;
         }
+
         self.proposing.pause = pause;
         if let Some(pause) = pause {
             self.push(Effect::Schedule(Timer::Propose(self.epoch(), self.view()), pause));
@@ -169,7 +176,7 @@ impl Core {
     }
 
     pub(super) fn on_propose_timer(&mut self, epoch: Epoch, view: View) {
-        if (epoch, view) == (self.epoch(), self.view()) {
+        if self.is_current(epoch, view) {
             self.proposing.pause_over = true;
             self.proposing.nothing_to_order = false;
         }
@@ -211,10 +218,10 @@ impl Core {
     /// Proposes the selected batches. Without batches, the leader waits for the end of the pause unless
     /// `must_propose` applies.
     pub(super) fn on_built(&mut self, epoch: Epoch, view: View, batches: Vec<BatchRef>) {
-        let expected = (epoch, view) == (self.epoch(), self.view()) && self.proposing.building;
-        if !expected {
+        if !self.is_current(epoch, view) || !self.proposing.building {
             return;
         }
+
         self.proposing.building = false;
         let Some(parent) = self.tree.info(self.safety.record().high_qc.block) else { return };
         // The newest QC may have changed during the build. The exclusion list would then belong to another
@@ -225,6 +232,7 @@ impl Core {
         if !batches.is_empty() || self.proposing.pause_over || self.must_propose(&parent) {
             return self.propose(&parent, batches);
         }
+
         self.proposing.nothing_to_order = true;
         self.pause();
     }
@@ -243,12 +251,8 @@ impl Core {
         let Some(due) = self.due.filter(|due| *due <= self.clock && self.epoch_end.is_none()) else {
             return false;
         };
-        if planted(Fault::DueUnbounded) {
-            return true;
-        }
-        let covered = self.tree.root().time >= due;
         // The leader keeps proposing until a block at or after the due time is decided.
-        !covered
+        self.tree.root().time < due || planted(Fault::DueUnbounded)
     }
 
     /// R1: builds the proposal and requests its signature.
@@ -258,14 +262,15 @@ impl Core {
         let qc = (*record.high_qc).clone();
         let needs_tc = qc.view.next() != view;
         let tc = record.high_tc.as_deref().filter(|tc| needs_tc && tc.view.next() == view).cloned();
-        let left_out = self.left_out_on(parent.id, view);
-        let (Some(left_out), Some(me), Some(batches)) = (left_out, self.me, List::new(batches)) else {
-            return;
-        };
+        let Some(left_out) = self.left_out_on(parent.id, view) else { return };
+        let Some(me) = self.me else { return };
+        let Some(batches) = List::new(batches) else { return };
+
         // R1: the proposal carries the TC exactly when its QC is not of the previous view.
         if needs_tc && tc.is_none() {
             return;
         }
+
         let anchor = self.anchor_on(parent);
         let header = Header {
             version: Header::VERSION,
@@ -283,6 +288,7 @@ impl Core {
             anchor_hash: anchor.decision,
             left_out,
         };
+
         let signature = ValidatorSignature(Blob::default());
         self.proposing.done = true;
         let effects = self.safety.propose(Proposal { header, qc, tc, batches, signature });
@@ -291,7 +297,7 @@ impl Core {
 
     /// R14: returns the newest certified decision whose result is on disk, or the parent's anchor if that is
     /// newer. The mempool checks batches only against heights that are on disk.
-    fn anchor_on(&self, parent: &BlockInfo) -> cybermesh_proto::consensus::Anchor {
+    fn anchor_on(&self, parent: &BlockInfo) -> Anchor {
         // R14
         self.ledger
             .anchor(self.certificates.announced())
@@ -321,16 +327,18 @@ impl Core {
     /// link may have lost the proposal.
     pub(super) fn on_resend_proposal_timer(&mut self, epoch: Epoch, view: View) {
         // A leader that has timed out can no longer vote for its own block.
-        if (epoch, view) != (self.epoch(), self.view()) || self.pacemaker.expired() {
+        if !self.is_current(epoch, view) || self.pacemaker.expired() {
             return;
         }
+
         let Some(proposal) = self.stored_proposal() else { return };
         for member in self.others() {
             // R1
             if !self.tally.has_voted(member, view) {
-                self.push(Effect::Send(Recipient::Validator(member), Outbound::Proposal(proposal.clone())));
+                self.send(Recipient::Validator(member), Outbound::Proposal(proposal.clone()));
             }
         }
+
         self.gossip(Outbound::Proposal(proposal));
         self.proposing.repeats = self.proposing.repeats.saturating_add(1);
         self.schedule_proposal_resend();
@@ -339,8 +347,7 @@ impl Core {
     /// The proposal of this view, if it was signed.
     fn stored_proposal(&self) -> Option<Arc<Proposal>> {
         let stored = self.safety.record().last_proposal.as_ref()?;
-        let header = &stored.header;
-        ((header.epoch, header.view) == (self.epoch(), self.view())).then(|| stored.clone())
+        self.is_current(stored.header.epoch, stored.header.view).then(|| stored.clone())
     }
 
     /// R1: sends the stored proposal of this view unchanged, for example after a restart.
@@ -353,24 +360,17 @@ impl Core {
     }
 
     /// R12: checks the proposer and the left-out set against the chain that the block extends.
-    pub(super) fn validate_leader(
-        &self,
-        view: View,
-        proposer: ValidatorIndex,
-        left_out: IndexSet,
-        parent: &BlockInfo,
-    ) -> Option<Misbehaviour> {
-        let expected = self.left_out_on(parent.id, view)?;
-        if left_out != expected {
+    pub(super) fn validate_leader(&self, header: &Header, parent: &BlockInfo) -> Option<Misbehaviour> {
+        if header.left_out != self.left_out_on(parent.id, header.view)? {
             return Some(Misbehaviour::LeftOut);
         }
-        let leads = rotation::leader(self.n(), view, left_out) == Some(proposer);
+        let leads = rotation::leader(self.n(), header.view, header.left_out) == Some(header.proposer);
         if leads { None } else { Some(Misbehaviour::NotLeader) }
     }
 
     /// R12: returns whether this node leads the current view on `parent`, or `None` until the parent is known
     /// and its anchor is applied.
-    pub(super) fn leads_on(&self, parent: BlockId) -> Option<bool> {
+    fn leads_on(&self, parent: BlockId) -> Option<bool> {
         if self.tree.info(parent)?.anchor.height > self.ledger.applied() {
             return None;
         }
@@ -384,9 +384,7 @@ impl Core {
     pub(super) fn left_out_on(&self, parent: BlockId, view: View) -> Option<IndexSet> {
         let n = self.n();
         let window = rotation::window(n, view);
-        if planted(Fault::LeaderFromLocal) {
-            return Some(self.left_out_locally());
-        }
+
         if let Some(newest) = self.tree.newest_leader_record(parent)
             && rotation::window(n, newest.view) == window
         {
@@ -395,11 +393,5 @@ impl Core {
         let chain = self.tree.leader_history(parent)?;
         // R12
         Some(rotation::left_out(n, window, &chain, self.tree.epoch_root(), &self.quarantines))
-    }
-
-    /// Implements a planted fault: leaves out the validators from which this node has received no vote.
-    fn left_out_locally(&self) -> IndexSet {
-        let silent = self.others().filter(|member| self.tally.newest_of(*member).vote.is_none());
-        silent.take(self.committee.set.f()).collect()
     }
 }

@@ -68,7 +68,7 @@ impl Core {
     /// Reports this node's floor to a peer whose height is below it.
     pub(super) fn report_floor(&mut self, to: Peer, height: Height) {
         if height < self.floors.own {
-            self.push(Effect::Send(Recipient::Peer(to), Outbound::Pruned(self.floors.own)));
+            self.send(Recipient::Peer(to), Outbound::Pruned(self.floors.own));
         }
     }
 
@@ -101,12 +101,14 @@ impl Core {
             self.floors.trial = None;
             return;
         }
+
         let time = self.ledger.applied_time();
         let trial = self.floors.trial.get_or_insert(Trial { from: time, heartbeats: 0 });
         if trial.heartbeats < TRIAL_HEARTBEATS {
             trial.heartbeats = trial.heartbeats.saturating_add(1);
             return;
         }
+
         let replayed = time.get().saturating_sub(trial.from.get());
         self.floors.trial = None;
         let elapsed = micros(self.config.heartbeat).saturating_mul(TRIAL_HEARTBEATS);

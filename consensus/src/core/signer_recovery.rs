@@ -82,9 +82,8 @@ enum Phase {
 impl SignerRecovery {
     pub(super) fn new(nonce: Fixed<32>, needs_chain: bool) -> Self {
         let phase = Phase::QueryingStatements(BTreeSet::new());
-        let reports = BTreeMap::new();
         let reported = BTreeSet::new();
-        Self { phase, nonce, needs_chain, reports, reported, reported_view: None }
+        Self { phase, nonce, needs_chain, reports: BTreeMap::new(), reported, reported_view: None }
     }
 }
 
@@ -107,6 +106,7 @@ impl Core {
         if matches!(self.recovery.phase, Phase::Ready) || self.me.is_none() || !same_epoch {
             return;
         }
+
         // R15
         let lost = self.safety.record().state == RecordState::Lost;
         let quorum = self.committee.quorum();
@@ -132,12 +132,14 @@ impl Core {
         if core::mem::take(&mut self.recovery.needs_chain) {
             self.push(Effect::Recovered);
         }
+
         let record = self.safety.record().clone();
         // R5: stored statements count locally too. Otherwise nodes that restart together could stay one short
         // of a quorum.
         if let Some(vote) = record.last_vote.filter(|vote| vote.statement.epoch == self.epoch()) {
             self.count_vote(vote);
         }
+
         self.resend_proposal();
         if let Some(timeout) = self.stored_timeout() {
             self.release_timeout(timeout);
@@ -180,10 +182,9 @@ impl Core {
     }
 
     fn request_own_statements(&mut self) {
-        let Some(asker) = self.me else { return };
-        let request =
-            OwnStatementsRequest { chain: self.committee.chain, epoch: self.epoch(), requester: asker };
-        self.push(Effect::Send(Recipient::All, Outbound::OwnStatementsRequest(request)));
+        let Some(requester) = self.me else { return };
+        let request = OwnStatementsRequest { chain: self.committee.chain, epoch: self.epoch(), requester };
+        self.send(Recipient::All, Outbound::OwnStatementsRequest(request));
         self.schedule_retry();
     }
 
@@ -196,12 +197,10 @@ impl Core {
     }
 
     fn request_reports(&mut self) {
-        let Some(asker) = self.me else { return };
-        let chain = self.committee.chain;
-        let epoch = self.epoch();
+        let Some(requester) = self.me else { return };
         let nonce = self.recovery.nonce;
-        let request = RecoveryRequest { chain, epoch, requester: asker, nonce };
-        self.push(Effect::Send(Recipient::All, Outbound::RecoveryRequest(request)));
+        let request = RecoveryRequest { chain: self.committee.chain, epoch: self.epoch(), requester, nonce };
+        self.send(Recipient::All, Outbound::RecoveryRequest(request));
         self.schedule_retry();
     }
 
@@ -226,27 +225,26 @@ impl Core {
 
     /// Sends a starting validator its newest statements from the tally, without disk access.
     pub(super) fn on_own_statements_request(&mut self, from: Peer, request: &OwnStatementsRequest) {
-        let progress = (self.epoch(), self.view(), self.ledger.certified());
+        let position = self.position();
         if request.chain != self.committee.chain
             || self.handle_other_epoch(request.epoch, from)
-            || !self.may_answer(from, ResponseKind::OwnStatements, progress)
+            || !self.may_answer(from, ResponseKind::OwnStatements, position)
         {
             return;
         }
+
         let Newest { proposal, vote, timeout, attestation } = self.tally.newest_of(request.requester);
         let certified = self.certificates.attestation_of(request.requester, request.chain);
         let attestations =
-            attestation.into_iter().chain(certified.filter(|one| one.statement.epoch == request.epoch));
+            attestation.into_iter().chain(certified.filter(|own| own.statement.epoch == request.epoch));
         // R15: an attestation binds like a vote.
-        let attestation = attestations
-            .max_by_key(|one| one.statement.view)
-            .filter(|_| !planted(Fault::AttestationNotShown));
+        let attestation = attestations.max_by_key(|own| own.statement.view);
         let record = self.safety.record();
         let high_qc = (*record.high_qc).clone();
         let high_tc = record.high_tc.as_deref().cloned();
         let own = OwnStatements { proposal, vote, timeout, attestation, high_qc, high_tc };
         if record.epoch == self.epoch() {
-            self.push(Effect::Send(Recipient::Peer(from), Outbound::OwnStatements(Box::new(own))));
+            self.send(Recipient::Peer(from), Outbound::OwnStatements(Box::new(own)));
         }
     }
 
@@ -255,6 +253,7 @@ impl Core {
         if self.handle_other_epoch(own.high_qc.epoch, from) || Some(by) == self.me {
             return;
         }
+
         own.proposal.iter().for_each(|shown| self.check_own_proposal(shown));
         own.vote.iter().for_each(|shown| self.check_own_vote(shown));
         own.timeout.iter().for_each(|shown| self.check_own_timeout(shown));
@@ -263,6 +262,7 @@ impl Core {
         if let Some(tc) = own.high_tc {
             self.adopt_tc(&tc, Some(from));
         }
+
         if let Phase::QueryingStatements(answered) = &mut self.recovery.phase {
             answered.insert(by);
         }
@@ -273,16 +273,19 @@ impl Core {
         if request.chain != self.committee.chain || self.handle_other_epoch(request.epoch, from) {
             return;
         }
+
         // A request in another validator's name would use up that validator's report for this tick.
         if by != request.requester || Some(by) == self.me {
             return;
         }
+
         let ready = self.may_sign() && self.safety.record().state == RecordState::Intact;
         let has_capacity = self.recovery.reports.len() < REPORTS_MAX;
         let known = self.committee.set.get(request.requester).is_ok();
         if !ready || !has_capacity || !known || !self.recovery.reported.insert(request.requester) {
             return;
         }
+
         self.schedule_retry();
         let record = self.safety.record();
         let high_qc = record.high_qc.clone();
@@ -295,6 +298,7 @@ impl Core {
             hqc_view: high_qc.view,
             hqc_block: high_qc.block,
         };
+
         let entry = if self.view() <= View::new(1) {
             None
         } else if high_qc.view.next() == self.view() {
@@ -302,6 +306,7 @@ impl Core {
         } else {
             record.high_tc.as_deref().cloned().map(EntryCertificate::Tc)
         };
+
         let draft = UnsignedReport { statement: statement.clone(), entry, high_qc };
         self.recovery.reports.insert(request.requester, (from, draft));
         self.recovery.reported_view = Some(self.view());
@@ -321,7 +326,7 @@ impl Core {
         }
         let high_qc = (*draft.high_qc).clone();
         let report = RecoveryReport { report, entry: draft.entry, high_qc };
-        self.push(Effect::Send(Recipient::Peer(peer), Outbound::RecoveryReport(Box::new(report))));
+        self.send(Recipient::Peer(peer), Outbound::RecoveryReport(Box::new(report)));
     }
 
     /// Adopts the certificates of a report, and counts the report if it matches the open request.
@@ -331,12 +336,14 @@ impl Core {
         if self.handle_other_epoch(statement.epoch, from) {
             return;
         }
+
         self.adopt_qc(&report.high_qc, Some(from));
         match report.entry {
             Some(EntryCertificate::Qc(qc)) => self.adopt_qc(&qc, Some(from)),
             Some(EntryCertificate::Tc(tc)) => self.adopt_tc(&tc, Some(from)),
             None => {}
         }
+
         let mine = Some(statement.requester) == self.me && statement.nonce == self.recovery.nonce;
         if let Phase::CollectingReports(reports) = &mut self.recovery.phase
             && mine

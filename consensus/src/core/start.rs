@@ -56,7 +56,7 @@ use crate::tree::{BlockInfo, Tree};
 /// The result of reading the safety record file.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum StoredRecord {
-    /// No record exists, and the marker written by `init` confirms that this is the first start.
+    /// No record exists, and the marker written by `cluster init` confirms that this is the first start.
     FirstBoot,
     /// A valid record.
     Record(Box<SafetyRecord>),
@@ -163,6 +163,7 @@ impl Core {
         if diverged.is_some() || !start.config.supported.contains(start.committee.protocol) {
             start.blocks.clear();
         }
+
         let committee = Arc::new(start.committee.clone());
         let mut safety = Safety::new(initial_record(&start, &committee));
         // R8: the record is written again, because it may never have been synced. The epoch may also have
@@ -172,6 +173,7 @@ impl Core {
         } else {
             safety.persist(Released::Record)
         };
+
         let mut core = Self::from_disk(start, committee, safety);
         // R17: the last attestation goes out again after that write, and counts locally. Otherwise nodes that
         // restart together could stay one short of a quorum.
@@ -180,6 +182,7 @@ impl Core {
         if core.safety.record().state == RecordState::Lost {
             core.push(Effect::Alarm(Alarm::SafetyRecordLost));
         }
+
         match diverged {
             Some(halt) => core.halt(halt),
             None if core.needs_upgrade() => {
@@ -187,6 +190,7 @@ impl Core {
             }
             None => core.begin(),
         }
+
         let effects = core::mem::take(&mut core.out);
         (core, effects)
     }
@@ -238,6 +242,7 @@ impl Core {
             config: start.config,
             committee,
         };
+
         for block in start.blocks {
             let id = block.header.id();
             if block.header.epoch == core.committee.epoch && core.insert(id, block, None) {

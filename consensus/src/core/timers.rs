@@ -70,10 +70,9 @@ impl Core {
 
     fn is_overdue(&self) -> bool {
         let grace = micros(self.config.due_grace);
-        let long = |due: &cybermesh_proto::TimeUs| {
-            due.get().saturating_add(grace) <= self.clock.get() && self.tree.root().time < *due
-        };
-        self.epoch_end.is_none() && self.due.as_ref().is_some_and(long)
+        let Some(due) = self.due else { return false };
+        let is_late = due.get().saturating_add(grace) <= self.clock.get();
+        self.epoch_end.is_none() && is_late && self.tree.root().time < due
     }
 
     /// Schedules a timer for the next due time, or for the grace period if that time has passed.
@@ -115,6 +114,7 @@ impl Core {
             // Validators do not push messages to observers, so an observer polls.
             return self.poll_next_validator();
         }
+
         self.count_period();
         let newest = self.ledger.anchor(self.ledger.certified());
         let statement = HeartbeatStatement {

@@ -9,7 +9,7 @@ use cybermesh_proto::{Epoch, View};
 
 use super::Core;
 use super::catch_up::is_retry_tick;
-use crate::effect::{Effect, Outbound, Recipient};
+use crate::effect::{Outbound, Recipient};
 use crate::input::Peer;
 use crate::tally::Counted;
 
@@ -45,12 +45,12 @@ impl Core {
     }
 
     pub(super) fn arm_view(&mut self) {
-        self.out.extend(self.pacemaker.arm(&self.config));
+        self.out.push(self.pacemaker.arm(&self.config));
     }
 
     /// R13: marks the current view as expired and restarts its timer.
     pub(super) fn on_view_timer(&mut self, epoch: Epoch, view: View) {
-        if (epoch, view) == (self.epoch(), self.view()) {
+        if self.is_current(epoch, view) {
             self.pacemaker.expire();
             self.arm_view();
         }
@@ -71,11 +71,13 @@ impl Core {
         if self.handle_other_epoch(timeout.statement.epoch, from) {
             return None;
         }
+
         self.check_own_timeout(&timeout);
         self.adopt_qc(&high_qc, Some(from));
         if let Some(entry) = entry {
             self.adopt_tc(&entry, Some(from));
         }
+
         let view = timeout.statement.view;
         if view < self.view() {
             // R11: timeouts of the previous view are still checked for equivocation.
@@ -85,10 +87,12 @@ impl Core {
             self.answer_old_view(from, view);
             return None;
         }
+
         if self.is_too_far_ahead(timeout.statement.view) {
             self.request_catch_up(from);
             return None;
         }
+
         let epoch = timeout.statement.epoch;
         self.count_timeout(timeout);
         // Only a counted timeout is acknowledged, so that the sender resends a dropped timeout.
@@ -96,17 +100,19 @@ impl Core {
     }
 
     /// R5: counts a timeout. This node times out too after f + 1 timeouts, and q timeouts form a TC.
-    pub(super) fn count_timeout(&mut self, timeout: Signed<TimeoutStatement>) {
+    fn count_timeout(&mut self, timeout: Signed<TimeoutStatement>) {
         let view = timeout.statement.view;
         match self.tally.timeout(timeout) {
             Counted::New => {}
             Counted::Known => return,
             Counted::Equivocation(evidence) => return self.report_equivocation(*evidence),
         }
+
         // R5
         if view == self.view() && self.tally.timeout_count(view) > self.committee.set.f() {
             self.pacemaker.expire();
         }
+
         let high_qc = self.safety.record().high_qc.clone();
         if let Some(tc) = self.tally.tc(view, &high_qc, &self.committee) {
             reached(5);
@@ -134,13 +140,15 @@ impl Core {
         if !self.may_sign() || planted(Fault::TimeoutSentOnce) {
             return false;
         }
+
         let Some(message) = self.timeout_message(&timeout) else { return true };
         // R4
         for member in self.others() {
             if !self.pacemaker.has_acknowledged(member) {
-                self.push(Effect::Send(Recipient::Validator(member), message.clone()));
+                self.send(Recipient::Validator(member), message.clone());
             }
         }
+
         // No acknowledgement comes back across a missing link, and gossip multiplies each copy, so these resends slow down.
         if self.needs_gossip() && is_retry_tick(self.pacemaker.count_gossip()) {
             self.gossip(message);
@@ -151,8 +159,7 @@ impl Core {
     /// The timeout of this view, if it was signed and is on disk.
     pub(super) fn stored_timeout(&self) -> Option<Signed<TimeoutStatement>> {
         let stored = self.safety.timeout_on_disk()?;
-        let statement = &stored.statement;
-        ((statement.epoch, statement.view) == (self.epoch(), self.view())).then(|| stored.clone())
+        self.is_current(stored.statement.epoch, stored.statement.view).then(|| stored.clone())
     }
 
     /// R4: returns a timeout with the newest QC, and with the previous view's TC if that QC is older.

@@ -12,7 +12,7 @@
 use core::time::Duration;
 use std::sync::Arc;
 
-use cybermesh_proto::consensus::{Block, Proposal, Qc, Vote, VoteStatement};
+use cybermesh_proto::consensus::{Block, Header, Proposal, Qc, Vote, VoteStatement};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
 use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::{BlockId, ValidatorIndex};
@@ -23,7 +23,6 @@ use crate::config::micros;
 use crate::effect::{Effect, Misbehaviour, Outbound, Recipient};
 use crate::input::{Peer, Timer};
 use crate::invariants;
-use crate::invariants::extends;
 use crate::tally::Counted;
 use crate::tree::BlockInfo;
 
@@ -55,6 +54,7 @@ impl Core {
         if self.handle_other_epoch(proposal.header.epoch, from) {
             return;
         }
+
         let signed = proposal.signed();
         self.check_own_proposal(&signed);
         let view = proposal.header.view;
@@ -65,6 +65,7 @@ impl Core {
         {
             self.report_equivocation(*evidence);
         }
+
         // R9: the age is checked once, on arrival, with the timeout that applied before the proposal's
         // certificates were adopted.
         let tolerance = self.config.drift.max(self.pacemaker.current_timeout(&self.config));
@@ -82,6 +83,7 @@ impl Core {
         if let Some(tc) = &proposal.tc {
             self.adopt_tc(tc, from);
         }
+
         let view = proposal.header.view;
         let author = proposal.header.proposer;
         let id = proposal.header.id();
@@ -111,10 +113,8 @@ impl Core {
     /// Moves a deferred candidate into the tree once it is certified, which saves a block request. Returns
     /// whether that succeeded.
     pub(super) fn take_candidate(&mut self, id: BlockId) -> bool {
-        let Some(candidate) = self.candidates.values().find(|one| one.id == id) else { return false };
-        let block = block_of(&candidate.proposal);
-        let from = candidate.from;
-        self.insert_certified(id, block, from)
+        let Some(candidate) = self.candidates.values().find(|known| known.id == id) else { return false };
+        self.insert_certified(id, block_of(&candidate.proposal), candidate.from)
     }
 
     /// Validates a candidate and tries to vote. Returns whether the candidate must be kept for another try.
@@ -122,6 +122,7 @@ impl Core {
         if candidate.proposal.header.view != self.view() {
             return false;
         }
+
         if !candidate.accepted {
             match self.validate(candidate) {
                 Validation::Accept => {
@@ -142,12 +143,12 @@ impl Core {
     /// R2: checks the parent, certificates, anchor, leader and timestamp of a candidate.
     fn validate(&mut self, candidate: &Candidate) -> Validation {
         let proposal = &candidate.proposal;
-        let from = candidate.from;
         let header = &proposal.header;
         let Some(parent) = self.tree.info(header.parent) else {
-            self.want(header.parent, proposal.qc.height, from);
+            self.want(header.parent, proposal.qc.height, candidate.from);
             return Validation::Wait;
         };
+
         // R2
         if !invariants::extends(header, &proposal.qc)
             || (header.height != parent.height.next() && !planted(Fault::ParentUntied))
@@ -157,19 +158,23 @@ impl Core {
         if !invariants::follows(header, &proposal.qc, proposal.tc.as_ref()) {
             return Validation::Refuse(Misbehaviour::Claim);
         }
+
         // R14 is checked before R12, because the leader schedule depends on the results up to the anchor.
         match self.validate_anchor(candidate, &parent) {
             Validation::Accept => {}
             other => return other,
         }
-        if let Some(reason) = self.validate_leader(header.view, header.proposer, header.left_out, &parent) {
+
+        if let Some(reason) = self.validate_leader(header, &parent) {
             return Validation::Refuse(reason);
         }
+
         // R9: a block is dated after its parent.
         if header.time_us <= parent.time {
             reached(9);
             return Validation::Refuse(Misbehaviour::Time);
         }
+
         let early = invariants::early_by(header, parent.time, self.clock, micros(self.config.drift));
         if early > 0 {
             reached(9);
@@ -185,6 +190,7 @@ impl Core {
         if header.anchor_height < parent.anchor.height {
             return Validation::Refuse(Misbehaviour::Anchor);
         }
+
         match self.ledger.check(header.anchor()) {
             AnchorCheck::Same => {}
             AnchorCheck::Foreign => return Validation::Refuse(Misbehaviour::Anchor),
@@ -194,6 +200,7 @@ impl Core {
                 return Validation::Wait;
             }
         }
+
         let lag = self.config.anchor_lag.saturating_mul(2);
         // R14
         let fits = invariants::payload_fits(header.height, header.anchor_height, lag);
@@ -206,20 +213,14 @@ impl Core {
 
     /// R2: votes if the block and its batches are on disk. Returns whether the candidate is finished.
     fn vote_for(&mut self, candidate: &Candidate) -> bool {
-        let header = &candidate.proposal.header;
         let Some(node) = self.tree.get(candidate.id) else { return true };
         // R2
         let available = node.is_available() || planted(Fault::PayloadNotDurable);
         if !available || !self.may_sign() {
             return false;
         }
-        let statement = VoteStatement {
-            chain: header.chain,
-            epoch: header.epoch,
-            view: header.view,
-            height: header.height,
-            block: candidate.id,
-        };
+        let Header { chain, epoch, view, height, .. } = candidate.proposal.header;
+        let statement = VoteStatement { chain, epoch, view, height, block: candidate.id };
         let effects = self.safety.vote(statement, &candidate.proposal.qc);
         self.voted_for = Some(Arc::clone(&candidate.proposal));
         self.out.extend(effects);
@@ -231,15 +232,18 @@ impl Core {
         if self.handle_other_epoch(vote.statement.epoch, from) {
             return;
         }
+
         self.check_own_vote(&vote);
         let view = vote.statement.view;
         if view.next() < self.view() {
             self.tally.remember_vote(&vote);
             return self.answer_old_view(from, view);
         }
+
         if view > self.view().next() {
             self.request_catch_up(from);
         }
+
         if !self.is_too_far_ahead(view) {
             self.count_vote(vote);
         }
@@ -254,11 +258,13 @@ impl Core {
             Counted::Known => return,
             Counted::Equivocation(evidence) => return self.report_equivocation(*evidence),
         }
+
         let record = self.safety.record();
         let known = record.high_qc.view == statement.view && record.high_qc.epoch == statement.epoch;
         if known {
             return;
         }
+
         if let Some(qc) = self.tally.qc(&statement, &self.committee) {
             self.adopt_qc(&qc, None);
         }
@@ -273,7 +279,7 @@ impl Core {
             && Some(voter) != self.me
         {
             let proposal = Outbound::ConflictingProposal(Arc::clone(proposal));
-            self.push(Effect::Send(Recipient::Validator(voter), proposal));
+            self.send(Recipient::Validator(voter), proposal);
         }
     }
 
@@ -288,10 +294,12 @@ impl Core {
         if qc.epoch != self.epoch() {
             return;
         }
+
         self.check_own_vote_in_qc(qc);
         if planted(Fault::IgnoreLateQc) && qc.view.next() < self.view() {
             return;
         }
+
         // R6: a late QC of a timed-out view still raises `high_qc`.
         let raised = self.safety.raise_qc(qc);
         if self.tree.get(qc.block).is_some() {
@@ -308,6 +316,7 @@ impl Core {
         if !self.tree.insert(id, block.clone()) {
             return false;
         }
+
         self.fetch.found(id);
         self.push(Effect::Store(block.clone()));
         if !block.batches.is_empty() {
@@ -316,14 +325,17 @@ impl Core {
                 self.links.last_payload = self.clock;
             }
         }
+
         self.adopt_qc(&block.qc, from);
         if self.safety.record().high_qc.block == id {
             self.certify(id);
         }
+
         // R18: the block was decided before a restart, and the validator attests nothing until it has the result again.
         if self.pledge().is_some_and(|pledge| pledge.block == id) {
             self.decide(id);
         }
+
         self.decide_target();
         true
     }
@@ -337,7 +349,7 @@ impl Core {
             self.fetch.keep_orphan(id, block, from);
             return false;
         };
-        let fits = extends(header, &block.qc) && header.height == parent.height.next();
+        let fits = invariants::extends(header, &block.qc) && header.height == parent.height.next();
         // The extra capacity lets the response to an earlier request fit.
         let taken = fits && header.epoch == self.epoch() && self.has_execution_capacity(RESPONSE_BLOCKS_MAX);
         if taken {
@@ -360,7 +372,6 @@ impl Core {
 }
 
 fn block_of(proposal: &Proposal) -> Arc<Block> {
-    let header = proposal.header.clone();
-    let qc = proposal.qc.clone();
-    Arc::new(Block { header, qc, batches: proposal.batches.clone() })
+    let Proposal { header, qc, batches, .. } = proposal;
+    Arc::new(Block { header: header.clone(), qc: qc.clone(), batches: batches.clone() })
 }

@@ -10,11 +10,11 @@ pub mod keys;
 use core::time::Duration;
 
 use cybermesh_consensus::{Config, Input, Message, Outbound, Start};
-use cybermesh_proto::consensus::{Anchor, BatchRef, Committee, Header, IndexSet};
+use cybermesh_proto::consensus::{Anchor, BatchRef, Checked, Committee, Header, IndexSet};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::merkle::empty_root;
-use cybermesh_proto::wire::{Checked, Decoded, Fixed, Verified};
+use cybermesh_proto::wire::{Decoded, Fixed, Verified};
 use cybermesh_proto::{
     BatchId, BatchSeq, BlockId, ChainId, Count, DecisionHash, Digest, Epoch, Height, TimeUs, ValidatorIndex,
     View,

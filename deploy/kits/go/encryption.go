@@ -44,7 +44,7 @@ func (e Event) encrypted(reader string, key []byte) (Event, error) {
 // ReaderKeys are the private keys of a reader.
 type ReaderKeys struct{ byRecipient map[string]hpke.PrivateKey }
 
-// OpenReaderKeys reads a file of `cybermesh keys create --role reader`. Only an encrypted file needs a passphrase.
+// OpenReaderKeys reads a file of `cybermesh key create --role reader`. Only an encrypted file needs a passphrase.
 func OpenReaderKeys(path, passphrase string) (*ReaderKeys, error) {
 	text, err := readPrivateFile(path)
 	if err != nil {

@@ -246,7 +246,7 @@ func TestKeyFilesOfTheProgramOpenOnlyWithTheirPassphraseAndMode(t *testing.T) {
 	folder := t.TempDir()
 	must(0, os.WriteFile(filepath.Join(folder, "passphrase"), []byte("a long passphrase\n"), 0o600))
 	for name, options := range map[string]string{"open": "--open-keys --ml-dsa 87", "encrypted": "--passphrase-file passphrase"} {
-		create := exec.Command(filepath.Join(os.Getenv("BINARIES"), "cybermesh"), strings.Fields("keys create "+name+" "+options)...)
+		create := exec.Command(filepath.Join(os.Getenv("BINARIES"), "cybermesh"), strings.Fields("key create "+name+" "+options)...)
 		create.Dir = folder
 		must(create.Output())
 		path := filepath.Join(folder, name)

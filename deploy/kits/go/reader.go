@@ -73,7 +73,7 @@ func (r *Reader) Encrypt(ctx context.Context, event Event) (Event, error) {
 	if now.Sub(r.decided) > readerAgeMax {
 		return Event{}, refuse("reader.no_key", "no node proves recent keys of the reader %s; %v", r.Name, r.failure)
 	} else if key == nil {
-		return Event{}, refuse("reader.no_key", "the reader %s has no key for now; see `cybermesh reader list`", r.Name)
+		return Event{}, refuse("reader.no_key", "the reader %s has no key for now; see `cybermesh key list --readers`", r.Name)
 	}
 	return event.encrypted(r.Name, key)
 }

@@ -30,6 +30,11 @@ pub struct ConditionError {
 
 type Result<T, E = ConditionError> = std::result::Result<T, E>;
 
+/// Returns a mistake of the whole condition.
+fn at_start(message: impl Into<String>) -> ConditionError {
+    ConditionError { offset: 0, message: message.into() }
+}
+
 /// A compiled expression of any type.
 enum Value {
     Bool(Vec<Node>),
@@ -46,15 +51,14 @@ enum Value {
 pub fn compile(cel: &str) -> Result<Condition> {
     match expression(cel)? {
         Value::Bool(nodes) if nodes == [Node::All(0)] => Ok(Condition::default()),
-        value => value.test().map(Condition).map_err(|message| ConditionError { offset: 0, message }),
+        value => value.test().map(Condition).map_err(at_start),
     }
 }
 
 /// Compiles the string that `distinct` names.
 pub(crate) fn compile_operand(cel: &str) -> Result<Operand> {
     let Value::Text(operand) = expression(cel)? else {
-        let message = "`distinct` needs a string, such as `event.labels.user`".into();
-        return Err(ConditionError { offset: 0, message });
+        return Err(at_start("`distinct` needs a string, such as `event.labels.user`"));
     };
     Ok(operand)
 }
@@ -66,10 +70,10 @@ pub(crate) fn address(text: &str) -> Option<Subject> {
 
 #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the thread only provides a stack")]
 fn expression(cel: &str) -> Result<Value> {
-    let failure = |message: &str| ConditionError { offset: 0, message: message.into() };
     if cel.matches(|c: char| !c.is_alphanumeric() && c != '\\').count() > SEPARATORS_MAX {
-        return Err(failure("the condition is too long for a tenant's 64 KiB of policies"));
+        return Err(at_start("the condition is too long for a tenant's 64 KiB of policies"));
     }
+
     let parse = || {
         let parser = Parser::new().max_recursion_depth(NESTING_MAX).error_recovery_limit(4);
         parser.parse_with_source_info(cel).map_err(|errors| syntax_error(cel, &errors))
@@ -77,19 +81,17 @@ fn expression(cel: &str) -> Result<Value> {
     let parsed = std::thread::scope(|scope| {
         std::thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, parse).ok()?.join().ok()
     });
-    let (root, source) = parsed.ok_or_else(|| failure("the parser of CEL has failed"))??;
+    let (root, source) = parsed.ok_or_else(|| at_start("the parser of CEL has failed"))??;
     value(&root, &source)
 }
 
 fn syntax_error(cel: &str, failure: &ParseErrors) -> ConditionError {
     if failure.errors.iter().any(|error| error.msg.contains("Recursion limit")) {
-        return ConditionError {
-            offset: 0,
-            message: "a condition is nested more than 16 levels deep".into(),
-        };
+        return at_start("a condition is nested more than 16 levels deep");
     }
-    let ((line, column), problem) =
-        failure.errors.first().map_or(((1, 1), ""), |error| (error.pos, &error.msg));
+
+    let (line, column) = failure.errors.first().map_or((1, 1), |error| error.pos);
+    let problem = failure.errors.first().map_or("", |error| error.msg.as_str());
     let start = cel.split_inclusive('\n').take(line.unsigned_abs().saturating_sub(1)).map(str::len).sum();
     let mut offsets = cel.char_indices().map(|(index, _)| index).filter(|index| *index >= start);
     let offset = offsets.nth(column.unsigned_abs().saturating_sub(1)).unwrap_or(cel.len());
@@ -127,6 +129,7 @@ fn value(expr: &IdedExpr, source: &SourceInfo) -> Result<Value> {
         }
         _ => Err(r#"a condition has no maps; write a list, as in `subject.kind in ["ip", "cidr"]`"#.into()),
     };
+
     let checked = compiled.and_then(|value| match value {
         Value::Bool(nodes) => {
             let condition = Condition(nodes);
@@ -163,6 +166,7 @@ fn input(path: &str) -> Result<Value, String> {
         ("producer.groups", Value::Groups),
         ("subject", Value::Subject),
     ]);
+
     let names = Vec::from_iter(inputs.iter().map(|(name, _)| *name));
     inputs.into_iter().find(|(name, _)| *name == path).map(|(_, value)| value).ok_or_else(|| {
         match path.strip_prefix("event.entity_") {
@@ -254,7 +258,8 @@ fn compare(left: Value, order: Order, right: Value) -> Result<Vec<Node>, String>
         (Value::Bool(test), Order::Equal, Value::Bool(constant)) if constant == [Node::All(0)] => Ok(test),
         (Value::Bool(test), Order::Equal, Value::Bool(constant)) if constant == [Node::Any(0)] => not(test),
         (left, _, right) => {
-            let ((left, example), (right, _)) = (left.describe(), right.describe());
+            let (left, example) = left.describe();
+            let (right, _) = right.describe();
             Err(format!("cannot compare {left} with {right} in this way; write a test such as `{example}`"))
         }
     }

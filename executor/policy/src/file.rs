@@ -19,7 +19,9 @@ pub(crate) fn policy(yaml: &Yaml<'_>) -> Result<Policy> {
             "the score makes no rule by itself, so remove `score`; to block by it, {remedy}"
         )));
     }
+
     yaml.allow("name version tenant protected never_block max_blocks propose_if weight share_with rules quotas tests")?;
+
     let policy = Policy {
         id: PolicyId { name: name(yaml.required("name")?)?, tenant: name(yaml.required("tenant")?)? },
         version: yaml.required("version")?.text()?.into(),
@@ -79,6 +81,7 @@ fn clause(yaml: &Yaml<'_>) -> Result<Clause> {
         return Err(yaml.error("several `partners` need a `count`; write how many of them must agree"));
     }
     let test = if partners.is_empty() { Some(yaml.required("condition")?) } else { yaml.get("condition") };
+
     Ok(Clause {
         name: name(yaml.required("name")?)?,
         condition: test.map(condition).transpose()?.unwrap_or_default(),

@@ -8,9 +8,9 @@
 //! # Ok::<(), cybermesh_policy::FileError>(())
 //! ```
 
-pub mod compile;
+mod compile;
 mod file;
-pub mod print;
+mod print;
 pub mod rehearsal;
 mod trial;
 mod units;
@@ -47,6 +47,11 @@ pub fn parse(yaml: &str) -> Result<PolicyFile, FileError> {
             .error("a file has at most 256 tests, with 100,000 events in all"));
     }
     Ok(PolicyFile { policy, tests })
+}
+
+/// Runs one entry of `tests`, in YAML or JSON, against a compiled policy.
+pub fn run_test(policy: &Policy, test: &str) -> Result<TestResult, FileError> {
+    Trial::read(&yaml::read(test)?, policy)?.run(policy)
 }
 
 impl PolicyFile {

@@ -24,10 +24,9 @@ pub fn print(policy: &Policy) -> String {
         format!("tenant: {}", scalar(policy.id.tenant.as_str())),
     ];
     lines.push(format!("max_blocks: {}", policy.max_blocks));
-    lines.extend(
-        policy.propose_if.iter().map(|doubt| format!("propose_if: {}", quoted(&print_condition(doubt)))),
-    );
+    lines.extend(policy.propose_if.iter().map(|doubt| condition_line("propose_if", doubt)));
     lines.extend(policy.weight.map(|weight| format!("weight: {weight}")));
+
     let lists = [
         ("protected", Vec::from_iter(policy.protected.iter().map(subject))),
         ("never_block", Vec::from_iter(policy.never_block.iter().map(subject))),
@@ -41,6 +40,10 @@ pub fn print(policy: &Policy) -> String {
     lines.join("\n  ") + "\n"
 }
 
+fn condition_line(field: &str, condition: &Condition) -> String {
+    format!("{field}: {}", quoted(&print_condition(condition)))
+}
+
 fn subject(subject: &Subject) -> String {
     let value = scalar(subject.value.as_str());
     if subject.net().is_some() { value } else { format!("{{{}: {value}}}", scalar(subject.kind.as_str())) }
@@ -51,11 +54,10 @@ fn clause(clause: &Clause) -> String {
     if clause.counts_offers() {
         lines.push(format!("partners: {}", list(&clause.partners, |name| scalar(name.as_str()))));
     } else {
-        lines.push(format!("condition: {}", quoted(&print_condition(&clause.condition))));
+        lines.push(condition_line("condition", &clause.condition));
     }
-    lines.extend(
-        clause.require.iter().map(|require| format!("require: {}", quoted(&print_condition(require)))),
-    );
+    lines.extend(clause.require.iter().map(|require| condition_line("require", require)));
+
     if let Some(trigger) = clause.trigger.as_ref().filter(|trigger| trigger.count != 1) {
         lines.push(format!("count: {}", trigger.count));
         lines.extend(trigger.distinct.iter().map(|text| format!("distinct: {}", scalar(&operand(text)))));
@@ -63,6 +65,7 @@ fn clause(clause: &Clause) -> String {
     } else if clause.counts_offers() {
         lines.push("count: 1".into());
     }
+
     lines.push(format!("action: {}", clause.action.name()));
     lines.extend(
         clause.trigger.iter().map(|trigger| format!("for: {}", list(&trigger.for_ms, |ms| duration(*ms)))),
@@ -76,7 +79,7 @@ fn clause(clause: &Clause) -> String {
 fn quota(quota: &Quota) -> String {
     let mut lines = vec![format!("per: {}", quota.per.name())];
     if !quota.condition.0.is_empty() {
-        lines.push(format!("condition: {}", quoted(&print_condition(&quota.condition))));
+        lines.push(condition_line("condition", &quota.condition));
     }
     lines.extend(quota.events.map(|rate| format!("events: {}", print_rate(rate, false))));
     lines.extend(quota.bytes.map(|rate| format!("bytes: {}", print_rate(rate, true))));

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_executor::events::replay::Replay;
+use cybermesh_executor::replay::Replay;
 use cybermesh_model::chain::Chain;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::policy::{Action, Policy};
@@ -67,14 +67,10 @@ impl<'a> Rehearsal<'a> {
             let row = rows.entry(policy.id.tenant.clone()).or_default();
             *row = row.with(row.next(policy, Mode::Enabled))?;
         }
+
         let kids = Vec::from_iter(keys.iter().map(|key| Kid(sha256(&[key.subject.as_str().as_bytes()]))));
-        let replay = Replay::new(
-            chain,
-            &cybermesh_keys::Fast,
-            Parameters::default(),
-            kids.iter().copied().zip(keys),
-            rows,
-        )?;
+        let registered = kids.iter().copied().zip(keys);
+        let replay = Replay::new(chain, &cybermesh_keys::Fast, Parameters::default(), registered, rows)?;
         Ok(Self {
             rulings: BTreeMap::new(),
             events: 0,
@@ -98,6 +94,7 @@ impl<'a> Rehearsal<'a> {
             self.until_compaction = COMPACTION_PERIOD_MIN.max(rows / 8);
         }
         self.until_compaction -= 1;
+
         let first_ms = event.created_at_ms;
         let title = event.title.clone();
         self.late += u64::from(first_ms < self.now_ms);
@@ -105,9 +102,11 @@ impl<'a> Rehearsal<'a> {
         self.replay.advance(Height::new(self.events), first_ms)?;
         // The event has not caused the lifts that were due.
         self.replay.take_changes();
+
         let (code, _) = self.replay.event(&blank_signed(event, self.kids[0], self.events)?)?;
         self.kids.rotate_left(1);
         self.denied += u64::from(code == Code::PolicyDenied);
+
         let changes = self.replay.take_changes();
         for entry in changes.audit {
             let AuditEntry::Rule(change) = entry else { continue };
@@ -117,6 +116,7 @@ impl<'a> Rehearsal<'a> {
                 CREATED => Action::Quarantine,
                 _ => continue,
             };
+
             let rule =
                 changes.rules.iter().find(|rule| !rule.lifted && rule.action == i32::from(change.action));
             let cause = rule.filter(|_| change.change == CREATED).and_then(|rule| rule.cause.as_ref());

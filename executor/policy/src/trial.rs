@@ -69,11 +69,13 @@ impl Trial {
         let own = if is_global { Text::of_bytes(b"test") } else { policy.id.tenant.clone() };
         let tenant = fields.optional("tenant", name)?.unwrap_or(own);
         let event = event(fields, tenant.as_str())?;
+
         let repeat = yaml.optional("repeat", Yaml::number)?.unwrap_or(1);
         let every_ms = yaml.optional("every", time)?.unwrap_or(0);
         if repeat == 0 || every_ms > 30 * DAY_MS {
             return Err(yaml.error("`repeat` is at least 1, and `every` is at most 30d"));
         }
+
         let mut groups = yaml.each("groups", name)?;
         groups.sort();
         let groups = List::new(groups).ok_or_else(|| yaml.error("a key has at most 8 groups"))?;
@@ -86,6 +88,7 @@ impl Trial {
             .into_iter()
             .map(|name| producer_key(tenant.clone(), name, groups.clone(), standing_bp))
             .collect();
+
         let name =
             yaml.text_or("name", &format!("{repeat} × {} about {}", event.r#type, event.entity_value))?;
         let expected = yaml.required("expect")?.choice("outcome", &OUTCOMES, |outcome| outcome)?;
@@ -127,6 +130,7 @@ impl Trial {
         let chain = Chain::without_genesis();
         let mut rehearsal =
             Rehearsal::new(&chain, vec![Policy::defaults(), policy.clone()], self.keys.clone())?;
+
         let mut seen = Vec::new();
         for seq in 1..=self.repeat {
             match rehearsal.event(self.numbered(seq))? {
@@ -135,6 +139,7 @@ impl Trial {
                 code => return Err(format!("the executor rejects its event as `{code}`").into()),
             }
         }
+
         seen.extend(rehearsal.rulings.keys().map(|(action, _)| *action));
         let matches = rehearsal.replay.activity(&self.event.tenant, &policy.id)?.matches;
         let matched = policy
@@ -161,6 +166,7 @@ fn event(yaml: &Yaml<'_>, tenant: &str) -> Result<Event> {
         labels.push(Label { name: name.text()?.into(), value: value.text()?.into() });
     }
     labels.sort_by(|a, b| a.name.cmp(&b.name));
+
     let markings = [
         ("clear", Tlp::Clear),
         ("green", Tlp::Green),
@@ -169,6 +175,7 @@ fn event(yaml: &Yaml<'_>, tenant: &str) -> Result<Event> {
         ("red", Tlp::Red),
     ];
     let tlp = yaml.get("tlp").map(|tlp| tlp.choice("marking", &markings, |(name, _)| name)).transpose()?;
+
     let encrypted =
         yaml.optional("encrypted", |flag| flag.choice("value", &["true", "false"], |word| word))?;
     let encryption = Encryption {
@@ -178,6 +185,7 @@ fn event(yaml: &Yaml<'_>, tenant: &str) -> Result<Event> {
         reader: "reader".into(),
         person: String::new(),
     };
+
     Ok(Event {
         r#type: yaml.required("type")?.text()?.into(),
         schema_version: number("schema_version", 1)?,

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh_executor::events::replay::Replay;
+use cybermesh_executor::replay::Replay;
 use cybermesh_model::chain::Chain;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::policy::{Invalid, Policy};
@@ -134,6 +134,7 @@ impl<'a> WhatIf<'a> {
         // The id of a pending rule covers the revision, so past approvals fit only under the old number.
         revision.number = replaced.unwrap_or(revision.number);
         *row = row.with(revision)?;
+
         let run = |policies| {
             let replay = Replay::new(chain, signatures, present.parameters, present.keys.clone(), policies)?;
             let applied_early = BTreeSet::new();
@@ -150,26 +151,23 @@ impl<'a> WhatIf<'a> {
         for run in &mut self.runs {
             run.replay.advance(decision.height, now_ms)?;
         }
+
         for leaf in items {
-            let outcome = Code::from_number(leaf.outcome);
-            let signed = match (&leaf.item, outcome) {
-                (
-                    Item::Event(bytes),
-                    Some(
-                        Code::EventApplied
-                        | Code::EventAppliedLate
-                        | Code::VerdictRecorded
-                        | Code::PolicyDenied,
-                    ),
-                ) => SignedEvent::decode(bytes.as_slice())?,
-                (Item::Redrive(bytes), Some(Code::RedriveApplied)) => {
+            let Some(outcome) = Code::from_number(leaf.outcome) else { continue };
+            let was_denied = outcome == Code::PolicyDenied;
+            let signed = match &leaf.item {
+                Item::Event(bytes) if outcome.is_applied() || was_denied => {
+                    SignedEvent::decode(bytes.as_slice())?
+                }
+                Item::Redrive(bytes) if outcome == Code::RedriveApplied => {
                     SignedRedrive::decode(bytes.as_slice())?.event().clone()
                 }
                 _ => continue,
             };
-            self.event(&signed, outcome == Some(Code::PolicyDenied))?;
+            self.event(&signed, was_denied)?;
         }
         self.tally(now_ms);
+
         if self.until_compaction == 0 {
             let rows = self.runs.iter_mut().map(|run| run.replay.compact() + run.applied_early.len());
             let entries = rows.sum::<usize>() + self.subjects.len();
@@ -192,12 +190,14 @@ impl<'a> WhatIf<'a> {
                 run.applied_early.insert(signed.id());
             }
         }
+
         for (run, denies) in self.runs.iter_mut().zip(denials) {
             run.denied_alone += u64::from(denies && denials != [true; 2]);
         }
         self.events += 1;
         self.migrated += u64::from(signed.migrated().is_some());
         self.until_compaction = self.until_compaction.saturating_sub(1);
+
         // The chain has accepted the verdict, so it holds even if neither run knows the finding.
         let event = signed.event();
         if event.r#type.starts_with("Verdict.")
@@ -227,6 +227,7 @@ impl<'a> WhatIf<'a> {
                     self.subjects.entry(target).or_default().runs[side].pending += 1;
                 }
             }
+
             for rule in &changes.rules {
                 let action = u8::try_from(rule.action).ok().and_then(|action| action.try_into().ok());
                 if let Some(subject) = &rule.subject
@@ -236,6 +237,7 @@ impl<'a> WhatIf<'a> {
                     self.subjects.entry(target).or_default().runs[side].add(rule, now_ms);
                 }
             }
+
             run.changes += changes.rules.len();
             let room = self.limits.rules.saturating_sub(run.rules.len());
             run.rules.extend(changes.rules.into_iter().take(room));

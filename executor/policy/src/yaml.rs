@@ -65,11 +65,13 @@ pub(crate) fn read(file: &str) -> Result<Yaml<'_>> {
     if file.len() > FILE_BYTES_MAX {
         return Err(of_file("the file has more than 1 MiB; split it into several policies"));
     }
+
     let file = file.trim_start_matches('\u{feff}');
     let mut events = Parser::new_from_str(file).map(|event| {
         let hint = "check the indentation, and put 'quotes' around a text that has `: ` or begins with `\"`, `*` or `!`";
         event.map_err(|error| error_at(error.marker(), &format!("invalid YAML: {}; {hint}", error.info())))
     });
+
     let mut documents = values(&mut events, file, 0)?;
     if let Some(second) = documents.get(1) {
         return Err(second.error("a file has one policy; move this one to a file of its own"));
@@ -90,6 +92,7 @@ fn values<'a>(
                 a text that begins with `*` or `!`";
             return Err(error_at(&start, problem));
         }
+
         let form = match event {
             Event::Scalar { style: ScalarStyle::Plain { implicit: true, .. }, .. } => Form::Empty,
             Event::Scalar { value, .. } => Form::Text(value.into_owned()),
@@ -104,6 +107,7 @@ fn values<'a>(
             Event::SequenceEnd { .. } | Event::MappingEnd { .. } => break,
             _ => continue,
         };
+
         let source = start.byte_offset().and_then(|offset| file.get(offset..)).unwrap_or_default();
         found.push(Yaml { form, start, source });
     }

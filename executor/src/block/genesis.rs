@@ -9,7 +9,7 @@ use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
     Administrators, AgentRow, EpochRow, KeyPart, KeyRow, Logs, RuleRow, Space, Terms, decode, keys,
 };
-use cybermesh_model::view::{EmptyView, Row, ViewError, Writes};
+use cybermesh_model::view::{EmptyView, Result, Row, ViewError, Writes};
 use cybermesh_proto::Height;
 use cybermesh_proto::access::all_tenants;
 use cybermesh_proto::genesis::{Genesis, TrustedGenesis};
@@ -29,7 +29,7 @@ use crate::tree::{Tree, TreeUpdate};
 pub enum GenesisError {
     /// The genesis continues another chain, so the genesis alone does not give the state.
     #[error(
-        "this chain continues an older chain; `cybermesh recover` builds its first state from the snapshot"
+        "this chain continues an older chain; `cybermesh cluster recover` builds its first state from the snapshot"
     )]
     Continues,
     /// The rows or the tree could not be built.
@@ -55,6 +55,7 @@ impl GenesisState {
         if genesis.continues.is_some() {
             return Err(GenesisError::Continues);
         }
+
         let writes = first_rows(genesis)?;
         let secret = Secret::first(genesis);
         let tree = Tree::default().update(&writes, |subtree| secret.salt(Height::ZERO, subtree))?;
@@ -65,22 +66,25 @@ impl GenesisState {
 }
 
 /// Returns the rows that a genesis defines by itself.
-pub fn first_rows(genesis: &Genesis) -> Result<Writes, ViewError> {
+pub fn first_rows(genesis: &Genesis) -> Result<Writes> {
     let mut state = State::new(&EmptyView);
     let first = Height::ZERO;
     state.put(keys::single(Space::Parameters), Parameters::default())?;
     state.put(keys::single(Space::Logs), Logs::default())?;
     state.put(keys::single(Space::Secret), Secret::first(genesis))?;
     registry::add_tenant(&mut state, &all_tenants())?;
+
     let threshold = genesis.administrators.threshold;
     let list = genesis.administrators.keys.clone();
     let parts: Vec<_> = list.iter().flat_map(registry::parts_of).collect();
     registry::reserve_parts(&mut state, first, &parts)?;
     state.put(keys::administrators(first), Administrators { threshold, keys: list })?;
+
     let parts: Vec<_> = genesis.validators.iter().flat_map(registry::parts_of_validator).collect();
     registry::reserve_parts(&mut state, first, &parts)?;
     let row = EpochRow { root: first, set: genesis.validators.clone(), protocol: genesis.protocol_version };
     state.put(keys::epoch(cybermesh_proto::Epoch::ZERO), row)?;
+
     for key in genesis.registry.iter() {
         registry::put(&mut state, first, key.clone())?;
     }
@@ -128,7 +132,7 @@ const UNCHANGED: [Space; 32] = [
 
 /// Converts a row of an old chain at `height` to the row with which the continued chain begins. Returns `None`
 /// for a row that ends with the old chain.
-pub fn carry_over(height: Height, (key, value): Row) -> Result<Option<Row>, ViewError> {
+pub fn carry_over(height: Height, (key, value): Row) -> Result<Option<Row>> {
     let is_in = |space: Space| key.first() == Some(&(space as u8));
     let value = if UNCHANGED.into_iter().any(is_in) {
         value

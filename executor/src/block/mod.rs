@@ -5,31 +5,29 @@
 //! nothing.
 
 pub mod genesis;
-pub(crate) mod transaction;
+mod transaction;
 
 use cybermesh_model::chain::Chain;
-use cybermesh_model::history::ChangedRule;
 use cybermesh_model::rows::{EpochRow, LogRow, Logs, RecentRoots, Space, keys};
-use cybermesh_model::view::{View, ViewError};
+use cybermesh_model::view::{Result, View, ViewError};
 use cybermesh_proto::audit::AuditLeaf;
-use cybermesh_proto::consensus::{Decision, Header, LogState, Outbox, OutboxHeads, ValidatorSet};
+use cybermesh_proto::consensus::{Decision, Header, LogState, ValidatorSet};
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::merkle::{Frontier, leaf_hash};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Count, DecisionHash, Digest, Height, TimeUs};
 
 use crate::context::BlockContext;
-use crate::context::applied::{Applied, DecidedItem, OutboundRow, Quarantined, Replaced, Writes};
+use crate::context::applied::{Applied, DecidedItem, Quarantined, Writes};
 pub use crate::context::decoded::{DecodedBatch, DecodedItem};
-use transaction::Outcome;
-
 use crate::context::outbound;
 use crate::context::secret::{Purpose, Secret};
 use crate::governance;
 use crate::governance::members;
 use crate::registry::reachability;
 use crate::rules::{due, policy_change, rule, subject, subject_expiry};
-use crate::tree::TreeView;
+use crate::tree::{TreeUpdate, TreeView};
+use transaction::Outcome;
 
 /// The result of the previous block, on which the next block builds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,7 +60,7 @@ pub fn apply(
     parent: &Parent,
     header: &Header,
     batches: &[DecodedBatch],
-) -> Result<Applied, ViewError> {
+) -> Result<Applied> {
     if header.height != parent.height.next() {
         return Err(ViewError::Fault(format!(
             "block {} does not follow the applied height {}",
@@ -76,44 +74,12 @@ pub fn apply(
             "the tree of height {height} has root {root}, expected {state_root}"
         )));
     }
-    let executed = execute(store, chain, signatures, parent, header, batches)?;
-    let salt = |subtree: &[u8]| executed.secret.salt(header.height, subtree);
-    let tree = store.tree().update_on(chain.threads, &executed.writes, salt)?;
-    let decision = Decision {
-        version: Decision::VERSION,
-        chain: chain.id,
-        epoch: header.epoch,
-        view: header.view,
-        height: header.height,
-        block: header.id(),
-        time_us: header.time_us,
-        previous: parent.decision,
-        history_root: executed.history_root,
-        tx: executed.tx,
-        state_root: tree.tree.root(),
-        audit_log: executed.audit_log,
-        outbox: executed.outbox,
-        validator_set_hash: executed.set_hash,
-        next_validator_set_hash: executed.next.as_ref().map_or(executed.set_hash, ValidatorSet::hash),
-        protocol_version: executed.protocol,
-        next_protocol_version: executed.next_protocol,
-    };
-    Ok(Applied {
-        decision,
-        next: executed.next,
-        writes: executed.writes,
-        replaced: executed.replaced,
-        tree,
-        items: executed.items,
-        changed_rules: executed.changed_rules,
-        audit_leaves: executed.audit_leaves,
-        outbound: executed.outbound,
-        heads: executed.heads,
-        evicted: executed.evicted,
-        left_out: executed.left_out,
-        quarantines: executed.quarantines,
-        due: executed.due,
-    })
+
+    let Executed { mut applied, secret } = execute(store, chain, signatures, parent, header, batches)?;
+    let salt = |subtree: &[u8]| secret.salt(header.height, subtree);
+    applied.tree = store.tree().update_on(chain.threads, &applied.writes, salt)?;
+    applied.decision.state_root = applied.tree.tree.root();
+    Ok(applied)
 }
 
 /// The result that a block would have if it were decided.
@@ -125,8 +91,7 @@ pub struct Simulated {
     pub writes: Writes,
 }
 
-/// Executes a block as a dry run. The dry run uses the same code as [`apply`], but builds neither
-/// the tree nor the decision.
+/// Executes a block as a dry run. The dry run uses the same code as [`apply`], but does not build the tree.
 pub fn simulate(
     view: &dyn TreeView,
     chain: &Chain,
@@ -134,10 +99,10 @@ pub fn simulate(
     parent: &Parent,
     header: &Header,
     batches: &[DecodedBatch],
-) -> Result<Simulated, ViewError> {
-    let executed = execute(view, chain, signatures, parent, header, batches)?;
-    let codes = executed.items.iter().filter_map(|item| Code::from_number(item.outcome)).collect();
-    Ok(Simulated { codes, writes: executed.writes })
+) -> Result<Simulated> {
+    let Applied { items, writes, .. } = execute(view, chain, signatures, parent, header, batches)?.applied;
+    let codes = items.iter().filter_map(|item| Code::from_number(item.outcome)).collect();
+    Ok(Simulated { codes, writes })
 }
 
 /// The part of a block's result that consensus needs for the next blocks. [`Applied`] has the same fields.
@@ -158,44 +123,27 @@ pub fn outlook(
     chain: &Chain,
     signatures: &dyn SignatureCheck,
     header: &Header,
-) -> Result<Outlook, ViewError> {
+) -> Result<Outlook> {
     let mut ctx = BlockContext::new(chain, signatures, view, header)?;
     let present = members::present(&mut ctx)?;
-    Ok(look_ahead(&mut ctx, &present)?.0)
+    let next = members::next_epoch(&mut ctx, &present)?;
+    look_ahead(&mut ctx, &present, next)
 }
 
-/// Returns the outlook, and the protocol version of the next block.
-fn look_ahead(ctx: &mut BlockContext<'_>, present: &EpochRow) -> Result<(Outlook, u32), ViewError> {
-    let next = members::next_epoch(ctx, present)?;
-    let after = next.as_ref().unwrap_or(present);
-    let protocol = after.protocol;
-    let quarantines = members::prune_and_list_quarantines(ctx, &after.set)?;
-    let due = earliest([due::next(ctx)?, policy_change::next_due(ctx)?, reachability::next_due(ctx)?]);
-    Ok((Outlook { next: next.map(|row| row.set), quarantines, due }, protocol))
+fn look_ahead(ctx: &mut BlockContext<'_>, present: &EpochRow, next: Option<EpochRow>) -> Result<Outlook> {
+    let next = next.map(|row| row.set);
+    let quarantines = members::prune_and_list_quarantines(ctx, next.as_ref().unwrap_or(&present.set))?;
+    let times_ms = [due::next(ctx)?, policy_change::next_due(ctx)?, reachability::next_due(ctx)?];
+    let due = times_ms.into_iter().flatten().min().map(|ms| TimeUs::new(ms.saturating_mul(1000)));
+    Ok(Outlook { next, quarantines, due })
 }
 
 /// The result of a block before the Merkle tree is updated.
 struct Executed {
-    items: Vec<DecidedItem>,
-    changed_rules: Vec<ChangedRule>,
-    writes: Writes,
-    replaced: Replaced,
-    next: Option<ValidatorSet>,
-    set_hash: Digest,
-    protocol: u32,
-    next_protocol: u32,
-    history_root: Digest,
-    tx: LogState,
-    audit_log: LogState,
-    outbox: Outbox,
-    audit_leaves: Vec<Vec<u8>>,
-    outbound: Vec<OutboundRow>,
-    heads: OutboxHeads,
-    evicted: u64,
-    left_out: u64,
+    /// The result, still with an empty tree and without its state root.
+    applied: Applied,
+    /// The secret from which the tree gets its salts.
     secret: Secret,
-    quarantines: Vec<Quarantined>,
-    due: Option<TimeUs>,
 }
 
 /// Executes a block without savepoints, which would copy each changed row for each transaction. If a transaction fails,
@@ -207,11 +155,11 @@ fn execute(
     parent: &Parent,
     header: &Header,
     batches: &[DecodedBatch],
-) -> Result<Executed, ViewError> {
+) -> Result<Executed> {
     let attempt = |has_savepoints| {
         let mut ctx = BlockContext::new(chain, signatures, view, header)?;
         ctx.has_savepoints = has_savepoints;
-        execute_in(ctx, view, parent, batches)
+        execute_in(ctx, view, parent, header, batches)
     };
     match attempt(false) {
         Err(ViewError::Bound(_)) => attempt(true),
@@ -223,38 +171,44 @@ fn execute_in(
     mut ctx: BlockContext<'_>,
     view: &dyn TreeView,
     parent: &Parent,
+    header: &Header,
     batches: &[DecodedBatch],
-) -> Result<Executed, ViewError> {
+) -> Result<Executed> {
     members::check_epoch(&mut ctx)?;
     ctx.secret = ctx.secret.extend(batches);
     ctx.state.put(keys::single(Space::Secret), ctx.secret)?;
     ctx.settled_ms =
         ctx.state.get::<RecentRoots>(&keys::recent(parent.height))?.map_or(0, |row| row.settled_ms);
+
     due::run(&mut ctx)?;
     reachability::tick(&mut ctx)?;
     governance::prune(&mut ctx)?;
+
     let (items, outcomes) = transaction::execute_all(&mut ctx, view.tree(), batches)?;
+
     policy_change::review(&mut ctx)?;
     rule::report_left_out(&mut ctx);
     reachability::expire(&mut ctx)?;
     let evicted = subject_expiry::run(&mut ctx, view)?;
     subject::publish(&mut ctx);
-    finish(ctx, parent, items, &outcomes, evicted)
+    finish(ctx, parent, header, items, &outcomes, evicted)
 }
 
 fn finish(
     mut ctx: BlockContext<'_>,
     parent: &Parent,
+    header: &Header,
     items: Vec<DecidedItem>,
     outcomes: &[Outcome<'_>],
     evicted: u64,
-) -> Result<Executed, ViewError> {
+) -> Result<Executed> {
     let mut logs: Logs = ctx.state.get_required::<Logs>(&keys::single(Space::Logs))?.clone();
     let mut history = frontier(&logs.history)?;
     let mut audit = frontier(&logs.audit)?;
     history.append(parent.decision.0.as_bytes());
     let before = log_state(&audit);
     let audit_leaves = log_audit(&mut ctx, &mut audit, &mut logs.audit.last);
+
     let recent = RecentRoots {
         height: ctx.height,
         history_root: history.root(),
@@ -275,30 +229,48 @@ fn finish(
     let numbered = outbound::number_leaves(&mut ctx, parent.decision, &event_at)?;
 
     let present = members::present(&mut ctx)?;
-    let (Outlook { next, quarantines, due }, next_protocol) = look_ahead(&mut ctx, &present)?;
-    let (writes, replaced) = ctx.state.writes(ctx.chain.threads);
-    Ok(Executed {
-        items,
-        changed_rules: ctx.changed_rules,
-        next,
-        set_hash: present.set.hash(),
-        protocol: present.protocol,
-        next_protocol,
-        history_root: history.root(),
+    let next = members::next_epoch(&mut ctx, &present)?;
+    let next_protocol_version = next.as_ref().unwrap_or(&present).protocol;
+    let Outlook { next, quarantines, due } = look_ahead(&mut ctx, &present, next)?;
+    let validator_set_hash = present.set.hash();
+    let decision = Decision {
+        version: Decision::VERSION,
+        chain: ctx.chain.id,
+        epoch: header.epoch,
+        view: header.view,
+        height: header.height,
+        block: header.id(),
+        time_us: header.time_us,
+        previous: parent.decision,
+        history_root: recent.history_root,
         tx: transaction::tree_of(ctx.chain.threads, outcomes),
+        state_root: Digest::ZERO,
         audit_log: log_state(&audit),
         outbox: numbered.outbox,
+        validator_set_hash,
+        next_validator_set_hash: next.as_ref().map_or(validator_set_hash, ValidatorSet::hash),
+        protocol_version: present.protocol,
+        next_protocol_version,
+    };
+
+    let (writes, replaced) = ctx.state.writes(ctx.chain.threads);
+    let applied = Applied {
+        decision,
+        next,
+        writes,
+        replaced,
+        tree: TreeUpdate::default(),
+        items,
+        changed_rules: ctx.changed_rules,
         audit_leaves,
         outbound: numbered.rows,
         heads: numbered.heads,
         evicted,
         left_out: ctx.left_out.len() as u64,
-        secret: ctx.secret,
         quarantines,
         due,
-        writes,
-        replaced,
-    })
+    };
+    Ok(Executed { applied, secret: ctx.secret })
 }
 
 /// Appends the block's audit entries to the hash-chained audit log and queues their records.
@@ -318,14 +290,10 @@ fn log_audit(ctx: &mut BlockContext<'_>, log: &mut Frontier, last: &mut Digest) 
     leaves
 }
 
-fn frontier(row: &LogRow) -> Result<Frontier, ViewError> {
+fn frontier(row: &LogRow) -> Result<Frontier> {
     row.frontier().ok_or_else(|| ViewError::Fault("the frontier of a log is damaged".into()))
 }
 
 fn log_state(log: &Frontier) -> LogState {
     LogState { size: Count::new(log.size()), root: log.root() }
-}
-
-fn earliest(times_ms: [Option<u64>; 3]) -> Option<TimeUs> {
-    times_ms.into_iter().flatten().min().map(|ms| TimeUs::new(ms.saturating_mul(1000)))
 }

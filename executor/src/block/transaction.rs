@@ -3,18 +3,17 @@
 //! Every transaction gets an outcome, a journal entry and a leaf in the block's tree. A transaction that fails affects no
 //! other, not even a neighbour in its bundle.
 
-use cybermesh_model::view::ViewError;
+use cybermesh_model::view::{Result, ViewError};
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::consensus::LogState;
 use cybermesh_proto::event_type::is_unnumbered;
 use cybermesh_proto::merkle::{leaf_hash_of, root_of};
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::{Class, Code, Count, Digest, ItemId, ValidatorIndex};
 
 use crate::context::applied::{DecidedItem, SearchKeys, SmolStr};
 use crate::context::decoded::{Content, DecodedBatch, DecodedEvent, Transaction};
-use crate::context::{BlockContext, ItemResult, PendingRecord};
+use crate::context::{BlockContext, ItemResult, PendingRecord, code_of};
 use crate::events::event::Sender;
 use crate::events::{event, redrive};
 use crate::governance::{log_report, members};
@@ -34,10 +33,11 @@ pub(crate) fn execute_all<'b>(
     ctx: &mut BlockContext<'_>,
     tree: &Tree,
     batches: &'b [DecodedBatch],
-) -> Result<(Vec<DecidedItem>, Vec<Outcome<'b>>), ViewError> {
+) -> Result<(Vec<DecidedItem>, Vec<Outcome<'b>>)> {
     let count = batches.iter().flat_map(|batch| &batch.items).map(|item| item.raw.transaction_count()).sum();
     let mut decided = Vec::with_capacity(count);
     let mut outcomes = Vec::with_capacity(count);
+
     for (batch, number) in batches.iter().zip(0..) {
         let first = ctx.index;
         for item in &batch.items {
@@ -45,14 +45,8 @@ pub(crate) fn execute_all<'b>(
                 Content::Bundle(bundle) => Sender::look_up(ctx, bundle.first())?,
                 _ => None,
             };
-            let mut is_skipped = false;
             for transaction in item.transactions() {
-                let code = if is_skipped {
-                    Code::EventSeqUsed
-                } else {
-                    execute(ctx, tree, sender.as_ref(), transaction)?
-                };
-                is_skipped = planted(Fault::PartlyUsedBundleSkipped) && code == Code::EventSeqUsed;
+                let code = execute(ctx, tree, sender.as_ref(), transaction)?;
                 decided.push(DecidedItem {
                     id: transaction.id(),
                     outcome: code.number(),
@@ -78,15 +72,17 @@ fn execute(
     let done = ctx.run_atomically(|ctx| match (&item.content, transaction.event) {
         (Content::Bundle(_), Some(decoded)) => event::apply(ctx, sender, decoded),
         (Content::Bundle(_), None) => Err(ViewError::Fault("a bundle has no event".into())),
-        (Content::Governance(signed), _) => governance::apply(ctx, signed),
+        (Content::Governance(signed), _) => code_of(governance::apply(ctx, signed)),
         (Content::Evidence(evidence), _) => members::apply_evidence(ctx, evidence, item.raw.bytes()),
         (Content::Report(report), _) => log_report::apply(ctx, report),
-        (Content::Redrive(signed), _) => redrive::apply(ctx, tree, signed),
+        (Content::Redrive(signed), _) => code_of(redrive::apply(ctx, tree, signed)),
     })?;
+
     let code = match done {
         Some(code) => code,
         None => record_fault(ctx, sender, transaction)?,
     };
+
     if transaction.bundled_event().is_some_and(|decoded| !is_unnumbered(&decoded.signed.event().r#type)) {
         let index = ctx.index;
         ctx.records.extend(event::topics(code).iter().map(|&topic| PendingRecord::Item { topic, index }));
@@ -144,14 +140,12 @@ fn search_keys_of_event(decoded: DecodedEvent<'_>, redriven: Option<ItemId>) -> 
         None => [event.entity_kind.as_str(), " ", event.entity_value.as_str()],
     };
     let labels = event.labels.iter().map(|label| [label.name.as_str(), "=", label.value.as_str()]);
+    let correlation = event.trace.as_ref().map(|trace| SmolStr::new(&trace.correlation_id));
+
     SearchKeys {
         redriven,
         tenant: SmolStr::new(&event.tenant),
-        correlation: event
-            .trace
-            .as_ref()
-            .map(|trace| SmolStr::new(&trace.correlation_id))
-            .unwrap_or_default(),
+        correlation: correlation.unwrap_or_default(),
         subject: SmolStr::from_iter(subject),
         producer: decoded.signed.producer(),
         event_type: SmolStr::new(&event.r#type),

@@ -82,11 +82,13 @@ impl DecodedItem {
             Item::Evidence(_) => Content::Evidence(Box::new(decode_canonical(bytes)?)),
             Item::Report(_) => Content::Report(Box::new(decode_canonical(bytes)?)),
         };
+
         let id = match &content {
             Content::Governance(transaction) => transaction.id(),
             Content::Redrive(redrive) => redrive.id(),
             Content::Bundle(_) | Content::Evidence(_) | Content::Report(_) => item.identity()?,
         };
+
         let subjects = content.events().iter().map(subject_of).collect();
         Ok(Self { raw: item, id, content, subjects })
     }

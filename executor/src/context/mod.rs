@@ -19,11 +19,11 @@ use cybermesh_model::history::ChangedRule;
 use cybermesh_model::in_force::InForce;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
-    Administrators, Budget, Conduct, Due, EpochRow, Groups, Key, KeyRow, Policies, ProducerId, Space, Terms,
-    keys,
+    Administrators, Budget, Conduct, Due, EpochRow, Groups, Key, KeyRow, Policies, ProducerId, RecentRoots,
+    Space, Terms, keys,
 };
 use cybermesh_model::subject::Subject;
-use cybermesh_model::view::{View, ViewError};
+use cybermesh_model::view::{Result, View, ViewError};
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::consensus::Header;
@@ -39,10 +39,43 @@ use smallvec::SmallVec;
 use state::State;
 
 /// The outcome of an item. An error aborts the block, unless it is a [`ViewError::Bound`].
-pub(crate) type ItemResult = Result<Code, ViewError>;
+pub(crate) type ItemResult = Result<Code>;
 
-/// The result of a governance action: `Ok(None)` if it was applied, `Ok(Some(code))` if it was refused.
-pub(crate) type ActionResult = Result<Option<Code>, ViewError>;
+/// The reason why a handler stops before it has applied its item.
+pub(crate) enum Stop {
+    /// The item has this outcome. The handler's earlier writes stay.
+    Refused(Code),
+    /// The store has failed, or a bound is broken.
+    Failed(ViewError),
+}
+
+impl From<Code> for Stop {
+    fn from(code: Code) -> Self {
+        Self::Refused(code)
+    }
+}
+
+impl From<ViewError> for Stop {
+    fn from(error: ViewError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+/// The result of a step that can refuse its item.
+pub(crate) type Checked<T = ()> = Result<T, Stop>;
+
+/// Refuses the item with `code`, unless the condition holds.
+pub(crate) fn ensure(holds: bool, code: Code) -> Checked {
+    if holds { Ok(()) } else { Err(Stop::Refused(code)) }
+}
+
+/// Returns the outcome of an item, whether its handler has applied or refused it.
+pub(crate) fn code_of(result: Checked<Code>) -> ItemResult {
+    match result {
+        Ok(code) | Err(Stop::Refused(code)) => Ok(code),
+        Err(Stop::Failed(error)) => Err(error),
+    }
+}
 
 /// The key of an outbound record. A tenant with an IPv4 address needs no allocation.
 pub(crate) type RecordKey = SmallVec<[u8; 64]>;
@@ -154,7 +187,7 @@ impl<'a> BlockContext<'a> {
         signatures: &'a dyn SignatureCheck,
         view: &'a dyn View,
         header: &Header,
-    ) -> Result<Self, ViewError> {
+    ) -> Result<Self> {
         let mut state = State::new(view);
         let protocol = protocol_of(&mut state, chain, header.epoch)?;
         Ok(Self {
@@ -173,7 +206,7 @@ impl<'a> BlockContext<'a> {
         chain: &'a Chain,
         signatures: &'a dyn SignatureCheck,
         mut state: State<'a>,
-    ) -> Result<Self, ViewError> {
+    ) -> Result<Self> {
         let parameters = state.parameters()?;
         let secret = *state.get_required(&keys::single(Space::Secret))?;
         Ok(Self {
@@ -200,7 +233,7 @@ impl<'a> BlockContext<'a> {
     }
 
     /// Returns the policies that apply to a tenant, or those of `*` alone.
-    pub(crate) fn in_force(&mut self, tenant: &str) -> Result<Arc<InForce>, ViewError> {
+    pub(crate) fn in_force(&mut self, tenant: &str) -> Result<Arc<InForce>> {
         if let Some(known) = self.in_force.get(tenant) {
             return Ok(Arc::clone(known));
         }
@@ -214,22 +247,33 @@ impl<'a> BlockContext<'a> {
     }
 
     /// Returns the track record of a key.
-    pub(crate) fn conduct(&mut self, producer: &Producer) -> Result<Conduct, ViewError> {
+    pub(crate) fn conduct(&mut self, producer: &Producer) -> Result<Conduct> {
         self.state.get_or_default(&producer.conduct_key)
     }
 
     /// Returns the priority of the rules that no operator has requested.
-    pub(crate) fn automatic_priority(&self) -> Result<u16, ViewError> {
+    pub(crate) fn automatic_priority(&self) -> Result<u16> {
         u16::try_from(self.parameters.automatic_priority).map_err(|_| ViewError::Bound("a priority"))
     }
 
+    /// Returns the number of heights for which a batch or its evidence can still refer to an old row.
+    pub(crate) fn look_back(&self) -> u64 {
+        u64::from(self.chain.limits.registry_lag).saturating_mul(2)
+    }
+
+    /// Returns the roots of a height, unless the height is too old or not applied yet.
+    pub(crate) fn recent(&mut self, height: Height) -> Result<Option<RecentRoots>> {
+        let row = self.state.get::<RecentRoots>(&keys::recent(height))?;
+        Ok(row.filter(|row| row.height == height).copied())
+    }
+
     /// Returns how much of a budget is used.
-    pub(crate) fn spent(&mut self, budget: &[u8]) -> Result<u64, ViewError> {
+    pub(crate) fn spent(&mut self, budget: &[u8]) -> Result<u64> {
         Ok(self.state.get_or_default::<Budget>(budget)?.sum(self.now_ms))
     }
 
     /// Adds 1 to a budget.
-    pub(crate) fn spend(&mut self, key: Key) -> Result<(), ViewError> {
+    pub(crate) fn spend(&mut self, key: Key) -> Result<()> {
         let mut budget: Budget = self.state.get_or_default(&key)?;
         let before_ms = budget.end_ms();
         budget.add(self.now_ms, self.now_ms);
@@ -238,12 +282,7 @@ impl<'a> BlockContext<'a> {
     }
 
     /// Moves the expiry of the row under `key` from one time to another. A new row has no `from_ms`, and a deleted one no `to_ms`.
-    pub(crate) fn move_due(
-        &mut self,
-        key: &[u8],
-        from_ms: Option<u64>,
-        to_ms: Option<u64>,
-    ) -> Result<(), ViewError> {
+    pub(crate) fn move_due(&mut self, key: &[u8], from_ms: Option<u64>, to_ms: Option<u64>) -> Result<()> {
         if let Some(at_ms) = from_ms {
             self.state.delete::<Due>(keys::due(at_ms, key))?;
         }
@@ -261,14 +300,15 @@ impl<'a> BlockContext<'a> {
     /// is `None`. Without savepoints, the result is [`ViewError::Bound`], and the context must be dropped.
     pub(crate) fn run_atomically<T>(
         &mut self,
-        work: impl FnOnce(&mut Self) -> Result<T, ViewError>,
-    ) -> Result<Option<T>, ViewError> {
+        work: impl FnOnce(&mut Self) -> Result<T>,
+    ) -> Result<Option<T>> {
         if self.has_savepoints {
             self.state.begin();
         }
         let records = self.records.len();
         let audit = self.audit.len();
         let changed_rules = self.changed_rules.len();
+
         EXECUTING_ITEM.set(true);
         let done = catch_unwind(AssertUnwindSafe(|| work(self)));
         EXECUTING_ITEM.set(false);
@@ -276,9 +316,11 @@ impl<'a> BlockContext<'a> {
             Ok(Err(ViewError::Bound(_))) | Err(_) => {}
             Ok(done) => return done.map(Some),
         }
+
         if !self.has_savepoints {
             return Err(ViewError::Bound("an item without a savepoint"));
         }
+
         self.state.roll_back();
         self.records.truncate(records);
         self.audit.truncate(audit);
@@ -294,7 +336,7 @@ impl<'a> BlockContext<'a> {
     }
 
     /// Returns the current administrators, including a change made earlier in this block.
-    pub(crate) fn administrators(&mut self) -> Result<Administrators, ViewError> {
+    pub(crate) fn administrators(&mut self) -> Result<Administrators> {
         let found = administrators_at(self.state.view, self.height)?;
         // The view does not contain the changes of this block yet.
         let key = keys::administrators(self.height);
@@ -304,7 +346,7 @@ impl<'a> BlockContext<'a> {
 }
 
 /// Returns the table of an epoch. The call fails unless the epoch has begun and the program supports its version.
-fn protocol_of(state: &mut State<'_>, chain: &Chain, epoch: Epoch) -> Result<&'static Protocol, ViewError> {
+fn protocol_of(state: &mut State<'_>, chain: &Chain, epoch: Epoch) -> Result<&'static Protocol> {
     let version = state.get::<EpochRow>(&keys::epoch(epoch))?.ok_or_else(|| not_current(epoch))?.protocol;
     let supported = chain.supported;
     match Protocol::of(if planted(Fault::RuleFromBuild) { supported.max } else { version }) {
@@ -321,7 +363,7 @@ pub(crate) fn not_current(epoch: Epoch) -> ViewError {
 }
 
 /// Returns the administrators in force after `height`.
-pub fn administrators_at(view: &dyn View, height: Height) -> Result<Option<Administrators>, ViewError> {
+pub fn administrators_at(view: &dyn View, height: Height) -> Result<Option<Administrators>> {
     // The scan is short: the number of sets is limited, and obsolete sets are pruned.
     let (mut from, below) = keys::below(Space::Administrators, Some(height.next().get()));
     let mut newest = None;

@@ -9,7 +9,7 @@ use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{AgentRow, Heads, Logs, Origin, RuleRow, Space, Watch, keys};
 use cybermesh_model::score::SubjectRow;
 use cybermesh_model::subject::Subject;
-use cybermesh_model::view::{View, ViewError};
+use cybermesh_model::view::{Result, View, ViewError};
 use cybermesh_proto::audit::{AuditLeaf, Reachability};
 use cybermesh_proto::consensus::{Outbox, OutboxHeads, TopicHeads};
 use cybermesh_proto::event::SignedEvent;
@@ -49,17 +49,6 @@ pub fn partition(key: &[u8], partitions: u32) -> u32 {
     head.checked_rem(partitions.into()).and_then(|rest| u32::try_from(rest).ok()).unwrap_or_default()
 }
 
-/// Returns the leaf about an event, without its partition, its number and the message of a denial.
-#[must_use]
-pub fn leaf_of_event(topic: u16, event: &SignedEvent, outcome: u16, decided_at_ms: u64) -> Option<pb::Leaf> {
-    let body = OutboundBody::Item { index: 0, message: String::new() };
-    OutboundRow { topic, partition: 0, seq: 0, leaf_hash: Digest::ZERO, body }.leaf(
-        event,
-        outcome,
-        decided_at_ms,
-    )
-}
-
 impl OutboundRow {
     /// Rebuilds the leaf from the event of the transaction to which the row refers. Returns `None` for an inline row.
     #[must_use]
@@ -94,9 +83,11 @@ impl LeafWriter {
     fn write(&mut self, row: &OutboundRow, event: DecodedEvent<'_>, code: Code, at_ms: u64, message: &str) {
         let Self { leaf, record, .. } = self;
         name(row.topic).clone_into(&mut leaf.topic);
-        (leaf.partition, leaf.seq) = (row.partition, row.seq);
+        leaf.partition = row.partition;
+        leaf.seq = row.seq;
         key_of_event(event).as_slice().clone_into(&mut leaf.key);
         leaf.value.clear();
+
         let id = || event.signed.id().0.as_bytes().to_vec();
         let outcome = code.number().into();
         if row.topic == Topic::Events as u16 {
@@ -104,14 +95,9 @@ impl LeafWriter {
             record.encode_raw(&mut leaf.value);
         } else if row.topic == Topic::Dlq as u16 {
             let original = event.signed.encode();
-            pb::DeadLetter {
-                event_id: id(),
-                outcome,
-                decided_at_ms: at_ms,
-                original,
-                message: message.into(),
-            }
-            .encode_raw(&mut leaf.value);
+            let message = message.into();
+            let letter = pb::DeadLetter { event_id: id(), outcome, decided_at_ms: at_ms, original, message };
+            letter.encode_raw(&mut leaf.value);
         } else {
             pb::EvidenceRecord { item_id: id(), outcome, event: event.signed.encode(), ..Default::default() }
                 .encode_raw(&mut leaf.value);
@@ -127,6 +113,7 @@ impl LeafWriter {
         };
         let (event, code) = events(index)?;
         self.write(row, event, code, now_ms, message);
+
         self.encoded.clear();
         self.leaf.encode_raw(&mut self.encoded);
         if has_event(row, code) {
@@ -141,13 +128,15 @@ fn fill_event_record(record: &mut pb::EventRecord, decoded: DecodedEvent<'_>, co
     let DecodedEvent { signed, subject } = decoded;
     signed.id().0.as_bytes().as_slice().clone_into(&mut record.event_id);
     signed.nonce().as_slice().clone_into(&mut record.nonce);
-    (record.outcome, record.decided_at_ms) = (code.number().into(), at_ms);
+    record.outcome = code.number().into();
+    record.decided_at_ms = at_ms;
     match subject {
         Some(Subject { kind, value }) if code.is_applied() => {
             fill_subject(&mut record.subject, kind.as_str(), value.as_str());
         }
         _ => record.subject = None,
     }
+
     let event = signed.event();
     let mark = signed.migrated().filter(|_| code.is_applied());
     record.migration = mark.map(|_| pb::Migration {
@@ -162,6 +151,10 @@ fn fill_subject(field: &mut Option<pb::Subject>, kind: &str, value: &str) {
     let subject = field.get_or_insert_default();
     kind.clone_into(&mut subject.kind);
     value.clone_into(&mut subject.value);
+}
+
+fn inline(topic: Topic, key: RecordKey, record: &impl prost::Message) -> PendingRecord {
+    PendingRecord::Inline { topic, key, value: record.encode_to_vec() }
 }
 
 fn key(tenant: &str, entity: &str) -> RecordKey {
@@ -185,9 +178,7 @@ pub(crate) fn emit_offense(ctx: &mut BlockContext<'_>, id: &ItemId, item: &[u8],
         offense: item.to_vec(),
         validator: validator.into(),
     };
-    let key = key("", validator);
-    let value = record.encode_to_vec();
-    ctx.records.push(PendingRecord::Inline { topic: Topic::Evidence, key, value });
+    ctx.records.push(inline(Topic::Evidence, key("", validator), &record));
 }
 
 /// Queues the record of a created or lifted rule.
@@ -214,11 +205,10 @@ pub(crate) fn emit_rule(ctx: &mut BlockContext<'_>, row: &RuleRow, ending: pb::R
         row_value: if lifted { DELETED.to_vec() } else { encode_canonical(row) },
         nonce: ctx.record_nonce(),
     };
+
     // Every tenant sees which partitions grow. The hashes of one subject with 16 receivers would give the subject away.
     let subject = if row.origin == Origin::Shared { "" } else { row.subject.value.as_str() };
-    let key = key(row.scope.as_str(), subject);
-    let value = record.encode_to_vec();
-    ctx.records.push(PendingRecord::Inline { topic: Topic::Policy, key, value });
+    ctx.records.push(inline(Topic::Policy, key(row.scope.as_str(), subject), &record));
 }
 
 /// Queues the record of an agent whose reachability has changed from `from`.
@@ -236,6 +226,7 @@ pub(crate) fn emit_agent(
         (Some(agent), _, Reachability::Absent) => (keys::peer(&agent.ticket, path), DELETED.to_vec()),
         _ => Default::default(),
     };
+
     let record = pb::AgentRecord {
         agent: path.into(),
         from: u8::from(from).into(),
@@ -246,8 +237,7 @@ pub(crate) fn emit_agent(
         row_value,
         nonce: ctx.record_nonce(),
     };
-    let key = key(tenant_of(path), path);
-    ctx.records.push(PendingRecord::Inline { topic: Topic::Agents, key, value: record.encode_to_vec() });
+    ctx.records.push(inline(Topic::Agents, key(tenant_of(path), path), &record));
 }
 
 /// Returns the record with a newly published score and its projected decay. `message` only lends its buffers.
@@ -260,6 +250,7 @@ pub(crate) fn reputation_record(
 ) -> Option<PendingRecord> {
     let [scope, kind, value] = keys::parts_of_score(row_key)?;
     let score = row.score(row.published.at_ms, parameters);
+
     fill_subject(&mut message.subject, kind, value);
     message.score_bp = score.bp.into();
     message.at_ms = row.published.at_ms;
@@ -269,20 +260,15 @@ pub(crate) fn reputation_record(
     message.fading_bp.extend(row.published.scores.iter().skip(1).map(|score| u32::from(*score)));
     scope.clone_into(&mut message.scope);
     nonce.clone_into(&mut message.nonce);
-    Some(PendingRecord::Inline {
-        topic: Topic::Reputation,
-        key: key(scope, value),
-        value: message.encode_to_vec(),
-    })
+    Some(inline(Topic::Reputation, key(scope, value), &*message))
 }
 
 /// Returns the outbound record for an audit leaf.
 pub(crate) fn audit_record(index: u64, leaf: &AuditLeaf) -> PendingRecord {
     let (kind, facts) = leaf.entry.facts();
     let at_ms = leaf.time_us.ms();
-    let value = pb::AuditRecord { index, leaf: encode_canonical(leaf), at_ms, kind: kind.into(), facts }
-        .encode_to_vec();
-    PendingRecord::Inline { topic: Topic::Audit, key: key("", ""), value }
+    let record = pb::AuditRecord { index, leaf: encode_canonical(leaf), at_ms, kind: kind.into(), facts };
+    inline(Topic::Audit, key("", ""), &record)
 }
 
 /// The outbound leaves of a block, numbered.
@@ -300,17 +286,18 @@ pub(crate) fn number_leaves(
     ctx: &mut BlockContext<'_>,
     parent: DecisionHash,
     events: &EventAt<'_, '_>,
-) -> Result<NumberedLeaves, ViewError> {
+) -> Result<NumberedLeaves> {
     let chain = ctx.chain;
-    let epoch = ctx.epoch;
     let now_ms = ctx.now_ms;
     let lost = || ViewError::Fault("an outbound record refers to an unknown item or partition".into());
+
     let mut heads = read_heads(chain, &mut ctx.state)?;
     let mut rows = Vec::with_capacity(ctx.records.len());
     let mut leaf = pb::Leaf::default();
     for record in std::mem::take(&mut ctx.records) {
         rows.push(number(chain, &mut heads, record, events, &mut leaf).ok_or_else(lost)?);
     }
+
     let hashes = parallel::map(chain.threads, &rows, &|rows| {
         let mut writer = LeafWriter::default();
         rows.iter().map(|row| writer.hash(row, events, now_ms)).collect()
@@ -319,10 +306,11 @@ pub(crate) fn number_leaves(
     for (row, hash) in rows.iter_mut().zip(&hashes) {
         row.leaf_hash = *hash;
     }
+
     write_heads(&mut ctx.state, &heads)?;
     let (commits, previous) = advance_commits(&mut ctx.state, parent, !rows.is_empty())?;
     let count = Count::new(u64::try_from(rows.len()).unwrap_or(u64::MAX));
-    let heads = all_heads(&heads, commits, epoch)?;
+    let heads = all_heads(&heads, commits, ctx.epoch)?;
     let outbox = Outbox { count, root: root_of(&hashes), heads_hash: heads.hash(), previous };
     Ok(NumberedLeaves { rows, outbox, heads })
 }
@@ -335,34 +323,31 @@ fn number(
     events: &EventAt<'_, '_>,
     leaf: &mut pb::Leaf,
 ) -> Option<OutboundRow> {
-    let mut next = |topic: Topic, key: &[u8]| {
-        let partition = partition(key, chain.partitions(topic as u16));
-        Some((topic as u16, partition, next_seq(heads, topic as u16, partition)?))
+    let mut next_row = |topic: Topic, key: &[u8], body: OutboundBody| {
+        let topic = topic as u16;
+        let partition = partition(key, chain.partitions(topic));
+        let seq = next_seq(heads, topic, partition)?;
+        Some(OutboundRow { topic, partition, seq, leaf_hash: Digest::ZERO, body })
     };
+
     let (topic, index, message) = match record {
         PendingRecord::Item { topic, index } => (topic, index, String::new()),
         PendingRecord::Denial { index, message } => (Topic::Dlq, index, message),
         PendingRecord::Inline { topic, key, value } => {
-            let (topic, partition, seq) = next(topic, &key)?;
-            name(topic).clone_into(&mut leaf.topic);
+            let row = next_row(topic, &key, OutboundBody::Inline(Vec::new()))?;
+            name(row.topic).clone_into(&mut leaf.topic);
             key.as_slice().clone_into(&mut leaf.key);
-            (leaf.partition, leaf.seq, leaf.value) = (partition, seq, value);
-            let body = OutboundBody::Inline(leaf.encode_to_vec());
-            return Some(OutboundRow { topic, partition, seq, leaf_hash: Digest::ZERO, body });
+            leaf.partition = row.partition;
+            leaf.seq = row.seq;
+            leaf.value = value;
+            return Some(OutboundRow { body: OutboundBody::Inline(leaf.encode_to_vec()), ..row });
         }
     };
-    let (topic, partition, seq) = next(topic, &key_of_event(events(index)?.0))?;
-    Some(OutboundRow {
-        topic,
-        partition,
-        seq,
-        leaf_hash: Digest::ZERO,
-        body: OutboundBody::Item { index, message },
-    })
+    next_row(topic, &key_of_event(events(index)?.0), OutboundBody::Item { index, message })
 }
 
 /// Returns the newest sequence number of every partition. A decision's `heads_hash` covers these heads.
-pub fn heads(chain: &Chain, view: &dyn View, epoch: Epoch) -> Result<OutboxHeads, ViewError> {
+pub fn heads(chain: &Chain, view: &dyn View, epoch: Epoch) -> Result<OutboxHeads> {
     let state = &mut State::new(view);
     let heads = read_heads(chain, state)?;
     let commits = state.get_required::<Logs>(&keys::single(Space::Logs))?.commits;
@@ -378,7 +363,7 @@ pub fn commits(heads: &OutboxHeads) -> u64 {
 
 type TopicSeqs = Vec<(u16, Vec<u64>)>;
 
-fn read_heads(chain: &Chain, state: &mut State<'_>) -> Result<TopicSeqs, ViewError> {
+fn read_heads(chain: &Chain, state: &mut State<'_>) -> Result<TopicSeqs> {
     let mut heads = Vec::with_capacity(Topic::ALL.len());
     for topic in Topic::ALL.map(|topic| topic as u16) {
         let row: Heads = state.get_or_default(&keys::by_topic(Space::Heads, topic))?;
@@ -390,13 +375,13 @@ fn read_heads(chain: &Chain, state: &mut State<'_>) -> Result<TopicSeqs, ViewErr
 }
 
 fn next_seq(heads: &mut TopicSeqs, topic: u16, partition: u32) -> Option<u64> {
-    let (_, seqs) = heads.iter_mut().find(|(one, _)| *one == topic)?;
+    let (_, seqs) = heads.iter_mut().find(|(own, _)| *own == topic)?;
     let seq = seqs.get_mut(usize::try_from(partition).ok()?)?;
     *seq = seq.saturating_add(1);
     Some(*seq)
 }
 
-fn write_heads(state: &mut State<'_>, heads: &TopicSeqs) -> Result<(), ViewError> {
+fn write_heads(state: &mut State<'_>, heads: &TopicSeqs) -> Result<()> {
     for (topic, seqs) in heads {
         let seqs = by_partition(seqs.clone())?;
         state.put(keys::by_topic(Space::Heads, *topic), Heads { seqs })?;
@@ -406,11 +391,7 @@ fn write_heads(state: &mut State<'_>, heads: &TopicSeqs) -> Result<(), ViewError
 
 /// Advances `control.commits.v1` if the block has any record. Returns the head of that topic, and the hash of
 /// the newest earlier decision with records.
-fn advance_commits(
-    state: &mut State<'_>,
-    parent: DecisionHash,
-    sends: bool,
-) -> Result<(u64, DecisionHash), ViewError> {
+fn advance_commits(state: &mut State<'_>, parent: DecisionHash, sends: bool) -> Result<(u64, DecisionHash)> {
     let key = keys::single(Space::Logs);
     let mut logs: Logs = state.get_or_default(&key)?;
     logs.commits = logs.commits.saturating_add(sends.into());
@@ -421,7 +402,7 @@ fn advance_commits(
     Ok((commits, previous))
 }
 
-fn all_heads(heads: &TopicSeqs, commits: u64, epoch: Epoch) -> Result<OutboxHeads, ViewError> {
+fn all_heads(heads: &TopicSeqs, commits: u64, epoch: Epoch) -> Result<OutboxHeads> {
     let mut all = vec![
         TopicHeads { topic: COMMITS, seqs: List::from([Count::new(commits)]) },
         TopicHeads { topic: EPOCHS, seqs: List::from([Count::new(epoch.get())]) },
@@ -435,6 +416,6 @@ fn all_heads(heads: &TopicSeqs, commits: u64, epoch: Epoch) -> Result<OutboxHead
 }
 
 /// Wraps a topic's values, one for each partition.
-fn by_partition<T, const MAX: usize>(values: Vec<T>) -> Result<List<T, MAX>, ViewError> {
+fn by_partition<T, const MAX: usize>(values: Vec<T>) -> Result<List<T, MAX>> {
     List::new(values).ok_or(ViewError::Bound("a topic's partitions"))
 }

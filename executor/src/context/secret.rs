@@ -54,6 +54,7 @@ impl Secret {
         if items.peek().is_none() {
             return self;
         }
+
         for item in items {
             if let Content::Bundle(bundle) = &item.content {
                 bytes.extend_from_slice(bundle.seal().hash().as_bytes());

@@ -14,9 +14,10 @@ use cybermesh_model::rows::{
     ValidatorQuarantine, decode, keys,
 };
 use cybermesh_model::score::SubjectRow;
-use cybermesh_model::view::{Replaced, View, ViewError, Writes};
+use cybermesh_model::view::{Replaced, Result, View, ViewError, Writes};
+use cybermesh_proto::Kid;
 use cybermesh_proto::reader::Reader;
-use cybermesh_proto::wire::{Wire, encode_canonical};
+use cybermesh_proto::wire::encode_canonical;
 
 use super::secret::Secret;
 use crate::parallel;
@@ -59,17 +60,17 @@ macro_rules! state {
             }
         }
 
-        $(impl HasTable<$row> for State<'_> {
-            fn table(&mut self) -> (&dyn View, &mut Table<$row>) {
-                (self.view, &mut self.$field)
+        $(impl Buffered for $row {
+            fn table<'s>(state: &'s mut State<'_>) -> &'s mut Table<Self> {
+                &mut state.$field
             }
         })+
     };
 }
 
-/// Selects the table of a row type.
-pub(crate) trait HasTable<R> {
-    fn table(&mut self) -> (&dyn View, &mut Table<R>);
+/// A row type that has a table in the buffer.
+pub(crate) trait Buffered: Row {
+    fn table<'s>(state: &'s mut State<'_>) -> &'s mut Table<Self>;
 }
 
 state! {
@@ -122,107 +123,101 @@ state! {
 
 impl State<'_> {
     /// Returns the row under a key.
-    pub(crate) fn get<R: Row>(&mut self, key: &[u8]) -> Result<Option<&R>, ViewError>
-    where
-        Self: HasTable<R>,
-    {
-        let (view, table) = self.table();
-        table.get(view, key)
+    pub(crate) fn get<R: Buffered>(&mut self, key: &[u8]) -> Result<Option<&R>> {
+        let place = self.place::<R>(key)?;
+        Ok(R::table(self).at(place))
     }
 
     /// Loads the row under a key, and returns its place in the row's table.
-    pub(crate) fn place<R: Row>(&mut self, key: &[u8]) -> Result<Place, ViewError>
-    where
-        Self: HasTable<R>,
-    {
-        let (view, table) = self.table();
-        table.slot_index(view, key).map(Place)
+    pub(crate) fn place<R: Buffered>(&mut self, key: &[u8]) -> Result<Place> {
+        let view = self.view;
+        R::table(self).slot_index(view, key).map(Place)
+    }
+
+    /// Returns whether a key has a row.
+    pub(crate) fn has<R: Buffered>(&mut self, key: &[u8]) -> Result<bool> {
+        Ok(self.get::<R>(key)?.is_some())
     }
 
     /// Returns the row under a key, or the default row.
-    pub(crate) fn get_or_default<R: Row + Default>(&mut self, key: &[u8]) -> Result<R, ViewError>
-    where
-        Self: HasTable<R>,
-    {
-        Ok(self.get(key)?.cloned().unwrap_or_default())
+    pub(crate) fn get_or_default<R: Buffered + Default>(&mut self, key: &[u8]) -> Result<R> {
+        Ok(self.get::<R>(key)?.cloned().unwrap_or_default())
     }
 
     /// Returns the row under a key, or an error if the row is missing.
-    pub(crate) fn get_required<R: Row>(&mut self, key: &[u8]) -> Result<&R, ViewError>
-    where
-        Self: HasTable<R>,
-    {
-        let missing = || ViewError::Fault(format!("the state has no {}", <R as Wire>::NAME));
-        self.get(key)?.ok_or_else(missing)
+    pub(crate) fn get_required<R: Buffered>(&mut self, key: &[u8]) -> Result<&R> {
+        self.get::<R>(key)?.ok_or_else(|| ViewError::Fault(format!("the state has no {}", R::NAME)))
     }
 
     /// Writes a row.
-    pub(crate) fn put<R: Row>(&mut self, key: Key, row: R) -> Result<(), ViewError>
-    where
-        Self: HasTable<R>,
-    {
-        let (view, table) = self.table();
-        table.put(view, &key, Some(row))
+    pub(crate) fn put<R: Buffered>(&mut self, key: Key, row: R) -> Result<()> {
+        let place = self.place::<R>(&key)?;
+        R::table(self).set(place, Some(row));
+        Ok(())
     }
 
     /// Changes a row, or the default row.
-    pub(crate) fn update<R: Row + Default>(
+    pub(crate) fn update<R: Buffered + Default>(
         &mut self,
         key: &[u8],
         change: impl FnOnce(&mut R),
-    ) -> Result<(), ViewError>
-    where
-        Self: HasTable<R>,
-    {
-        let place = self.place(key)?;
-        self.table().1.update(place, change);
+    ) -> Result<()> {
+        let place = self.place::<R>(key)?;
+        R::table(self).update(place, change);
         Ok(())
     }
 
     /// Deletes a row.
-    pub(crate) fn delete<R: Row>(&mut self, key: Key) -> Result<(), ViewError>
-    where
-        Self: HasTable<R>,
-    {
-        let (view, table) = self.table();
-        table.put(view, &key, None)
+    pub(crate) fn delete<R: Buffered>(&mut self, key: Key) -> Result<()> {
+        let place = self.place::<R>(&key)?;
+        R::table(self).set(place, None);
+        Ok(())
     }
 
     /// The key of the first row in a range.
-    pub(crate) fn first<R: Row>(&mut self, (from, below): (&[u8], &[u8])) -> Result<Option<Key>, ViewError>
-    where
-        Self: HasTable<R>,
-    {
-        let (view, table) = self.table();
-        table.first(view, from, below)
+    pub(crate) fn first<R: Buffered>(&mut self, from: &[u8], below: &[u8]) -> Result<Option<Key>> {
+        let view = self.view;
+        R::table(self).first(view, from, below)
     }
 
     /// Returns the first key in a range that must have one, and the number with which that key ends.
-    pub(crate) fn first_numbered<R: Row>(&mut self, from: Key, below: &[u8]) -> Result<(Key, u64), ViewError>
-    where
-        Self: HasTable<R>,
-    {
+    pub(crate) fn first_numbered<R: Buffered>(&mut self, from: Key, below: &[u8]) -> Result<(Key, u64)> {
         // Consecutive numbers need no search, which costs the store several times as much as a read.
-        let key = if self.get::<R>(&from)?.is_some() { Some(from) } else { self.first::<R>((&from, below))? };
+        let key = if self.has::<R>(&from)? { Some(from) } else { self.first::<R>(&from, below)? };
         let number = key.as_ref().and_then(|key| key.last_chunk()).map(|last| u64::from_be_bytes(*last));
-        key.zip(number).ok_or_else(|| ViewError::Fault(format!("the state lacks a {}", <R as Wire>::NAME)))
+        key.zip(number).ok_or_else(|| ViewError::Fault(format!("the state lacks a {}", R::NAME)))
+    }
+
+    /// Returns the keys of the first `limit` rows of a range.
+    pub(crate) fn keys_in<R: Buffered>(&mut self, range: keys::Bounds, limit: usize) -> Result<Vec<Key>> {
+        let (mut from, below) = range;
+        let mut found = Vec::new();
+        while found.len() < limit
+            && let Some(key) = self.first::<R>(&from, &below)?
+        {
+            from = keys::successor(&key);
+            found.push(key);
+        }
+        Ok(found)
     }
 
     /// Returns the rows of a range that the caller knows to be short.
-    pub(crate) fn all<R: Row>(&mut self, (mut from, below): keys::Bounds) -> Result<Vec<R>, ViewError>
-    where
-        Self: HasTable<R>,
-    {
-        let mut rows = Vec::new();
-        while let Some(key) = self.first::<R>((&from, &below))? {
-            rows.push(self.get_required::<R>(&key)?.clone());
-            from = keys::successor(&key);
-        }
-        Ok(rows)
+    pub(crate) fn all<R: Buffered>(&mut self, range: keys::Bounds) -> Result<Vec<R>> {
+        self.keys_in::<R>(range, usize::MAX)?.iter().map(|key| self.get_required::<R>(key).cloned()).collect()
+    }
+
+    /// Deletes the first `limit` rows of a range.
+    pub(crate) fn prune<R: Buffered>(&mut self, range: keys::Bounds, limit: usize) -> Result<()> {
+        self.keys_in::<R>(range, limit)?.into_iter().try_for_each(|key| self.delete::<R>(key))
+    }
+
+    /// Returns the row of a registered key.
+    pub(crate) fn registered(&mut self, kid: &Kid) -> Result<Option<&KeyRow>> {
+        self.get(&keys::by_kid(KeyRow::SPACE, kid))
     }
 
     /// Returns the current parameters.
-    pub(crate) fn parameters(&mut self) -> Result<Parameters, ViewError> {
+    pub(crate) fn parameters(&mut self) -> Result<Parameters> {
         Ok(*self.get_required::<Parameters>(&keys::single(Parameters::SPACE))?)
     }
 }
@@ -258,19 +253,6 @@ impl<R> Default for Table<R> {
 }
 
 impl<R: Row> Table<R> {
-    /// Returns the current value of a row.
-    pub(crate) fn get(&mut self, view: &dyn View, key: &[u8]) -> Result<Option<&R>, ViewError> {
-        let place = Place(self.slot_index(view, key)?);
-        Ok(self.at(place))
-    }
-
-    /// Writes or deletes a row.
-    pub(crate) fn put(&mut self, view: &dyn View, key: &[u8], row: Option<R>) -> Result<(), ViewError> {
-        let place = Place(self.slot_index(view, key)?);
-        self.set(place, row);
-        Ok(())
-    }
-
     /// Returns the row at a place.
     pub(crate) fn at(&self, Place(index): Place) -> Option<&R> {
         self.slots.get(index)?.now.as_ref()
@@ -312,21 +294,18 @@ impl<R: Row> Table<R> {
     }
 
     /// Returns the first key in a range, taking buffered changes into account.
-    pub(crate) fn first(
-        &mut self,
-        view: &dyn View,
-        from: &[u8],
-        below: &[u8],
-    ) -> Result<Option<Key>, ViewError> {
+    fn first(&mut self, view: &dyn View, from: &[u8], below: &[u8]) -> Result<Option<Key>> {
         // `BTreeMap::range` panics on a reversed range.
         if from >= below {
             return Ok(None);
         }
+
         let mut from = from.to_vec();
         let is_there = |index: &usize| self.slots.get(*index).is_some_and(|slot| slot.now.is_some());
         // The cache is searched once, outside the loop, so that skipping deleted rows stays linear.
         let mut known = self.indices.range(from.clone()..below.to_vec());
         let added = known.find(|(_, index)| is_there(index)).map(|(key, _)| key.clone());
+
         loop {
             match view.first(&from, below)? {
                 Some((stored, value)) if added.as_ref().is_none_or(|added| stored <= *added) => {
@@ -342,12 +321,12 @@ impl<R: Row> Table<R> {
     }
 
     /// Sets the savepoint for [`Self::roll_back`].
-    pub(crate) fn begin(&mut self) {
+    fn begin(&mut self) {
         self.undo.get_or_insert_default().clear();
     }
 
     /// Undoes all changes since [`Self::begin`].
-    pub(crate) fn roll_back(&mut self) {
+    fn roll_back(&mut self) {
         while let Some((index, before)) = self.undo.as_mut().and_then(Vec::pop) {
             if let Some(slot) = self.slots.get_mut(index) {
                 slot.now = before;
@@ -371,12 +350,14 @@ impl<R: Row> Table<R> {
         let slots = &self.slots;
         let is_changed = |(_, index): &(Key, usize)| slots.get(*index).is_some_and(|slot| slot.changed);
         let changed: Vec<_> = self.indices.into_iter().filter(is_changed).collect();
+
         let encode = |(key, index): &(Key, usize)| {
             let bytes = encode_canonical(slots.get(*index)?.now.as_ref()?);
             debug_assert!(decode::<R>(key, &bytes).is_ok(), "the written {} cannot be decoded", R::NAME);
             Some(bytes)
         };
         let values = parallel::map(threads, &changed, &|rows| rows.iter().map(encode).collect());
+
         for ((key, index), bytes) in changed.into_iter().zip(values) {
             let stored = self.slots.get_mut(index).and_then(|slot| slot.stored.take());
             if bytes != stored {
@@ -393,11 +374,11 @@ impl<R: Row> Table<R> {
     }
 
     /// Takes over a row that the caller has read from the view. Returns whether the block has left the row as it was.
-    pub(crate) fn load_unchanged(&mut self, key: &[u8], stored: Vec<u8>) -> Result<bool, ViewError> {
+    pub(crate) fn load_unchanged(&mut self, key: &[u8], stored: Vec<u8>) -> Result<bool> {
         Ok(self.load(key, stored)?.is_some_and(|slot| slot.now.as_ref().map(encode_canonical) == slot.stored))
     }
 
-    fn load(&mut self, key: &[u8], stored: Vec<u8>) -> Result<Option<&Slot<R>>, ViewError> {
+    fn load(&mut self, key: &[u8], stored: Vec<u8>) -> Result<Option<&Slot<R>>> {
         let index = match self.indices.get(key) {
             Some(index) => *index,
             None => self.insert(key, Some(stored))?,
@@ -406,14 +387,14 @@ impl<R: Row> Table<R> {
     }
 
     /// Returns the slot index of a key, and loads the row on first access.
-    fn slot_index(&mut self, view: &dyn View, key: &[u8]) -> Result<usize, ViewError> {
+    fn slot_index(&mut self, view: &dyn View, key: &[u8]) -> Result<usize> {
         if let Some(index) = self.indices.get(key) {
             return Ok(*index);
         }
         self.insert(key, view.get(key)?)
     }
 
-    fn insert(&mut self, key: &[u8], stored: Option<Vec<u8>>) -> Result<usize, ViewError> {
+    fn insert(&mut self, key: &[u8], stored: Option<Vec<u8>>) -> Result<usize> {
         let now = stored.as_deref().map(|bytes| decode(key, bytes)).transpose()?;
         let index = self.slots.len();
         self.slots.push(Slot { now, stored, changed: false });

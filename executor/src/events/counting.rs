@@ -10,7 +10,7 @@ use cybermesh_model::in_force::{InForce, Running};
 use cybermesh_model::policy::{Action, Clause, Trigger};
 use cybermesh_model::rows::{Cause, Held, Origin, RuleAction, RuleRow, keys};
 use cybermesh_model::score::{HALVINGS_MAX, SubjectRow};
-use cybermesh_model::view::ViewError;
+use cybermesh_model::view::{Result, ViewError};
 use cybermesh_proto::Kid;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::wire::{Blob, List};
@@ -52,7 +52,7 @@ pub(crate) struct Counting<'e> {
 
 impl Counting<'_> {
     /// Adds the event to the counter of a clause.
-    pub(crate) fn count(&mut self, ctx: &mut BlockContext<'_>, found: &Match<'_>) -> Result<(), ViewError> {
+    pub(crate) fn count(&mut self, ctx: &mut BlockContext<'_>, found: &Match<'_>) -> Result<()> {
         let Some((trigger, count)) = self.count_for(found) else { return Ok(()) };
         let policy = found.running.policy();
         let is_doubted = policy.propose_if.as_ref().is_some_and(|condition| condition.holds(self.facts));
@@ -121,19 +121,11 @@ impl Counting<'_> {
 
     /// Returns whether the last offence still has its effect. The end of another policy may have lifted the rule, or
     /// the pending rule may have ended. A shadow acts as if its rules stood.
-    fn stands(
-        &self,
-        ctx: &mut BlockContext<'_>,
-        action: RuleAction,
-        held: Option<Held>,
-    ) -> Result<bool, ViewError> {
+    fn stands(&self, ctx: &mut BlockContext<'_>, action: RuleAction, held: Option<Held>) -> Result<bool> {
         let EventContext { subject, producer, .. } = self.input;
         let tenant = producer.tenant.as_str();
         Ok(match held {
-            None => ctx
-                .state
-                .get::<RuleRow>(&keys::rule(subject, tenant, Origin::Policy, action.into()))?
-                .is_some(),
+            None => ctx.state.has::<RuleRow>(&keys::rule(subject, tenant, Origin::Policy, action.into()))?,
             Some(Held::Shadow) => true,
             Some(_) => pending::with_rules(ctx, subject, tenant, action)?
                 .iter()
@@ -163,7 +155,7 @@ impl Counting<'_> {
         trigger: &Trigger,
         offence: &Offence,
         held: Option<Held>,
-    ) -> Result<bool, ViewError> {
+    ) -> Result<bool> {
         let input = self.input;
         let policy = found.running.policy();
         let reads_score = found.clause.reads_score();
@@ -180,6 +172,7 @@ impl Counting<'_> {
         let (events, signers): (Vec<_>, Vec<_>) =
             [(input.id, input.producer.kid)].into_iter().chain(others).unzip();
         let counted = BTreeSet::from_iter(offence.keys.iter().filter(|kid| !signers.contains(kid)));
+
         let cause = Cause {
             policy: policy.id.clone(),
             revision: found.running.revision.number,
@@ -196,6 +189,7 @@ impl Counting<'_> {
             payer: Some(payer),
             partners: List::default(),
         };
+
         let row = RuleRow {
             subject: input.subject.clone(),
             origin: Origin::Policy,

@@ -5,8 +5,8 @@
 
 use cybermesh_model::chain::Topic;
 use cybermesh_model::history::{self, Person};
-use cybermesh_model::rows::{Key, KeyListRow, KeyRow, RuleAction, Space, Terms, keys};
-use cybermesh_model::view::ViewError;
+use cybermesh_model::rows::{Key, KeyListRow, RuleAction, Space, Terms, keys};
+use cybermesh_model::view::Result;
 use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::event_type::{is_evidence, is_exempt, is_unnumbered};
 use cybermesh_proto::genesis::Role;
@@ -17,7 +17,7 @@ use cybermesh_proto::{Class, Code};
 use super::window::SeqClaim;
 use super::{policy_effect, window};
 use crate::context::decoded::DecodedEvent;
-use crate::context::{BlockContext, EventContext, ItemResult, PendingRecord, Producer};
+use crate::context::{BlockContext, EventContext, ItemResult, PendingRecord, Producer, code_of};
 use crate::registry::agent;
 use crate::rules::request::Request;
 use crate::rules::verdict::Verdict;
@@ -44,14 +44,12 @@ pub(crate) struct Sender {
 
 impl Sender {
     /// Reads the current registry for any event of a bundle. Returns `None` if the key is unknown or has ended.
-    pub(crate) fn look_up(
-        ctx: &mut BlockContext<'_>,
-        signed: &SignedEvent,
-    ) -> Result<Option<Self>, ViewError> {
+    pub(crate) fn look_up(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> Result<Option<Self>> {
         let kid = signed.producer();
         let event = signed.event();
-        let Some(row) = ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))? else { return Ok(None) };
+        let Some(row) = ctx.state.registered(&kid)? else { return Ok(None) };
         let Some(terms) = row.at(ctx.height).cloned() else { return Ok(None) };
+
         let role = row.role;
         let producer = Producer::new(kid, row, &terms);
         Ok(Some(Self {
@@ -64,7 +62,7 @@ impl Sender {
         }))
     }
 
-    fn claim(&self, ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> Result<SeqClaim, ViewError> {
+    fn claim(&self, ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> Result<SeqClaim> {
         window::claim(ctx, self.producer.id(), &self.stream_key, signed)
     }
 }
@@ -95,8 +93,9 @@ pub(crate) fn apply(
         Err(code) => return Ok(code),
     };
     if is_unnumbered(&signed.event().r#type) {
-        return agent::apply(ctx, signed);
+        return code_of(agent::apply(ctx, signed));
     }
+
     match sender.claim(ctx, signed)? {
         SeqClaim::Used if !planted(Fault::SeqUsedAgain) => return Ok(Code::EventSeqUsed),
         SeqClaim::UsedByAnother => return Ok(Code::EventSeqTaken),
@@ -104,6 +103,7 @@ pub(crate) fn apply(
         SeqClaim::WindowFull => return Ok(Code::EventWindowFull),
         SeqClaim::TooManyStreams => return Ok(Code::EventTooManyStreams),
     }
+
     let producer = &sender.producer;
     let (code, denial) = apply_effect(ctx, decoded, producer)?;
     if !is_exempt(&signed.event().r#type) {
@@ -133,7 +133,7 @@ pub(crate) fn consume_seq(
     ctx: &mut BlockContext<'_>,
     sender: Option<&Sender>,
     signed: &SignedEvent,
-) -> Result<(), ViewError> {
+) -> Result<()> {
     if !is_unnumbered(&signed.event().r#type)
         && let Ok(sender) = authorize(sender, signed)
     {
@@ -148,13 +148,14 @@ pub(crate) fn apply_effect(
     ctx: &mut BlockContext<'_>,
     decoded: DecodedEvent<'_>,
     producer: &Producer,
-) -> Result<(Code, Option<String>), ViewError> {
+) -> Result<(Code, Option<String>)> {
     let event = decoded.signed.event();
     if event.created_at_ms > ctx.now_ms.saturating_add(ctx.parameters.ahead_ms) {
         return Ok((Code::EventDatedAhead, None));
     }
     let Some(kind) = kind_of(&event.r#type) else { return Ok((Code::EventTypeReserved, None)) };
     let Some(subject) = decoded.subject else { return Ok((Code::EventSubject, None)) };
+
     let at_ms = event.created_at_ms.min(ctx.now_ms);
     let age_ms = ctx.now_ms.saturating_sub(at_ms);
     let input = EventContext { signed: decoded.signed, id: decoded.signed.id(), subject, producer, at_ms };
@@ -167,7 +168,7 @@ pub(crate) fn apply_effect(
         },
         _ if age_ms > ctx.parameters.max_age_ms.min(ctx.protocol.command_age_ms_max) => Code::CommandExpired,
         EventKind::Verdict(verdict) => verdict::apply(ctx, &input, verdict)?,
-        EventKind::Request(request) => request::apply(ctx, &input, request)?,
+        EventKind::Request(request) => code_of(request::apply(ctx, &input, request))?,
     };
     match kind {
         EventKind::Finding => {}
@@ -193,7 +194,7 @@ fn planted_panic() {
 }
 
 /// Returns whether the event's bundle carries a signature for each key of the producer's key list.
-fn has_all_signatures(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> Result<bool, ViewError> {
+fn has_all_signatures(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> Result<bool> {
     let key_list: &KeyListRow = ctx.state.get_required(&keys::by_kid(Space::KeyLists, &signed.producer()))?;
     let has = |algorithm: Algorithm| signed.seal().algorithms().any(|signed| signed == algorithm);
     Ok(key_list.0.keys().iter().all(|key| has(key.algorithm)))

@@ -5,7 +5,7 @@
 //! start does not flood the dead letters. See `docs/reference/effects.md`, section 3.
 
 use cybermesh_model::rows::{GROUPS_KEPT, Marks, ProducerId, Stream, USERS_MAX, keys};
-use cybermesh_model::view::ViewError;
+use cybermesh_model::view::{Result, ViewError};
 use cybermesh_proto::ItemId;
 use cybermesh_proto::wire::List;
 
@@ -27,7 +27,7 @@ impl StreamMarks<'_> {
         top: u64,
         seq: u64,
         event: ItemId,
-    ) -> Result<(), ViewError> {
+    ) -> Result<()> {
         let (group, offset) = Marks::place(seq);
         if group < self.stream.marked_from {
             return Ok(());
@@ -63,7 +63,7 @@ impl StreamMarks<'_> {
         ctx: &mut BlockContext<'_>,
         seq: u64,
         event: ItemId,
-    ) -> Result<bool, ViewError> {
+    ) -> Result<bool> {
         let (group, offset) = Marks::place(seq);
         let mark = Marks::of(event);
         let mut marks = self.read(ctx, group)?;
@@ -72,6 +72,7 @@ impl StreamMarks<'_> {
         if user == 0 || user == mark || marks.others.contains(&mark) {
             return Ok(false);
         }
+
         let mut others = marks.others.to_vec();
         others.push(mark);
         // A full list indicates an attack or a broken producer. More dead letters would add no information.
@@ -81,14 +82,14 @@ impl StreamMarks<'_> {
         Ok(true)
     }
 
-    fn read(&self, ctx: &mut BlockContext<'_>, group: u64) -> Result<Marks, ViewError> {
+    fn read(&self, ctx: &mut BlockContext<'_>, group: u64) -> Result<Marks> {
         if group >= Marks::place(self.stream.top).0 {
             return Ok(self.stream.newest.clone());
         }
         ctx.state.get_or_default(&keys::marks(self.producer, self.number, group))
     }
 
-    fn write(&mut self, ctx: &mut BlockContext<'_>, group: u64, marks: Marks) -> Result<(), ViewError> {
+    fn write(&mut self, ctx: &mut BlockContext<'_>, group: u64, marks: Marks) -> Result<()> {
         if group >= Marks::place(self.stream.top).0 {
             self.stream.newest = marks;
             return Ok(());
@@ -97,7 +98,7 @@ impl StreamMarks<'_> {
     }
 
     /// Counts a new group. Beyond the limit, the lowest group is deleted, which may be the new one.
-    fn count_group(&mut self, ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
+    fn count_group(&mut self, ctx: &mut BlockContext<'_>) -> Result<()> {
         if self.stream.groups < GROUPS_KEPT {
             self.stream.groups = self.stream.groups.saturating_add(1);
             return Ok(());

@@ -6,7 +6,7 @@ use cybermesh_model::condition::Facts;
 use cybermesh_model::in_force::InForce;
 use cybermesh_model::policy::{Action, Clause};
 use cybermesh_model::rows::{Conduct, Meter, ProducerId, Usage, keys};
-use cybermesh_model::view::ViewError;
+use cybermesh_model::view::Result;
 use cybermesh_proto::Kid;
 use cybermesh_proto::event_type::{PERSON_ERASE, is_evidence};
 
@@ -21,7 +21,7 @@ pub(crate) fn charge(
     facts: &Facts<'_>,
     kid: Kid,
     bytes: impl Fn() -> u64,
-) -> Result<(), ViewError> {
+) -> Result<()> {
     let now_ms = ctx.now_ms;
     for (account, quota) in ctx.in_force(tenant)?.quotas(facts, kid) {
         if quota.events.is_none() && quota.bytes.is_none() {
@@ -37,14 +37,12 @@ pub(crate) fn charge(
 }
 
 /// Applies the clauses to a finding or to evidence. Returns the message of a clause that denies the event.
-pub(crate) fn judge(
-    ctx: &mut BlockContext<'_>,
-    input: &EventContext<'_>,
-) -> Result<Option<String>, ViewError> {
+pub(crate) fn judge(ctx: &mut BlockContext<'_>, input: &EventContext<'_>) -> Result<Option<String>> {
     let producer = input.producer;
     let tenant = producer.tenant.as_str();
     let in_force = ctx.in_force(tenant)?;
     let mut facts = producer.facts(input.signed, Some(input.subject));
+
     let filters = matching(&in_force, |clause| clause.action.is_filter() && clause.matches(&facts));
     if let Some(denial) = filters.iter().find(|found| found.does(Action::Deny)) {
         record_match(ctx, tenant, denial)?;
@@ -61,6 +59,7 @@ pub(crate) fn judge(
         && producer.standing_bp > 0
         && !conduct.quarantined
         && input.subject.producer() != Some(producer.kid);
+
     facts.conduct_bp = conduct.bp(ctx.now_ms);
     let is_ignored = filters.iter().any(|found| found.does(Action::Ignore));
     if is_heard && !is_ignored && !is_evidence(event_type) {
@@ -77,6 +76,7 @@ pub(crate) fn judge(
     if !is_heard || others.is_empty() || in_force.spares(input.subject) {
         return Ok(None);
     }
+
     let mut counting = Counting { input, facts: &facts, in_force: &in_force, place, cited: BTreeSet::new() };
     others.iter().try_for_each(|found| counting.count(ctx, found))?;
     for kid in counting.cited {
@@ -95,7 +95,7 @@ fn matching(in_force: &InForce, matches: impl Fn(&Clause) -> bool) -> Vec<Match<
     found
 }
 
-fn record_match(ctx: &mut BlockContext<'_>, tenant: &str, found: &Match<'_>) -> Result<(), ViewError> {
+fn record_match(ctx: &mut BlockContext<'_>, tenant: &str, found: &Match<'_>) -> Result<()> {
     let revision = &found.running.revision;
     budget::record(ctx, tenant, &revision.policy.id, |activity| {
         if activity.revision != revision.number {

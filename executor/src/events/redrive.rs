@@ -7,8 +7,8 @@
 
 use cybermesh_model::chain::Topic;
 use cybermesh_model::redrive::{ATTEMPTS_MAX, is_rejection, was_unused};
-use cybermesh_model::rows::{KeyRow, ProducerId, RecentRoots, Redriven, Space, keys};
-use cybermesh_model::view::ViewError;
+use cybermesh_model::rows::{ProducerId, RecentRoots, Redriven, Space, keys};
+use cybermesh_model::view::Result;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::{Decision, Item};
 use cybermesh_proto::event::{SignedEvent, Signer};
@@ -24,37 +24,28 @@ use cybermesh_proto::{Code, Digest, Height, Kid};
 use super::event;
 use super::event::Sender;
 use crate::context::decoded::{DecodedEvent, subject_of};
-use crate::context::{BlockContext, ItemResult, PendingRecord};
+use crate::context::{BlockContext, Checked, PendingRecord, ensure};
 use crate::registry::active_key_at;
 use crate::tree::Tree;
 
 /// Validates a redrive and retries its event. `tree` is that of the state before the block.
-pub(crate) fn apply(ctx: &mut BlockContext<'_>, tree: &Tree, signed: &SignedRedrive) -> ItemResult {
+pub(crate) fn apply(ctx: &mut BlockContext<'_>, tree: &Tree, signed: &SignedRedrive) -> Checked<Code> {
     let redrive = signed.redrive();
     let origin = signed.origin();
-    if let Some(code) = check_operator(ctx, redrive, origin)? {
-        return Ok(code);
-    }
-    let kid = origin.producer();
-    let stream = origin.event().stream;
-    let seq = origin.event().seq;
-    let key = keys::redriven(ProducerId { tenant: &origin.event().tenant, kid }, stream, seq);
+    let tenant = origin.event().tenant.as_str();
+    check_operator(ctx, redrive, tenant)?;
+
+    let producer = ProducerId { tenant, kid: origin.producer() };
+    let key = keys::redriven(producer, origin.event().stream, origin.event().seq);
     let before: Redriven = ctx.state.get_or_default(&key)?;
-    if before.applied != 0 {
-        return Ok(Code::RedriveRepeated);
-    }
-    if redrive.attempt != before.attempts || before.attempts >= ATTEMPTS_MAX {
-        return Ok(Code::RedriveAttempt);
-    }
-    if let Some(code) = check_proof(ctx, redrive, origin)? {
-        return Ok(code);
-    }
+    ensure(before.applied == 0, Code::RedriveRepeated)?;
+    ensure(redrive.attempt == before.attempts && before.attempts < ATTEMPTS_MAX, Code::RedriveAttempt)?;
+    check_proof(ctx, redrive, origin)?;
+
     // The rows stay for ever, because a proof of a rejection never expires.
-    let rows =
-        tree.entry(&keys::subtree(Space::Redriven, &origin.event().tenant)).map_or(0, |entry| entry.rows);
-    if before.attempts == 0 && rows >= ctx.parameters.redrives_max {
-        return Ok(Code::RedriveFull);
-    }
+    let rows = tree.entry(&keys::subtree(Space::Redriven, tenant)).map_or(0, |entry| entry.rows);
+    ensure(before.attempts > 0 || rows < ctx.parameters.redrives_max, Code::RedriveFull)?;
+
     let applied = attempt(ctx, signed)?;
     let attempts = before.attempts.saturating_add(1);
     ctx.state.put(key, Redriven { attempts, applied: applied.into() })?;
@@ -62,24 +53,15 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, tree: &Tree, signed: &SignedRedr
     Ok(if applied { Code::RedriveApplied } else { Code::RedriveRejected })
 }
 
-fn check_operator(
-    ctx: &mut BlockContext<'_>,
-    redrive: &pb::Redrive,
-    origin: &SignedEvent,
-) -> Result<Option<Code>, ViewError> {
-    let Some(kid) = Digest::from_slice(&redrive.operator).map(Kid) else {
-        return Ok(Some(Code::AuthnDenyRevoked));
-    };
-    let height = ctx.height;
-    let row = ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))?;
-    let Some(row) = row.filter(|row| row.role == Role::Service && row.at(height).is_some()) else {
-        return Ok(Some(Code::AuthnDenyRevoked));
-    };
-    Ok((row.tenant.as_str() != origin.event().tenant).then_some(Code::AuthzDenyTenant))
+fn check_operator(ctx: &mut BlockContext<'_>, redrive: &pb::Redrive, tenant: &str) -> Checked {
+    let kid = Digest::from_slice(&redrive.operator).map(Kid).ok_or(Code::AuthnDenyRevoked)?;
+    let row = ctx.state.registered(&kid)?.ok_or(Code::AuthnDenyRevoked)?;
+    ensure(row.role == Role::Service && row.at(ctx.height).is_some(), Code::AuthnDenyRevoked)?;
+    ensure(row.tenant.as_str() == tenant, Code::AuthzDenyTenant)
 }
 
 /// Verifies the event as its producer signed it, executes it with its migration, and returns whether it was applied.
-fn attempt(ctx: &mut BlockContext<'_>, signed: &SignedRedrive) -> Result<bool, ViewError> {
+fn attempt(ctx: &mut BlockContext<'_>, signed: &SignedRedrive) -> Result<bool> {
     let origin = signed.origin();
     // A proof of rejection never expires, so a service key could otherwise replay an operator's old command.
     if origin.event().r#type.starts_with("Rule.") {
@@ -89,6 +71,7 @@ fn attempt(ctx: &mut BlockContext<'_>, signed: &SignedRedrive) -> Result<bool, V
     let Ok(Sender { producer, .. }) = event::authorize(sender.as_ref(), origin) else { return Ok(false) };
     // Reading the view is enough: a key registered in this block has no earlier event to redrive.
     let Some(known) = active_key_at(ctx.state.view, &producer.kid, ctx.height)? else { return Ok(false) };
+
     let size = origin.size().max(signed.event().size());
     if size > usize::try_from(ctx.chain.limits.event_bytes).unwrap_or(usize::MAX) {
         return Ok(false);
@@ -97,48 +80,34 @@ fn attempt(ctx: &mut BlockContext<'_>, signed: &SignedRedrive) -> Result<bool, V
     if origin.verify(signer, ctx.signatures).is_err() {
         return Ok(false);
     }
+
     let subject = subject_of(origin);
     let retried = DecodedEvent { signed: signed.event(), subject: subject.as_ref() };
     let (code, _) = event::apply_effect(ctx, retried, producer)?;
     Ok(code.is_applied())
 }
 
-fn check_proof(
-    ctx: &mut BlockContext<'_>,
-    redrive: &pb::Redrive,
-    origin: &SignedEvent,
-) -> Result<Option<Code>, ViewError> {
-    match &redrive.proof {
+fn check_proof(ctx: &mut BlockContext<'_>, redrive: &pb::Redrive, origin: &SignedEvent) -> Checked {
+    let is_proven = match &redrive.proof {
         Some(Proof::Rejection(proof)) => {
-            let Some(recent) = recent(ctx, proof.history_size)? else {
-                return Ok(Some(Code::RedriveRootUnknown));
-            };
-            Ok((!proves_rejection(proof, origin, &recent)).then_some(Code::RedriveProof))
+            let recent = ctx.recent(Height::new(proof.history_size))?;
+            proves_rejection(proof, origin, &recent.ok_or(Code::RedriveRootUnknown)?)
         }
         Some(Proof::Gap(proof)) => {
             // The row of the next height contains the audit root after `proof.height`.
-            let Some(recent) = recent(ctx, proof.height.saturating_add(1))? else {
-                return Ok(Some(Code::RedriveRootUnknown));
-            };
-            Ok((!proves_gap(proof, origin, &recent)).then_some(Code::RedriveProof))
+            let recent = ctx.recent(Height::new(proof.height.saturating_add(1)))?;
+            proves_gap(proof, origin, &recent.ok_or(Code::RedriveRootUnknown)?)
         }
-        None => Ok(Some(Code::RedriveProof)),
-    }
-}
-
-/// Returns the roots of a height, unless the height is too old or not applied yet.
-fn recent(ctx: &mut BlockContext<'_>, height: u64) -> Result<Option<RecentRoots>, ViewError> {
-    let height = Height::new(height);
-    let row = ctx.state.get::<RecentRoots>(&keys::recent(height))?;
-    Ok(row.filter(|row| row.height == height).copied())
+        None => false,
+    };
+    ensure(is_proven, Code::RedriveProof)
 }
 
 fn proves_rejection(proof: &pb::RejectionProof, origin: &SignedEvent, recent: &RecentRoots) -> bool {
-    let parts = (decode_canonical::<TxLeaf>(&proof.leaf), decode_canonical::<Decision>(&proof.decision));
-    let (Ok(leaf), Ok(decision)) = parts else { return false };
-    let (Some(tx_path), Some(history_path)) = (path(&proof.tx_path), path(&proof.history_path)) else {
-        return false;
-    };
+    let Ok(leaf) = decode_canonical::<TxLeaf>(&proof.leaf) else { return false };
+    let Ok(decision) = decode_canonical::<Decision>(&proof.decision) else { return false };
+    let Some(tx_path) = path(&proof.tx_path) else { return false };
+    let Some(history_path) = path(&proof.history_path) else { return false };
     let Item::Event(bytes) = &leaf.item else { return false };
     let Ok(event) = SignedEvent::read_in_leaf(&bytes.share()) else { return false };
 

@@ -7,7 +7,7 @@ use cybermesh_model::chain::{Chain, Topic};
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::policy::PolicyId;
 use cybermesh_model::rows::{Activity, KeyRow, Policies, Space, keys};
-use cybermesh_model::view::{EmptyView, ViewError};
+use cybermesh_model::view::{EmptyView, Result};
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::keys::SignatureCheck;
@@ -46,11 +46,12 @@ impl<'a> Replay<'a> {
         parameters: Parameters,
         registered: impl IntoIterator<Item = (Kid, KeyRow)>,
         policies: impl IntoIterator<Item = (Text<64>, Policies)>,
-    ) -> Result<Self, ViewError> {
+    ) -> Result<Self> {
         let mut state = State::new(&EmptyView);
         state.put(keys::single(Space::Parameters), parameters)?;
         state.put(keys::single(Space::Secret), Secret::ZERO)?;
         registry::add_tenant(&mut state, &cybermesh_proto::access::all_tenants())?;
+
         for (kid, row) in registered {
             registry::add_tenant(&mut state, &row.tenant)?;
             // A key that was revoked as stolen counted until then.
@@ -60,11 +61,12 @@ impl<'a> Replay<'a> {
             registry::add_tenant(&mut state, &tenant)?;
             state.put(keys::subtree(Space::Policies, tenant.as_str()), row)?;
         }
+
         Ok(Self { ctx: BlockContext::of_state(chain, signatures, state)? })
     }
 
     /// Moves on to the block of this height and time. Rules end as in that block.
-    pub fn advance(&mut self, height: Height, time_ms: u64) -> Result<(), ViewError> {
+    pub fn advance(&mut self, height: Height, time_ms: u64) -> Result<()> {
         let ctx = &mut self.ctx;
         ctx.height = height;
         ctx.now_ms = ctx.now_ms.max(time_ms);
@@ -80,10 +82,10 @@ impl<'a> Replay<'a> {
 
     /// Applies an event in the current block. Returns its outcome, and the message if a policy denies it. A key acts
     /// with its terms of that height, or with the oldest terms that its row still has.
-    pub fn event(&mut self, signed: &SignedEvent) -> Result<(Code, Option<String>), ViewError> {
+    pub fn event(&mut self, signed: &SignedEvent) -> Result<(Code, Option<String>)> {
         let kid = signed.producer();
         let height = self.ctx.height;
-        let producer = self.ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))?.and_then(|row| {
+        let producer = self.ctx.state.registered(&kid)?.and_then(|row| {
             let terms = row.terms.iter().rfind(|terms| terms.from <= height).or(row.terms.first())?;
             Some(Producer::new(kid, row, terms))
         });
@@ -106,7 +108,7 @@ impl<'a> Replay<'a> {
     }
 
     /// Returns what a policy has done for a tenant so far.
-    pub fn activity(&mut self, tenant: &str, policy: &PolicyId) -> Result<Activity, ViewError> {
+    pub fn activity(&mut self, tenant: &str, policy: &PolicyId) -> Result<Activity> {
         self.ctx.state.get_or_default(&keys::activity(tenant, policy))
     }
 }

@@ -6,7 +6,7 @@
 //! and closed numbers. See `docs/reference/effects.md`, section 3.
 
 use cybermesh_model::rows::{CHUNK_SEQS, Chunk, Conduct, ProducerId, STREAMS_MAX, Stream, keys};
-use cybermesh_model::view::ViewError;
+use cybermesh_model::view::Result;
 use cybermesh_proto::Count;
 use cybermesh_proto::audit::{AuditEntry, SeqRange};
 use cybermesh_proto::event::BareEvent;
@@ -49,7 +49,7 @@ pub(crate) fn claim(
     producer: ProducerId<'_>,
     key: &[u8],
     event: &BareEvent,
-) -> Result<SeqClaim, ViewError> {
+) -> Result<SeqClaim> {
     let number = event.event().stream;
     let seq = event.event().seq;
     let place = ctx.state.place::<Stream>(key)?;
@@ -58,12 +58,14 @@ pub(crate) fn claim(
         None if begin_stream(ctx, producer)? => Stream::default(),
         None => return Ok(SeqClaim::TooManyStreams),
     };
+
     let top = stream.top;
     let mut window = Window { ctx, producer, number, stream };
     let mut claim = window.claim(seq)?;
     if claim == SeqClaim::Granted && window.stream.chunks > 0 {
         window.report_gaps()?;
     }
+
     let mut stream = window.stream;
     let mut marks = StreamMarks { producer, number, stream: &mut stream };
     match claim {
@@ -75,7 +77,7 @@ pub(crate) fn claim(
     Ok(claim)
 }
 
-fn begin_stream(ctx: &mut BlockContext<'_>, producer: ProducerId<'_>) -> Result<bool, ViewError> {
+fn begin_stream(ctx: &mut BlockContext<'_>, producer: ProducerId<'_>) -> Result<bool> {
     let key = keys::conduct(producer);
     let mut conduct: Conduct = ctx.state.get_or_default(&key)?;
     if conduct.streams >= STREAMS_MAX {
@@ -92,7 +94,7 @@ const fn start(chunk: u64) -> u64 {
 }
 
 impl Window<'_, '_> {
-    fn claim(&mut self, seq: u64) -> Result<SeqClaim, ViewError> {
+    fn claim(&mut self, seq: u64) -> Result<SeqClaim> {
         if seq < self.stream.low {
             return Ok(SeqClaim::Used);
         }
@@ -133,7 +135,7 @@ impl Window<'_, '_> {
     }
 
     /// Returns the bitmap of a chunk, and stores a new one if there is none.
-    fn open(&mut self, number: u64) -> Result<Chunk, ViewError> {
+    fn open(&mut self, number: u64) -> Result<Chunk> {
         if let Some(chunk) = self.chunk(number)? {
             return Ok(chunk);
         }
@@ -148,7 +150,7 @@ impl Window<'_, '_> {
     }
 
     /// Closes and logs the holes below the second bitmap, but none from the chunk `wanted` on.
-    fn close_oldest(&mut self, wanted: u64) -> Result<(), ViewError> {
+    fn close_oldest(&mut self, wanted: u64) -> Result<()> {
         let lowest = self.lowest();
         let above = lowest.saturating_add(1);
         let end = self.next_above(lowest)?.0.min(wanted);
@@ -164,14 +166,14 @@ impl Window<'_, '_> {
     }
 
     /// Deletes the lowest bitmap if it has no hole. One bitmap for each event bounds the work of a block.
-    fn release_lowest(&mut self) -> Result<(), ViewError> {
+    fn release_lowest(&mut self) -> Result<()> {
         let offset = self.open(self.lowest())?.first_hole();
         let low = start(self.lowest()).saturating_add(offset);
         if offset == CHUNK_SEQS || low > self.stream.top { self.advance(low) } else { Ok(()) }
     }
 
     /// Deletes the lowest bitmap, and lets the window begin at `low`.
-    fn advance(&mut self, low: u64) -> Result<(), ViewError> {
+    fn advance(&mut self, low: u64) -> Result<()> {
         if self.open(self.lowest())?.first_hole() == CHUNK_SEQS {
             self.stream.full = self.stream.full.saturating_sub(1);
         }
@@ -186,7 +188,7 @@ impl Window<'_, '_> {
     }
 
     /// Logs holes that are older than `max_age_ms`, oldest first and a few for each event.
-    fn report_gaps(&mut self) -> Result<(), ViewError> {
+    fn report_gaps(&mut self) -> Result<()> {
         let mut number = self.stream.unreported.max(self.lowest());
         for _ in 0..CHUNKS_SCANNED_MAX {
             if start(number) > self.stream.top {
@@ -228,7 +230,7 @@ impl Window<'_, '_> {
     }
 
     /// Returns the chunk and the time of the next bitmap. Above `top`, these are the next chunk and now.
-    fn next_above(&mut self, number: u64) -> Result<(u64, u64), ViewError> {
+    fn next_above(&mut self, number: u64) -> Result<(u64, u64)> {
         let above = number.saturating_add(1);
         if start(above) > self.stream.top {
             return Ok((above, self.ctx.now_ms));
@@ -241,7 +243,7 @@ impl Window<'_, '_> {
         Chunk::place(self.stream.low).0
     }
 
-    fn chunk(&mut self, number: u64) -> Result<Option<Chunk>, ViewError> {
+    fn chunk(&mut self, number: u64) -> Result<Option<Chunk>> {
         let key = self.key(number);
         Ok(self.ctx.state.get::<Chunk>(&key)?.cloned())
     }

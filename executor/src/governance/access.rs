@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use cybermesh_model::rows::{PrincipalRow, RightsRevision, RoleRow, Space, effective_permissions, keys};
-use cybermesh_model::view::ViewError;
+use cybermesh_model::view::Result;
 use cybermesh_proto::access::{
     ADMINISTRATOR, FIRST_ROLES, FirstPrincipal, Grant, Permissions, ROLES_MAX, uses_api_keys,
 };
@@ -16,14 +16,11 @@ use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Digest};
 
 use crate::context::state::State;
-use crate::context::{ActionResult, BlockContext};
+use crate::context::{BlockContext, Checked, ensure};
 use crate::registry::add_tenant;
 
-/// The rows that a transaction would write, by name, or its refusal.
-type Checked<R> = Result<Result<BTreeMap<String, R>, Code>, ViewError>;
-
 /// Writes the roles and principals of height 0.
-pub(crate) fn put_first(state: &mut State<'_>, principals: &[FirstPrincipal]) -> Result<(), ViewError> {
+pub(crate) fn put_first(state: &mut State<'_>, principals: &[FirstPrincipal]) -> Result<()> {
     for (name, permissions) in FIRST_ROLES {
         let row = RoleRow { revision: 1, permissions: Permissions::of(permissions), ..RoleRow::default() };
         state.put(keys::by_name(Space::Roles, name), row)?;
@@ -38,23 +35,14 @@ pub(crate) fn put_first(state: &mut State<'_>, principals: &[FirstPrincipal]) ->
 }
 
 /// Creates or replaces all roles and principals of a transaction, or none.
-pub(crate) fn set_rights(ctx: &mut BlockContext<'_>, rights: &pb::SetRights) -> ActionResult {
-    let roles = match check_roles(ctx, &rights.roles)? {
-        Ok(roles) => roles,
-        Err(code) => return Ok(Some(code)),
-    };
+pub(crate) fn set_rights(ctx: &mut BlockContext<'_>, rights: &pb::SetRights) -> Checked {
+    let roles = check_roles(ctx, &rights.roles)?;
     let created = rights.roles.iter().filter(|role| role.revision == 0).count() as u64;
     let before: RightsRevision = ctx.state.get_or_default(&keys::single(Space::RightsRevision))?;
-    if before.roles.saturating_add(created) > ROLES_MAX as u64 {
-        return Ok(Some(Code::GovernanceRoleLimit));
-    }
-    if let Some(code) = check_inheritance(ctx, roles.clone())? {
-        return Ok(Some(code));
-    }
-    let principals = match check_principals(ctx, &rights.principals, &roles)? {
-        Ok(principals) => principals,
-        Err(code) => return Ok(Some(code)),
-    };
+    ensure(before.roles.saturating_add(created) <= ROLES_MAX as u64, Code::GovernanceRoleLimit)?;
+    check_inheritance(ctx, roles.clone())?;
+    let principals = check_principals(ctx, &rights.principals, &roles)?;
+
     for (name, row) in roles {
         ctx.state.put(keys::by_name(Space::Roles, &name), row)?;
     }
@@ -65,49 +53,37 @@ pub(crate) fn set_rights(ctx: &mut BlockContext<'_>, rights: &pb::SetRights) -> 
     count_change(ctx, created)
 }
 
-fn check_roles(ctx: &mut BlockContext<'_>, roles: &[pb::SetRole]) -> Checked<RoleRow> {
+fn check_roles(ctx: &mut BlockContext<'_>, roles: &[pb::SetRole]) -> Checked<BTreeMap<String, RoleRow>> {
     let mut rows = BTreeMap::new();
     for role in roles {
         let inherits: Option<Vec<_>> = role.inherits.iter().map(|name| Text::new(name)).collect();
         // The decoder refuses unknown permissions and invalid names.
-        let (Some(permissions), Some(inherits)) =
-            (Permissions::from_number(role.permissions), inherits.and_then(List::new))
-        else {
-            return Ok(Err(Code::ExecutorFault));
-        };
-        if role.name == ADMINISTRATOR {
-            return Ok(Err(Code::GovernanceRoleFixed));
-        }
+        let permissions = Permissions::from_number(role.permissions).ok_or(Code::ExecutorFault)?;
+        let inherits = inherits.and_then(List::new).ok_or(Code::ExecutorFault)?;
+        ensure(role.name != ADMINISTRATOR, Code::GovernanceRoleFixed)?;
+
         let old: RoleRow = ctx.state.get_or_default(&keys::by_name(Space::Roles, &role.name))?;
-        if role.revision != old.revision {
-            return Ok(Err(Code::GovernanceStaleRevision));
-        }
-        rows.insert(
-            role.name.clone(),
-            RoleRow { revision: old.revision.saturating_add(1), permissions, inherits },
-        );
+        ensure(role.revision == old.revision, Code::GovernanceStaleRevision)?;
+        let revision = old.revision.saturating_add(1);
+        rows.insert(role.name.clone(), RoleRow { revision, permissions, inherits });
     }
-    Ok(Ok(rows))
+    Ok(rows)
 }
 
 /// Checks the changed roles and all roles from which they inherit. The stored roles have no cycle, so a new cycle
 /// contains a changed role. The walk reads each role once.
-fn check_inheritance(ctx: &mut BlockContext<'_>, mut roles: BTreeMap<String, RoleRow>) -> ActionResult {
+fn check_inheritance(ctx: &mut BlockContext<'_>, mut roles: BTreeMap<String, RoleRow>) -> Checked {
     let mut wanted: Vec<_> = roles.values().flat_map(|role| role.inherits.to_vec()).collect();
     while let Some(name) = wanted.pop() {
         if roles.contains_key(name.as_str()) {
             continue;
         }
-        let Some(role) = ctx.state.get::<RoleRow>(&keys::by_name(Space::Roles, name.as_str()))? else {
-            return Ok(Some(Code::GovernanceRoleUnknown));
-        };
+        let key = keys::by_name(Space::Roles, name.as_str());
+        let role = ctx.state.get::<RoleRow>(&key)?.ok_or(Code::GovernanceRoleUnknown)?;
         wanted.extend_from_slice(&role.inherits);
         roles.insert(name.as_str().to_owned(), role.clone());
     }
-    if effective_permissions(&roles).len() < roles.len() {
-        return Ok(Some(Code::GovernanceRoleCycle));
-    }
-    Ok(None)
+    ensure(effective_permissions(&roles).len() == roles.len(), Code::GovernanceRoleCycle)
 }
 
 /// Builds the rows of the principals. Revoked certificates and tokens stay revoked.
@@ -115,40 +91,37 @@ fn check_principals(
     ctx: &mut BlockContext<'_>,
     principals: &[pb::SetPrincipal],
     changed_roles: &BTreeMap<String, RoleRow>,
-) -> Checked<PrincipalRow> {
+) -> Checked<BTreeMap<String, PrincipalRow>> {
     let mut rows = BTreeMap::new();
     for principal in principals {
         let grants: Option<Vec<_>> = principal.grants.iter().map(Grant::from_message).collect();
         let api_keys: Option<Vec<_>> =
             principal.api_keys.iter().map(|hash| Digest::from_slice(hash)).collect();
         // The decoder refuses invalid grants and hashes.
-        let (Some(grants), Some(api_keys)) = (grants.and_then(List::new), api_keys.and_then(List::new))
-        else {
-            return Ok(Err(Code::ExecutorFault));
-        };
+        let grants = grants.and_then(List::new).ok_or(Code::ExecutorFault)?;
+        let api_keys = api_keys.and_then(List::new).ok_or(Code::ExecutorFault)?;
+
         let old: PrincipalRow =
             ctx.state.get_or_default(&keys::by_name(Space::Principals, &principal.name))?;
-        if principal.revision != old.revision {
-            return Ok(Err(Code::GovernanceStaleRevision));
-        }
+        ensure(principal.revision == old.revision, Code::GovernanceStaleRevision)?;
         for grant in &principal.grants {
             let key = keys::by_name(Space::Roles, &grant.role);
-            if !changed_roles.contains_key(&grant.role) && ctx.state.get::<RoleRow>(&key)?.is_none() {
-                return Ok(Err(Code::GovernanceRoleUnknown));
-            }
+            let exists = changed_roles.contains_key(&grant.role) || ctx.state.has::<RoleRow>(&key)?;
+            ensure(exists, Code::GovernanceRoleUnknown)?;
         }
+
         let revision = old.revision.saturating_add(1);
         let row = PrincipalRow { revision, grants, api_keys, suspended: principal.suspended, ..old };
         rows.insert(principal.name.clone(), row);
     }
-    Ok(Ok(rows))
+    Ok(rows)
 }
 
 /// Revokes all credentials of a principal. A user who has rights only through groups gets its first row here.
 ///
 /// An API key has no date, so its principal is suspended. The hashes stay, because one administrator suffices here,
 /// and a quorum must be able to restore the keys.
-pub(crate) fn revoke_principal(ctx: &mut BlockContext<'_>, name: &str) -> ActionResult {
+pub(crate) fn revoke_principal(ctx: &mut BlockContext<'_>, name: &str) -> Checked {
     let key = keys::by_name(Space::Principals, name);
     let old: PrincipalRow = ctx.state.get_or_default(&key)?;
     // Keys that are already suspended keep their time. A misuse could otherwise hide a stolen key among the keys that
@@ -165,10 +138,10 @@ pub(crate) fn revoke_principal(ctx: &mut BlockContext<'_>, name: &str) -> Action
 }
 
 /// Ends an applied action by changing the row that tells nodes to reload the rights.
-fn count_change(ctx: &mut BlockContext<'_>, created_roles: u64) -> ActionResult {
+fn count_change(ctx: &mut BlockContext<'_>, created_roles: u64) -> Checked {
     let key = keys::single(Space::RightsRevision);
     let old: RightsRevision = ctx.state.get_or_default(&key)?;
     let roles = old.roles.saturating_add(created_roles);
     ctx.state.put(key, RightsRevision { changes: old.changes.saturating_add(1), roles })?;
-    Ok(None)
+    Ok(())
 }

@@ -17,8 +17,9 @@ pub const LOG_REPORT_INTERVAL_MIN_MS: u64 = 30_000;
 /// must see it.
 pub(crate) fn apply(ctx: &mut BlockContext<'_>, report: &LogReport) -> ItemResult {
     let statement = &report.statement;
-    let author = member(ctx, report.author)?;
+    let author = member(ctx, report.author, ctx.epoch)?;
     let Some(author) = author.filter(|_| statement.epoch == ctx.epoch) else { return Ok(Code::ReportStale) };
+
     let key = keys::by_validator(Space::Reported, &author);
     let newest: Reported = ctx.state.get_or_default(&key)?;
     let seq = statement.report_seq.get();
@@ -27,11 +28,13 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, report: &LogReport) -> ItemResul
     if seq <= newest.seq || (is_early && supported == newest.supported) {
         return Ok(Code::ReportStale);
     }
+
     if is_early {
         // A new range counts at once. It adds no audit leaf, so alternating ranges cannot flood the log.
         ctx.state.put(key, Reported { seq, supported, ..newest })?;
         return Ok(Code::ReportApplied);
     }
+
     let LogState { size, root } = statement.audit_log;
     ctx.state.put(key, Reported { seq, at_ms: ctx.now_ms, supported })?;
     ctx.audit.push(AuditEntry::NodeLog(NodeLog { validator: author.name, size, root }));

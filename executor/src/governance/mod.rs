@@ -4,13 +4,13 @@
 //! `docs/reference/governance.md`.
 
 pub(crate) mod access;
-pub mod log_report;
+pub(crate) mod log_report;
 pub(crate) mod members;
-pub(crate) mod reader;
+mod reader;
 
 use cybermesh_model::policy::Policy;
 use cybermesh_model::rows::{Conduct, KeyListRow, KeyRow, ProducerId, SeenTransaction, Space, Terms, keys};
-use cybermesh_model::view::ViewError;
+use cybermesh_model::view::{Result, ViewError};
 use cybermesh_proto::audit::{AuditEntry, GovernanceChange};
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Reach, RegisteredKey, Role};
@@ -21,37 +21,30 @@ use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::wire::{Blob, List, Text, decode_canonical};
 use cybermesh_proto::{Code, Digest, Height, Kid};
 
-use crate::context::{ActionResult, BlockContext, ItemResult};
+use crate::context::{BlockContext, Checked, ensure};
 use crate::registry;
 use crate::registry::agent;
 use crate::rules::policy_change;
 
 /// Applies a transaction.
-pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> ItemResult {
+pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> Checked<Code> {
     let transaction = signed.transaction();
     let height = ctx.height.get();
     let until = transaction.valid_until_height;
-    if until < height {
-        return Ok(Code::GovernanceExpired);
-    }
     let seen = keys::seen(until, &signed.id());
-    if ctx.state.get::<SeenTransaction>(&seen)?.is_some() {
-        return Ok(Code::GovernanceRepeated);
-    }
-    if !has_quorum(ctx, signed)? {
-        return Ok(Code::GovernanceQuorumLost);
-    }
+    ensure(until >= height, Code::GovernanceExpired)?;
+    ensure(!ctx.state.has::<SeenTransaction>(&seen)?, Code::GovernanceRepeated)?;
+    ensure(has_quorum(ctx, signed)?, Code::GovernanceQuorumLost)?;
+
     // The outcome is final from here on: a refused transaction must not succeed when it is replayed on a
     // later state.
     ctx.state.put(seen, SeenTransaction { height: ctx.height })?;
-    if until > height.saturating_add(ctx.protocol.valid_heights_max) {
-        return Ok(Code::GovernanceExpired);
-    }
-    let (action, refused) = apply_action(ctx, signed)?;
-    if let Some(code) = refused {
-        return Ok(code);
-    }
-    for (action, name) in audited_changes(action, transaction) {
+    ensure(until <= height.saturating_add(ctx.protocol.valid_heights_max), Code::GovernanceExpired)?;
+    // The decoder refuses a transaction without an action.
+    let action = transaction.action.as_ref().ok_or(Code::ExecutorFault)?;
+    apply_action(ctx, signed, action)?;
+
+    for (action, name) in audited_changes(action) {
         ctx.audit.push(AuditEntry::GovernanceChange(GovernanceChange {
             id: signed.id(),
             action: Text::new(action).ok_or(ViewError::Bound("an action's name"))?,
@@ -65,7 +58,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> It
 
 /// Returns whether the signers are a quorum of the current administrators. Voters verified the signatures at
 /// the batch's registry height, and the administrators may have changed since.
-fn has_quorum(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> Result<bool, ViewError> {
+fn has_quorum(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> Result<bool> {
     let administrators = ctx.administrators()?;
     let signers = signed.signers();
     let known = signers.iter().all(|kid| administrators.keys.iter().any(|key_list| key_list.kid() == *kid));
@@ -73,106 +66,86 @@ fn has_quorum(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> Result<b
 }
 
 /// Deletes the ids of expired transactions and the offenses of lapsed epochs.
-pub(crate) fn prune(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
-    let (mut from, below) = keys::below(Space::Seen, Some(ctx.height.get()));
-    for _ in 0..ctx.protocol.pruned_max {
-        let Some(key) = ctx.state.first::<SeenTransaction>((&from, &below))? else { break };
-        from = keys::successor(&key);
-        ctx.state.delete::<SeenTransaction>(key)?;
-    }
+pub(crate) fn prune(ctx: &mut BlockContext<'_>) -> Result<()> {
+    let expired = keys::below(Space::Seen, Some(ctx.height.get()));
+    ctx.state.prune::<SeenTransaction>(expired, ctx.protocol.pruned_max)?;
     members::prune_offenses(ctx)
 }
 
-fn apply_action(
-    ctx: &mut BlockContext<'_>,
-    signed: &SignedGovernance,
-) -> Result<(&'static str, Option<Code>), ViewError> {
-    let transaction = signed.transaction();
-    Ok(match &transaction.action {
-        Some(Action::RegisterKey(key)) => ("register_key", register(ctx, key)?),
-        Some(Action::RenewKey(key)) => ("renew_key", renew(ctx, key)?),
-        Some(Action::RevokeKey(key)) if key.stolen => ("revoke_stolen_key", revoke_stolen(ctx, &key.kid)?),
-        Some(Action::RevokeKey(key)) => ("revoke_key", end(ctx, &key.kid, 0)?),
-        Some(Action::AmendKey(key)) => ("amend_key", amend(ctx, key)?),
-        Some(Action::ChangeValidators(change)) => {
-            ("change_validators", members::change_validators(ctx, change)?)
+fn apply_action(ctx: &mut BlockContext<'_>, signed: &SignedGovernance, action: &Action) -> Checked {
+    match action {
+        Action::RegisterKey(key) => registry::register(ctx, read_key(key).ok_or(Code::GovernanceKeyUnsound)?),
+        Action::RenewKey(key) => renew(ctx, key),
+        Action::RevokeKey(key) if key.stolen => revoke_stolen(ctx, &key.kid),
+        Action::RevokeKey(key) => end(ctx, &key.kid, 0),
+        Action::AmendKey(key) => amend(ctx, key),
+        Action::ChangeValidators(change) => members::change_validators(ctx, change),
+        Action::ChangeAdministrators(change) => members::change_administrators(ctx, change),
+        Action::ChangeParameters(change) => change_parameters(ctx, change),
+        Action::SetRights(rights) => access::set_rights(ctx, rights),
+        Action::RevokePrincipal(principal) => access::revoke_principal(ctx, &principal.name),
+        Action::IssueTicket(ticket) => agent::issue_ticket(ctx, ticket),
+        Action::WithdrawTicket(ticket) => agent::withdraw_ticket(ctx, ticket),
+        Action::RemoveAgent(request) => agent::remove_agent(ctx, request),
+        Action::SetPolicy(change) => {
+            policy_change::set(ctx, change, signed.id(), &signed.transaction().reason)
         }
-        Some(Action::ChangeAdministrators(change)) => {
-            ("change_administrators", members::change_administrators(ctx, change)?)
-        }
-        Some(Action::ChangeParameters(change)) => ("change_parameters", change_parameters(ctx, change)?),
-        Some(Action::SetRights(rights)) => ("set_rights", access::set_rights(ctx, rights)?),
-        Some(Action::RevokePrincipal(principal)) => {
-            ("revoke_principal", access::revoke_principal(ctx, &principal.name)?)
-        }
-        Some(Action::IssueTicket(ticket)) => ("issue_ticket", agent::issue_ticket(ctx, ticket)?),
-        Some(Action::WithdrawTicket(ticket)) => ("withdraw_ticket", agent::withdraw_ticket(ctx, ticket)?),
-        Some(Action::RemoveAgent(request)) => ("remove_agent", agent::remove_agent(ctx, request)?),
-        Some(Action::SetPolicy(change)) => {
-            ("set_policy", policy_change::set(ctx, change, signed.id(), &transaction.reason)?)
-        }
-        Some(Action::SetReader(change)) => ("set_reader", reader::set(ctx, change)?),
-        Some(Action::Upgrade(upgrade)) => ("upgrade", members::upgrade(ctx, *upgrade)?),
-        // The decoder refuses a transaction without an action.
-        None => ("none", Some(Code::ExecutorFault)),
-    })
+        Action::SetReader(change) => reader::set(ctx, change),
+        Action::Upgrade(upgrade) => members::upgrade(ctx, *upgrade),
+    }
 }
 
 /// Returns the action and the name of each audit leaf. Every changed role and principal has a leaf of its own, so
 /// that a query for one name finds its changes.
-fn audited_changes<'a>(
-    action: &'a str,
-    transaction: &'a pb::GovernanceTransaction,
-) -> Vec<(&'a str, String)> {
-    match &transaction.action {
-        Some(Action::SetRights(rights)) => {
+fn audited_changes(action: &Action) -> Vec<(&'static str, String)> {
+    let unnamed = |action: &'static str| vec![(action, String::new())];
+    match action {
+        Action::RegisterKey(_) => unnamed("register_key"),
+        Action::RenewKey(_) => unnamed("renew_key"),
+        Action::RevokeKey(key) => unnamed(if key.stolen { "revoke_stolen_key" } else { "revoke_key" }),
+        Action::AmendKey(_) => unnamed("amend_key"),
+        Action::ChangeValidators(_) => unnamed("change_validators"),
+        Action::ChangeAdministrators(_) => unnamed("change_administrators"),
+        Action::ChangeParameters(_) => unnamed("change_parameters"),
+        Action::WithdrawTicket(_) => unnamed("withdraw_ticket"),
+        Action::SetRights(rights) => {
             let roles = rights.roles.iter().map(|role| ("set_role", role.name.clone()));
             let principals =
                 rights.principals.iter().map(|principal| ("set_principal", principal.name.clone()));
             roles.chain(principals).collect()
         }
-        Some(Action::RevokePrincipal(principal)) => vec![(action, principal.name.clone())],
-        Some(Action::IssueTicket(ticket)) => vec![(action, ticket.scope.clone())],
-        Some(Action::RemoveAgent(agent)) => vec![(action, agent.path.clone())],
-        Some(Action::SetPolicy(change)) => Vec::from_iter(
-            decode_canonical(&change.policy).map(|policy: Policy| (action, policy.id.to_string())),
+        Action::RevokePrincipal(principal) => vec![("revoke_principal", principal.name.clone())],
+        Action::IssueTicket(ticket) => vec![("issue_ticket", ticket.scope.clone())],
+        Action::RemoveAgent(agent) => vec![("remove_agent", agent.path.clone())],
+        Action::SetPolicy(change) => Vec::from_iter(
+            decode_canonical(&change.policy).map(|policy: Policy| ("set_policy", policy.id.to_string())),
         ),
-        Some(Action::SetReader(reader)) => vec![(action, format!("{}/{}", reader.tenant, reader.name))],
-        Some(Action::Upgrade(upgrade)) => vec![(action, upgrade.version.to_string())],
-        _ => vec![(action, String::new())],
+        Action::SetReader(reader) => vec![("set_reader", format!("{}/{}", reader.tenant, reader.name))],
+        Action::Upgrade(upgrade) => vec![("upgrade", upgrade.version.to_string())],
     }
 }
 
-fn register(ctx: &mut BlockContext<'_>, key: &pb::RegisterKey) -> ActionResult {
-    let role = u8::try_from(key.role).ok().and_then(|role| Role::try_from(role).ok());
-    let parts = (role, decode_canonical::<KeyList>(&key.key_list).ok(), texts(&key.types));
-    let (Some(role), Some(key_list), Some(types)) = parts else {
-        return Ok(Some(Code::GovernanceKeyUnsound));
-    };
-    let (Some(tenant), Some(subject), Some(groups)) =
-        (Text::new(&key.tenant), Text::new(&key.subject), texts(&key.groups))
-    else {
-        return Ok(Some(Code::GovernanceKeyUnsound));
-    };
-    let demand = demand(key.ed25519_only);
-    let reach = Reach::of(key.all_tenants);
-    let standing_bp = u16::try_from(key.standing_bp).unwrap_or(u16::MAX);
-    registry::register(
-        ctx,
-        RegisteredKey { role, tenant, subject, key_list, types, demand, standing_bp, reach, groups },
-    )
+fn read_key(key: &pb::RegisterKey) -> Option<RegisteredKey> {
+    Some(RegisteredKey {
+        role: Role::try_from(u8::try_from(key.role).ok()?).ok()?,
+        tenant: Text::new(&key.tenant)?,
+        subject: Text::new(&key.subject)?,
+        key_list: decode_canonical::<KeyList>(&key.key_list).ok()?,
+        types: texts(&key.types)?,
+        demand: demand(key.ed25519_only),
+        standing_bp: u16::try_from(key.standing_bp).unwrap_or(u16::MAX),
+        reach: Reach::of(key.all_tenants),
+        groups: texts(&key.groups)?,
+    })
 }
 
-fn renew(ctx: &mut BlockContext<'_>, key: &pb::RenewKey) -> ActionResult {
-    let key_list = decode_canonical::<KeyList>(&key.key_list).ok();
-    let (Some(kid), Some(key_list)) = (kid(&key.kid), key_list) else {
-        return Ok(Some(Code::GovernanceKeyUnknown));
-    };
+fn renew(ctx: &mut BlockContext<'_>, key: &pb::RenewKey) -> Checked {
+    let key_list = decode_canonical::<KeyList>(&key.key_list).map_err(|_| Code::GovernanceKeyUnknown)?;
+    let (kid, old) = live_key(ctx, &key.kid)?;
     // The rows of tickets and agents name their keys, so a successor could do nothing.
-    let Some(old) = registry::live(ctx, &kid)?.filter(|old| old.role != Role::Agent) else {
-        return Ok(Some(Code::GovernanceKeyUnknown));
-    };
-    let Some(terms) = old.terms.last().cloned() else { return Ok(Some(Code::GovernanceKeyUnknown)) };
+    ensure(old.role != Role::Agent, Code::GovernanceKeyUnknown)?;
+    let terms = old.terms.last().cloned().ok_or(Code::GovernanceKeyUnknown)?;
+
     let new = key_list.kid();
     let candidate = RegisteredKey {
         role: old.role,
@@ -185,38 +158,32 @@ fn renew(ctx: &mut BlockContext<'_>, key: &pb::RenewKey) -> ActionResult {
         reach: terms.reach,
         groups: terms.groups,
     };
-    if let Some(code) = registry::register(ctx, candidate)? {
-        return Ok(Some(code));
-    }
+    registry::register(ctx, candidate)?;
     registry::inherit_conduct(ctx, ProducerId { tenant: old.tenant.as_str(), kid }, &new)?;
     end(ctx, &key.kid, key.overlap_heights.min(ctx.protocol.overlap_heights_max))
 }
 
 /// Ends a key `after` heights from now, unless the key already ends earlier.
-fn end(ctx: &mut BlockContext<'_>, key: &[u8], after: u64) -> ActionResult {
-    let Some(kid) = kid(key) else { return Ok(Some(Code::GovernanceKeyUnknown)) };
-    let Some(row) = registry::live(ctx, &kid)? else { return Ok(Some(Code::GovernanceKeyUnknown)) };
+fn end(ctx: &mut BlockContext<'_>, key: &[u8], after: u64) -> Checked {
+    let (kid, row) = live_key(ctx, key)?;
     let end = Height::new(ctx.height.get().saturating_add(after));
     let end = row.end.map_or(end, |before| before.min(end));
     ctx.state.put(keys::by_kid(Space::Keys, &kid), KeyRow { end: Some(end), ..row })?;
-    Ok(None)
+    Ok(())
 }
 
 /// Ends a key, even after its renewal, and lets the review lift its rules.
-fn revoke_stolen(ctx: &mut BlockContext<'_>, key: &[u8]) -> ActionResult {
+fn revoke_stolen(ctx: &mut BlockContext<'_>, key: &[u8]) -> Checked {
     let key = keys::key_of(Space::Keys, &[key]);
-    let Some(row) = ctx.state.get::<KeyRow>(&key)?.cloned() else {
-        return Ok(Some(Code::GovernanceKeyUnknown));
-    };
+    let row = ctx.state.get::<KeyRow>(&key)?.cloned().ok_or(Code::GovernanceKeyUnknown)?;
     let end = row.end.map_or(ctx.height, |before| before.min(ctx.height));
     ctx.state.put(key, KeyRow { end: Some(end), stolen: true, ..row })?;
     policy_change::review_from(ctx, keys::whole_space(Space::Rules).0)?;
-    Ok(None)
+    Ok(())
 }
 
-fn amend(ctx: &mut BlockContext<'_>, key: &pb::AmendKey) -> ActionResult {
-    let Some(kid) = kid(&key.kid) else { return Ok(Some(Code::GovernanceKeyUnknown)) };
-    let Some(mut row) = registry::live(ctx, &kid)? else { return Ok(Some(Code::GovernanceKeyUnknown)) };
+fn amend(ctx: &mut BlockContext<'_>, key: &pb::AmendKey) -> Checked {
+    let (kid, mut row) = live_key(ctx, &key.kid)?;
     let has_types = row.role != Role::Producer || !key.types.is_empty();
     // Only producers may sign with Ed25519 alone. All other keys need a hybrid key list.
     let valid = if key.ed25519_only {
@@ -224,49 +191,50 @@ fn amend(ctx: &mut BlockContext<'_>, key: &pb::AmendKey) -> ActionResult {
     } else {
         registry::is_hybrid(&ctx.state.get_required::<KeyListRow>(&keys::by_kid(Space::KeyLists, &kid))?.0)
     };
-    let (Some(types), Some(groups), true) = (texts(&key.types), texts(&key.groups), has_types && valid)
-    else {
-        return Ok(Some(Code::GovernanceKeyUnsound));
-    };
+    ensure(has_types && valid, Code::GovernanceKeyUnsound)?;
+
     let new = Terms {
         from: ctx.height,
-        types,
+        types: texts(&key.types).ok_or(Code::GovernanceKeyUnsound)?,
         demand: demand(key.ed25519_only),
         standing_bp: u16::try_from(key.standing_bp).unwrap_or(u16::MAX),
         reach: Reach::of(key.all_tenants),
-        groups,
+        groups: texts(&key.groups).ok_or(Code::GovernanceKeyUnsound)?,
     };
+
     // A batch is verified at an older registry height, so old terms stay while a batch can refer to them.
-    let kept = ctx.height.get().saturating_sub(u64::from(ctx.chain.limits.registry_lag).saturating_mul(2));
+    let kept = ctx.height.get().saturating_sub(ctx.look_back());
     let mut terms = row.terms.into_vec();
-    terms.retain(|one| one.from != ctx.height);
-    let newest_old = terms.iter().rposition(|one| one.from.get() <= kept).unwrap_or(0);
+    terms.retain(|old| old.from != ctx.height);
+    let newest_old = terms.iter().rposition(|old| old.from.get() <= kept).unwrap_or(0);
     terms.drain(..newest_old);
     terms.push(new);
-    let Some(terms) = List::new(terms) else { return Ok(Some(Code::GovernanceTooOften)) };
-    row.terms = terms;
+    row.terms = List::new(terms).ok_or(Code::GovernanceTooOften)?;
+
     // Administrators can thus trust a repaired detector again, or undo the verdicts of a stolen key.
     let conduct = keys::conduct(ProducerId { tenant: row.tenant.as_str(), kid });
-    if ctx.state.get::<Conduct>(&conduct)?.is_some() {
+    if ctx.state.has::<Conduct>(&conduct)? {
         ctx.state.update(&conduct, |conduct: &mut Conduct| conduct.refuted.0.clear())?;
     }
 
     ctx.state.put(keys::by_kid(Space::Keys, &kid), row)?;
-    Ok(None)
+    Ok(())
 }
 
-fn change_parameters(ctx: &mut BlockContext<'_>, change: &pb::ChangeParameters) -> ActionResult {
+fn change_parameters(ctx: &mut BlockContext<'_>, change: &pb::ChangeParameters) -> Checked {
     let mut parameters = ctx.state.parameters()?;
-    if !change.parameters.iter().all(|one| parameters.set(&one.name, one.value)) {
-        return Ok(Some(Code::GovernanceParameter));
+    for parameter in &change.parameters {
+        ensure(parameters.set(&parameter.name, parameter.value), Code::GovernanceParameter)?;
     }
     ctx.parameters = parameters;
     ctx.state.put(keys::single(Space::Parameters), parameters)?;
-    Ok(None)
+    Ok(())
 }
 
-fn kid(bytes: &[u8]) -> Option<Kid> {
-    Digest::from_slice(bytes).map(Kid)
+/// Returns the id and the row of the key that a transaction names, unless that key has ended.
+fn live_key(ctx: &mut BlockContext<'_>, kid: &[u8]) -> Checked<(Kid, KeyRow)> {
+    let kid = Digest::from_slice(kid).map(Kid).ok_or(Code::GovernanceKeyUnknown)?;
+    Ok((kid, registry::live(ctx, &kid)?.ok_or(Code::GovernanceKeyUnknown)?))
 }
 
 fn texts<const BYTES: usize, const MAX: usize>(texts: &[String]) -> Option<List<Text<BYTES>, MAX>> {

@@ -7,38 +7,27 @@ use cybermesh_proto::Code;
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::reader::{READERS_MAX, Reader};
 
-use crate::context::{ActionResult, BlockContext};
+use crate::context::{BlockContext, Checked, ensure};
 use crate::registry;
 
 /// Creates, replaces or removes a reader.
-pub(crate) fn set(ctx: &mut BlockContext<'_>, change: &pb::SetReader) -> ActionResult {
-    if !registry::has_tenant(&mut ctx.state, &change.tenant)? {
-        return Ok(Some(Code::GovernanceReader));
-    }
+pub(crate) fn set(ctx: &mut BlockContext<'_>, change: &pb::SetReader) -> Checked {
+    ensure(registry::has_tenant(&mut ctx.state, &change.tenant)?, Code::GovernanceReader)?;
     let key = keys::reader(&change.tenant, &change.name);
     let before = ctx.state.get::<Reader>(&key)?;
-    if before.map_or(0, |reader| reader.revision) != change.revision {
-        return Ok(Some(Code::GovernanceStaleRevision));
-    }
+    ensure(before.map_or(0, |reader| reader.revision) == change.revision, Code::GovernanceStaleRevision)?;
+
     let had_keys = before.is_some_and(|reader| !reader.periods.is_empty());
     if !had_keys {
-        let (mut from, below) = keys::whole(keys::subtree(Space::Readers, &change.tenant));
-        let mut others_have_keys = Vec::new();
-        while let Some(other) = ctx.state.first::<Reader>((&from, &below))? {
-            if other != key {
-                others_have_keys.push(!ctx.state.get_required::<Reader>(&other)?.periods.is_empty());
-            }
-            from = keys::successor(&other);
-        }
-        let with_keys = others_have_keys.iter().filter(|has_keys| **has_keys).count();
-        if change.periods.is_empty()
-            || with_keys >= READERS_MAX
-            || others_have_keys.len() >= ctx.protocol.reader_rows_max
-        {
-            return Ok(Some(Code::GovernanceReader));
-        }
+        let mut others =
+            ctx.state.all::<Reader>(keys::whole(keys::subtree(Space::Readers, &change.tenant)))?;
+        others.retain(|other| other.name != change.name);
+        let with_keys = others.iter().filter(|other| !other.periods.is_empty()).count();
+        let has_room = with_keys < READERS_MAX && others.len() < ctx.protocol.reader_rows_max;
+        ensure(has_room && !change.periods.is_empty(), Code::GovernanceReader)?;
     }
+
     let revision = change.revision.saturating_add(1);
     ctx.state.put(key, Reader { name: change.name.clone(), revision, periods: change.periods.clone() })?;
-    Ok(None)
+    Ok(())
 }

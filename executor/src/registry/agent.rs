@@ -8,7 +8,7 @@ use cybermesh_model::rows::{
     Acknowledgement, AgentRow, Key, KeyRow, Peer, SOURCES_MAX, STEPS_MAX, SourceCount, SourceRow, Space,
     TicketRow, Watch, keys,
 };
-use cybermesh_model::view::{View, ViewError};
+use cybermesh_model::view::{Result, View, ViewError};
 use cybermesh_proto::audit::Reachability;
 use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL, SOURCE_REPORT};
@@ -22,7 +22,7 @@ use cybermesh_proto::{ChainId, Code, Digest, Height, Kid};
 
 use super::reachability;
 use crate::context::state::State;
-use crate::context::{ActionResult, BlockContext, ItemResult};
+use crate::context::{BlockContext, Checked, Stop, ensure};
 use crate::registry;
 
 /// A report has at most 1 KiB, because no quota limits it. The longest names, device and numbers need about 800 bytes.
@@ -46,9 +46,6 @@ enum Accepted {
     Report { key: Key, count_key: Key, source: Box<SourceRow>, is_retired: bool },
 }
 
-/// The accepted event, or the code of its refusal.
-type Checked = Result<Result<Accepted, Code>, ViewError>;
-
 /// Returns the code with which a block on `view` would refuse an unnumbered event. The caller has verified the event's
 /// signatures against the registry.
 pub fn refusal(
@@ -56,17 +53,21 @@ pub fn refusal(
     signatures: &dyn SignatureCheck,
     moment: Moment,
     signed: &SignedEvent,
-) -> Result<Option<Code>, ViewError> {
-    Ok(check(&mut State::new(view), signatures, moment, signed)?.err())
+) -> Result<Option<Code>> {
+    match check(&mut State::new(view), signatures, moment, signed) {
+        Ok(_) => Ok(None),
+        Err(Stop::Refused(code)) => Ok(Some(code)),
+        Err(Stop::Failed(error)) => Err(error),
+    }
 }
 
 /// Applies the event of an authorized key.
-pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> ItemResult {
+pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> Checked<Code> {
     let moment = Moment { chain: ctx.chain.id, height: ctx.height, now_ms: ctx.now_ms };
     match check(&mut ctx.state, ctx.signatures, moment, signed)? {
-        Ok(Accepted::Enrol(ticket, path, enrolment)) => enrol(ctx, ticket, path, enrolment)?,
-        Ok(Accepted::Acknowledge(agent, enforcement)) => acknowledge(ctx, *agent, signed, enforcement)?,
-        Ok(Accepted::Report { key, count_key, mut source, is_retired }) => {
+        Accepted::Enrol(ticket, path, enrolment) => enrol(ctx, ticket, path, enrolment)?,
+        Accepted::Acknowledge(agent, enforcement) => acknowledge(ctx, *agent, signed, enforcement)?,
+        Accepted::Report { key, count_key, mut source, is_retired } => {
             if ctx.state.get::<SourceRow>(&key)?.is_none() {
                 ctx.state
                     .update(&count_key, |all: &mut SourceCount| all.rows = all.rows.saturating_add(1))?;
@@ -78,7 +79,6 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> ItemRes
             }
             ctx.state.put(key, *source)?;
         }
-        Err(code) => return Ok(code),
     }
     Ok(Code::AgentApplied)
 }
@@ -88,15 +88,14 @@ fn check(
     signatures: &dyn SignatureCheck,
     moment: Moment,
     signed: &SignedEvent,
-) -> Checked {
+) -> Checked<Accepted> {
     let is_report = signed.event().r#type == SOURCE_REPORT;
     let bytes_max = if is_report { REPORT_BYTES_MAX } else { AGENT_EVENT_BYTES_MAX };
-    if signed.event_bytes().len() > bytes_max {
-        return Ok(Err(Code::AgentRequest));
-    }
+    ensure(signed.event_bytes().len() <= bytes_max, Code::AgentRequest)?;
     if is_report {
         return check_report(state, moment, signed);
     }
+
     match AgentEvent::read(signed.event()) {
         Ok((path, AgentEvent::Enrol(enrolment))) => {
             check_enrolment(state, signatures, moment, signed.producer(), path, enrolment)
@@ -106,7 +105,7 @@ fn check(
         {
             check_acknowledgement(state, moment, signed, &path, enforcement)
         }
-        _ => Ok(Err(Code::AgentRequest)),
+        _ => Err(Code::AgentRequest.into()),
     }
 }
 
@@ -118,42 +117,30 @@ fn check_enrolment(
     ticket: Kid,
     path: Scope,
     enrolment: Enrolment,
-) -> Checked {
-    let Some(ticket) = state.get::<TicketRow>(&keys::ticket(tenant_of(path.as_str()), &ticket))?.cloned()
-    else {
-        return Ok(Err(Code::TicketUnknown));
-    };
-    if path == ticket.scope || !binds(ticket.scope.as_str(), path.as_str()) {
-        return Ok(Err(Code::TicketScope));
-    }
+) -> Checked<Accepted> {
+    let key = keys::ticket(tenant_of(path.as_str()), &ticket);
+    let ticket = state.get::<TicketRow>(&key)?.cloned().ok_or(Code::TicketUnknown)?;
+    ensure(path != ticket.scope && binds(ticket.scope.as_str(), path.as_str()), Code::TicketScope)?;
+
     let holder = state.get::<AgentRow>(&keys::agent(path.as_str()))?.map(|agent| agent.peer.kid);
     let candidate = candidate(&path, "agent", AGENT_ENFORCED, enrolment.key_list.clone())?;
-    let code = if holder == Some(enrolment.key_list.kid()) {
-        Code::AgentRepeated
-    } else if ticket.withdrawn {
-        Code::TicketWithdrawn
-    } else if ticket.expires_ms <= moment.now_ms {
-        Code::TicketExpired
-    } else if ticket.used >= ticket.count {
-        Code::TicketUsedUp
-    } else if is_taken(state, path.as_str())? {
-        Code::AgentNameTaken
-    } else if registry::any_in_use(state, &registry::parts_of(&enrolment.key_list))?
-        || !registry::is_valid(&candidate, signatures)
-        || enrolment.verify(moment.chain, ticket.kid, path.as_str(), signatures).is_err()
-    {
-        Code::AgentKey
-    } else {
-        return Ok(Ok(Accepted::Enrol(ticket, path, enrolment)));
-    };
-    Ok(Err(code))
+    ensure(holder != Some(enrolment.key_list.kid()), Code::AgentRepeated)?;
+    ensure(!ticket.withdrawn, Code::TicketWithdrawn)?;
+    ensure(ticket.expires_ms > moment.now_ms, Code::TicketExpired)?;
+    ensure(ticket.used < ticket.count, Code::TicketUsedUp)?;
+    ensure(!is_taken(state, path.as_str())?, Code::AgentNameTaken)?;
+
+    ensure(!registry::any_in_use(state, &registry::parts_of(&enrolment.key_list))?, Code::AgentKey)?;
+    ensure(registry::is_valid(&candidate, signatures), Code::AgentKey)?;
+    ensure(enrolment.verify(moment.chain, ticket.kid, path.as_str(), signatures).is_ok(), Code::AgentKey)?;
+    Ok(Accepted::Enrol(ticket, path, enrolment))
 }
 
 /// Returns whether an agent has this path, or one above or below it. An agent reads the rules of every prefix of its
 /// path, so the path of one agent must not be a prefix of another.
-fn is_taken(state: &mut State<'_>, path: &str) -> Result<bool, ViewError> {
+fn is_taken(state: &mut State<'_>, path: &str) -> Result<bool> {
     for prefix in prefixes(path) {
-        if state.get::<AgentRow>(&keys::agent(prefix))?.is_some() {
+        if state.has::<AgentRow>(&keys::agent(prefix))? {
             return Ok(true);
         }
     }
@@ -161,10 +148,9 @@ fn is_taken(state: &mut State<'_>, path: &str) -> Result<bool, ViewError> {
 }
 
 /// Returns whether a scope other than `*` binds any agent.
-pub(crate) fn any_within(state: &mut State<'_>, scope: &str) -> Result<bool, ViewError> {
+pub(crate) fn any_within(state: &mut State<'_>, scope: &str) -> Result<bool> {
     let (from, below) = keys::agents_below(scope);
-    Ok(state.get::<AgentRow>(&keys::agent(scope))?.is_some()
-        || state.first::<AgentRow>((&from, &below))?.is_some())
+    Ok(state.has::<AgentRow>(&keys::agent(scope))? || state.first::<AgentRow>(&from, &below)?.is_some())
 }
 
 fn check_acknowledgement(
@@ -173,15 +159,14 @@ fn check_acknowledgement(
     signed: &SignedEvent,
     path: &Scope,
     enforcement: Enforcement,
-) -> Checked {
+) -> Checked<Accepted> {
     let parameters = state.parameters()?;
-    let agent = match state.get::<AgentRow>(&keys::agent(path.as_str()))? {
-        Some(agent) if agent.peer.kid == signed.producer() => agent,
-        _ => return Ok(Err(Code::AgentUnknown)),
-    };
+    let agent = state.get::<AgentRow>(&keys::agent(path.as_str()))?.ok_or(Code::AgentUnknown)?;
+    ensure(agent.peer.kid == signed.producer(), Code::AgentUnknown)?;
+
     let last = agent.last.as_ref().map(|last| (last.signed_ms, last.at_ms));
-    let in_time = check_time(&parameters, now_ms, signed.event().created_at_ms, last);
-    Ok(in_time.map(|()| Accepted::Acknowledge(Box::new(agent.clone()), enforcement)))
+    check_time(&parameters, now_ms, signed.event().created_at_ms, last)?;
+    Ok(Accepted::Acknowledge(Box::new(agent.clone()), enforcement))
 }
 
 /// Checks the date of an acknowledgement or a report. `last` has the date and the block time of the previous one.
@@ -204,14 +189,12 @@ fn check_time(
 }
 
 /// The row belongs to the key's owner, so a renewed key continues it.
-fn check_report(state: &mut State<'_>, moment: Moment, signed: &SignedEvent) -> Checked {
+fn check_report(state: &mut State<'_>, moment: Moment, signed: &SignedEvent) -> Checked<Accepted> {
     let event = signed.event();
     let kid = signed.producer();
     let owner = state.get_required::<KeyRow>(&keys::by_kid(Space::Keys, &kid))?.subject.to_string();
-    let path = source_path(&event.tenant, &owner, &event.entity_value);
-    let (Ok(report), Some(path)) = (source_report(event, moment.chain), path) else {
-        return Ok(Err(Code::AgentRequest));
-    };
+    let path = source_path(&event.tenant, &owner, &event.entity_value).ok_or(Code::AgentRequest)?;
+    let report = source_report(event, moment.chain).map_err(|_| Code::AgentRequest)?;
 
     let parameters = state.parameters()?;
     let key = keys::source(&event.tenant, &owner, &event.entity_value);
@@ -221,15 +204,13 @@ fn check_report(state: &mut State<'_>, moment: Moment, signed: &SignedEvent) -> 
     let watch = before.map_or(new, |source| source.watch);
     match check_time(&parameters, moment.now_ms, event.created_at_ms, last) {
         Err(Code::AgentTooOften) if report.retired => {}
-        Err(code) => return Ok(Err(code)),
-        Ok(()) => {}
+        in_time => in_time?,
     }
-    if report.retired && watch.reachability == Reachability::Absent {
-        return Ok(Err(Code::SourceUnknown));
-    }
+    ensure(!report.retired || watch.reachability != Reachability::Absent, Code::SourceUnknown)?;
+
     let count_key = keys::source_count(&event.tenant, &owner);
     if last.is_none() && usize::from(state.get_or_default::<SourceCount>(&count_key)?.rows) >= SOURCES_MAX {
-        return Ok(Err(Code::SourceTooMany));
+        return Err(Code::SourceTooMany.into());
     }
 
     let source = Box::new(SourceRow {
@@ -241,16 +222,11 @@ fn check_report(state: &mut State<'_>, moment: Moment, signed: &SignedEvent) -> 
         unread_age_ms: report.unread_age_ms,
         is_behind: report.unread_age_ms > parameters.max_age_ms,
     });
-    Ok(Ok(Accepted::Report { key, count_key, source, is_retired: report.retired }))
+    Ok(Accepted::Report { key, count_key, source, is_retired: report.retired })
 }
 
 /// Describes the key of a ticket or an agent. The registry is public, so the entry names only the tenant.
-fn candidate(
-    scope: &Scope,
-    subject: &str,
-    event_type: &str,
-    key_list: KeyList,
-) -> Result<RegisteredKey, ViewError> {
+fn candidate(scope: &Scope, subject: &str, event_type: &str, key_list: KeyList) -> Result<RegisteredKey> {
     let bound = || ViewError::Bound("a name in the registry");
     Ok(RegisteredKey {
         role: Role::Agent,
@@ -265,18 +241,14 @@ fn candidate(
     })
 }
 
-fn enrol(
-    ctx: &mut BlockContext<'_>,
-    ticket: TicketRow,
-    path: Scope,
-    enrolment: Enrolment,
-) -> Result<(), ViewError> {
+fn enrol(ctx: &mut BlockContext<'_>, ticket: TicketRow, path: Scope, enrolment: Enrolment) -> Result<()> {
     let Enrolment { key_list, attributes, .. } = enrolment;
     let public_key = key_list.key(Algorithm::Ed25519).and_then(|key| key.try_into().ok());
     let public_key = Fixed(public_key.ok_or(ViewError::Bound("an Ed25519 key"))?);
     let peer = Peer { path, kid: key_list.kid(), public_key, attributes };
     registry::put(&mut ctx.state, ctx.height, candidate(&peer.path, "agent", AGENT_ENFORCED, key_list)?)?;
     ctx.state.put(keys::peer(&ticket.kid, peer.path.as_str()), peer.clone())?;
+
     let agent = AgentRow {
         peer,
         ticket: ticket.kid,
@@ -296,78 +268,68 @@ fn acknowledge(
     mut agent: AgentRow,
     signed: &SignedEvent,
     enforcement: Enforcement,
-) -> Result<(), ViewError> {
+) -> Result<()> {
     let is_unbroken = agent.last.is_some_and(|Acknowledgement { enforcement: before, .. }| {
         before.failed == 0
             && before.paused_until_ms == 0
             && before.exceptions <= enforcement.exceptions
             && before.kinds == enforcement.kinds
     });
+
     let mut steps = if is_unbroken { agent.steps.into_vec() } else { Vec::new() };
     if steps.last().is_none_or(|(height, _)| *height < enforcement.changed_height) {
         steps.push((enforcement.changed_height, ctx.now_ms));
     }
     let dropped = steps.len().saturating_sub(STEPS_MAX);
     agent.steps = List::truncated(steps.into_iter().skip(dropped));
+
     let signed_ms = signed.event().created_at_ms;
     agent.last = Some(Acknowledgement { id: signed.id(), signed_ms, at_ms: ctx.now_ms, enforcement });
     reachability::heard(ctx, agent)
 }
 
 /// Registers the key of a new ticket. The tenant must exist, so that a misspelt scope enrols no fleet.
-pub(crate) fn issue_ticket(ctx: &mut BlockContext<'_>, ticket: &pb::IssueTicket) -> ActionResult {
-    let (Some(scope), Ok(key_list)) =
-        (Scope::new(&ticket.scope), decode_canonical::<KeyList>(&ticket.key_list))
-    else {
-        return Ok(Some(Code::GovernanceKeyUnsound));
-    };
-    if !registry::has_tenant(&mut ctx.state, tenant_of(scope.as_str()))? {
-        return Ok(Some(Code::RuleTenant));
-    }
+pub(crate) fn issue_ticket(ctx: &mut BlockContext<'_>, ticket: &pb::IssueTicket) -> Checked {
+    let scope = Scope::new(&ticket.scope).ok_or(Code::GovernanceKeyUnsound)?;
+    let key_list = decode_canonical::<KeyList>(&ticket.key_list).map_err(|_| Code::GovernanceKeyUnsound)?;
+    ensure(registry::has_tenant(&mut ctx.state, tenant_of(scope.as_str()))?, Code::RuleTenant)?;
+
     let kid = key_list.kid();
-    if let Some(code) = registry::register(ctx, candidate(&scope, "ticket", AGENT_ENROL, key_list)?)? {
-        return Ok(Some(code));
-    }
+    registry::register(ctx, candidate(&scope, "ticket", AGENT_ENROL, key_list)?)?;
     let pb::IssueTicket { count, expires_at_ms: expires_ms, peers, .. } = *ticket;
     let row = TicketRow { kid, scope, count, used: 0, expires_ms, peers, withdrawn: false };
     ctx.state.put(row.key(), row)?;
-    Ok(None)
+    Ok(())
 }
 
 /// Withdraws a ticket. Its key stays in the registry, so that a host gets `ticket.withdrawn`.
-pub(crate) fn withdraw_ticket(ctx: &mut BlockContext<'_>, request: &pb::WithdrawTicket) -> ActionResult {
+pub(crate) fn withdraw_ticket(ctx: &mut BlockContext<'_>, request: &pb::WithdrawTicket) -> Checked {
     let kid = Kid(Digest::from_slice(&request.kid).unwrap_or(Digest::ZERO));
-    let Some(tenant) =
-        ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))?.map(|key| key.tenant.clone())
-    else {
-        return Ok(Some(Code::GovernanceKeyUnknown));
-    };
-    let Some(ticket) = ctx.state.get::<TicketRow>(&keys::ticket(tenant.as_str(), &kid))?.cloned() else {
-        return Ok(Some(Code::GovernanceKeyUnknown));
-    };
-    ctx.state.put(ticket.key(), TicketRow { withdrawn: true, ..ticket })?;
-    let (mut from, below) = keys::whole(keys::peers(tenant.as_str(), &kid));
-    while request.with_agents
-        && let Some(key) = ctx.state.first::<Peer>((&from, &below))?
-    {
-        let path = ctx.state.get_required::<Peer>(&key)?.path.clone();
-        let agent = ctx.state.get_required::<AgentRow>(&keys::agent(path.as_str()))?.clone();
-        remove(ctx, &agent)?;
-        from = keys::successor(&key);
+    let tenant = ctx.state.registered(&kid)?.ok_or(Code::GovernanceKeyUnknown)?.tenant.clone();
+    let key = keys::ticket(tenant.as_str(), &kid);
+    let ticket = ctx.state.get::<TicketRow>(&key)?.cloned().ok_or(Code::GovernanceKeyUnknown)?;
+    ctx.state.put(key, TicketRow { withdrawn: true, ..ticket })?;
+
+    if request.with_agents {
+        for key in ctx.state.keys_in::<Peer>(keys::whole(keys::peers(tenant.as_str(), &kid)), usize::MAX)? {
+            let path = ctx.state.get_required::<Peer>(&key)?.path.clone();
+            let agent = ctx.state.get_required::<AgentRow>(&keys::agent(path.as_str()))?.clone();
+            remove(ctx, &agent)?;
+        }
     }
-    Ok(None)
+    Ok(())
 }
 
 /// Removes an agent. The request names the key, so that a delayed transaction cannot remove a successor.
-pub(crate) fn remove_agent(ctx: &mut BlockContext<'_>, request: &pb::RemoveAgent) -> ActionResult {
+pub(crate) fn remove_agent(ctx: &mut BlockContext<'_>, request: &pb::RemoveAgent) -> Checked {
     match ctx.state.get::<AgentRow>(&keys::agent(&request.path))?.cloned() {
         Some(agent) if agent.peer.kid.0.as_bytes() == request.kid.as_slice() => remove(ctx, &agent)?,
-        _ => return Ok(Some(Code::GovernanceKeyUnknown)),
+        _ => return Err(Code::GovernanceKeyUnknown.into()),
     }
-    Ok(None)
+    Ok(())
 }
 
-fn remove(ctx: &mut BlockContext<'_>, agent: &AgentRow) -> Result<(), ViewError> {
+fn remove(ctx: &mut BlockContext<'_>, agent: &AgentRow) -> Result<()> {
     let Peer { path, kid, .. } = &agent.peer;
     if let Some(key) = registry::live(ctx, kid)? {
         ctx.state.put(keys::by_kid(Space::Keys, kid), KeyRow { end: Some(ctx.height), ..key })?;

@@ -4,9 +4,9 @@ pub mod agent;
 pub mod reachability;
 
 use cybermesh_model::rows::{
-    Conduct, KeyListRow, KeyPart, KeyRow, ProducerId, RuleCounts, Space, Tenant, Terms, keys,
+    Conduct, KeyListRow, KeyPart, KeyRow, ProducerId, RuleCounts, Space, Tenant, Terms, keys, read,
 };
-use cybermesh_model::view::{View, ViewError};
+use cybermesh_model::view::{Result, View, ViewError};
 use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{RegisteredKey, Role};
@@ -14,8 +14,8 @@ use cybermesh_proto::keys::{Algorithm, KeyList, SignatureCheck};
 use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Height, Kid};
 
-use crate::context::BlockContext;
 use crate::context::state::State;
+use crate::context::{BlockContext, Checked, ensure};
 
 /// A key that is valid at a given height, with the data needed to verify a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -33,63 +33,44 @@ pub struct ActiveKey {
 }
 
 /// Returns a key as it was registered after `height`. The view may be of that height or of a later height.
-pub fn active_key_at(view: &dyn View, kid: &Kid, height: Height) -> Result<Option<ActiveKey>, ViewError> {
-    let Some(row) = cybermesh_model::rows::read::<KeyRow>(view, &keys::by_kid(Space::Keys, kid))? else {
-        return Ok(None);
-    };
+pub fn active_key_at(view: &dyn View, kid: &Kid, height: Height) -> Result<Option<ActiveKey>> {
+    let Some(row) = read::<KeyRow>(view, &keys::by_kid(Space::Keys, kid))? else { return Ok(None) };
     let Some(terms) = row.at(height).cloned() else { return Ok(None) };
-    let key_list = cybermesh_model::rows::read::<KeyListRow>(view, &keys::by_kid(Space::KeyLists, kid))?;
     let missing = || ViewError::Fault(format!("the key {kid} has no key list"));
-    Ok(Some(ActiveKey {
-        role: row.role,
-        tenant: row.tenant,
-        owner: row.subject,
-        terms,
-        key_list: key_list.ok_or_else(missing)?.0,
-    }))
+    let key_list = read::<KeyListRow>(view, &keys::by_kid(Space::KeyLists, kid))?.ok_or_else(missing)?.0;
+    Ok(Some(ActiveKey { role: row.role, tenant: row.tenant, owner: row.subject, terms, key_list }))
 }
 
 /// Returns the height at which a key ends, if an end is set.
-pub fn end_of(view: &dyn View, kid: &Kid) -> Result<Option<Height>, ViewError> {
-    Ok(cybermesh_model::rows::read::<KeyRow>(view, &keys::by_kid(Space::Keys, kid))?.and_then(|row| row.end))
+pub fn end_of(view: &dyn View, kid: &Kid) -> Result<Option<Height>> {
+    Ok(read::<KeyRow>(view, &keys::by_kid(Space::Keys, kid))?.and_then(|row| row.end))
 }
 
-/// Registers a key, or returns the code of the refusal.
-pub(crate) fn register(ctx: &mut BlockContext<'_>, key: RegisteredKey) -> Result<Option<Code>, ViewError> {
-    if !is_valid(&key, ctx.signatures) {
-        return Ok(Some(Code::GovernanceKeyUnsound));
-    }
-    if any_in_use(&mut ctx.state, &parts_of(&key.key_list))? {
-        return Ok(Some(Code::GovernanceKeyExists));
-    }
+/// Registers a key, unless it is unsound or in use.
+pub(crate) fn register(ctx: &mut BlockContext<'_>, key: RegisteredKey) -> Checked {
+    ensure(is_valid(&key, ctx.signatures), Code::GovernanceKeyUnsound)?;
+    ensure(!any_in_use(&mut ctx.state, &parts_of(&key.key_list))?, Code::GovernanceKeyExists)?;
     put(&mut ctx.state, ctx.height, key)?;
-    Ok(None)
+    Ok(())
 }
 
 /// Writes the rows of a key that has already been validated.
-pub(crate) fn put(state: &mut State<'_>, height: Height, key: RegisteredKey) -> Result<(), ViewError> {
-    let kid = key.key_list.kid();
-    let terms = Terms {
-        from: height,
-        types: key.types,
-        demand: key.demand,
-        standing_bp: key.standing_bp,
-        reach: key.reach,
-        groups: key.groups,
-    };
-    let terms = List::from([terms]);
-    add_tenant(state, &key.tenant)?;
-    let row =
-        KeyRow { role: key.role, tenant: key.tenant, subject: key.subject, terms, end: None, stolen: false };
-    reserve_parts(state, height, &parts_of(&key.key_list))?;
+pub(crate) fn put(state: &mut State<'_>, height: Height, key: RegisteredKey) -> Result<()> {
+    let RegisteredKey { role, tenant, subject, key_list, types, demand, standing_bp, reach, groups } = key;
+    add_tenant(state, &tenant)?;
+    reserve_parts(state, height, &parts_of(&key_list))?;
+
+    let kid = key_list.kid();
+    let terms = List::from([Terms { from: height, types, demand, standing_bp, reach, groups }]);
+    let row = KeyRow { role, tenant, subject, terms, end: None, stolen: false };
     state.put(keys::by_kid(Space::Keys, &kid), row)?;
-    state.put(keys::by_kid(Space::KeyLists, &kid), KeyListRow(key.key_list))
+    state.put(keys::by_kid(Space::KeyLists, &kid), KeyListRow(key_list))
 }
 
 /// Makes a tenant known, unless it is known already.
-pub(crate) fn add_tenant(state: &mut State<'_>, name: &Text<64>) -> Result<(), ViewError> {
+pub(crate) fn add_tenant(state: &mut State<'_>, name: &Text<64>) -> Result<()> {
     let counts = keys::subtree(Space::RuleCounts, name.as_str());
-    if state.get::<RuleCounts>(&counts)?.is_some() {
+    if state.has::<RuleCounts>(&counts)? {
         return Ok(());
     }
     state.put(counts, RuleCounts::default())?;
@@ -97,28 +78,24 @@ pub(crate) fn add_tenant(state: &mut State<'_>, name: &Text<64>) -> Result<(), V
 }
 
 /// Returns whether a tenant is known. The tenant `*` always is.
-pub(crate) fn has_tenant(state: &mut State<'_>, name: &str) -> Result<bool, ViewError> {
-    Ok(state.get::<Tenant>(&keys::by_name(Space::Tenants, name))?.is_some())
+pub(crate) fn has_tenant(state: &mut State<'_>, name: &str) -> Result<bool> {
+    state.has::<Tenant>(&keys::by_name(Space::Tenants, name))
 }
 
 /// Returns the row of a key that has signed an applied event.
-pub(crate) fn row<'c>(ctx: &'c mut BlockContext<'_>, kid: &Kid) -> Result<&'c KeyRow, ViewError> {
+pub(crate) fn row<'c>(ctx: &'c mut BlockContext<'_>, kid: &Kid) -> Result<&'c KeyRow> {
     ctx.state.get_required(&keys::inline_by_kid(Space::Keys, kid))
 }
 
 /// The row of a key that has not ended.
-pub(crate) fn live(ctx: &mut BlockContext<'_>, kid: &Kid) -> Result<Option<KeyRow>, ViewError> {
+pub(crate) fn live(ctx: &mut BlockContext<'_>, kid: &Kid) -> Result<Option<KeyRow>> {
     let height = ctx.height;
-    let row = ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, kid))?;
+    let row = ctx.state.registered(kid)?;
     Ok(row.filter(|row| row.end.is_none_or(|end| end > height)).cloned())
 }
 
 /// Copies a key's conduct to its successor.
-pub(crate) fn inherit_conduct(
-    ctx: &mut BlockContext<'_>,
-    old: ProducerId<'_>,
-    new: &Kid,
-) -> Result<(), ViewError> {
+pub(crate) fn inherit_conduct(ctx: &mut BlockContext<'_>, old: ProducerId<'_>, new: &Kid) -> Result<()> {
     let Conduct { rules, refuted, .. } = ctx.state.get_or_default(&keys::conduct(old))?;
     let conduct = Conduct { rules, refuted, ..Conduct::default() };
     if conduct == Conduct::default() {
@@ -140,12 +117,12 @@ pub(crate) fn is_valid(key: &RegisteredKey, signatures: &dyn SignatureCheck) -> 
 
 /// Returns whether a key list includes a post-quantum key.
 pub(crate) fn is_hybrid(key_list: &KeyList) -> bool {
-    key_list.keys().iter().any(|one| one.algorithm != Algorithm::Ed25519)
+    key_list.keys().iter().any(|public| public.algorithm != Algorithm::Ed25519)
 }
 
 /// Returns the row keys that reserve a key list's public keys.
 pub(crate) fn parts_of(key_list: &KeyList) -> Vec<Vec<u8>> {
-    key_list.keys().iter().map(|one| keys::key_part(one.algorithm, one.key.as_slice())).collect()
+    key_list.keys().iter().map(|public| keys::key_part(public.algorithm, public.key.as_slice())).collect()
 }
 
 /// Returns the row keys that reserve a validator's public keys.
@@ -158,19 +135,15 @@ pub fn parts_of_validator(validator: &Validator) -> Vec<Vec<u8>> {
     ]
 }
 
-pub(crate) fn any_in_use(state: &mut State<'_>, parts: &[Vec<u8>]) -> Result<bool, ViewError> {
+pub(crate) fn any_in_use(state: &mut State<'_>, parts: &[Vec<u8>]) -> Result<bool> {
     for part in parts {
-        if state.get::<KeyPart>(part)?.is_some() {
+        if state.has::<KeyPart>(part)? {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-pub(crate) fn reserve_parts(
-    state: &mut State<'_>,
-    since: Height,
-    parts: &[Vec<u8>],
-) -> Result<(), ViewError> {
+pub(crate) fn reserve_parts(state: &mut State<'_>, since: Height, parts: &[Vec<u8>]) -> Result<()> {
     parts.iter().try_for_each(|part| state.put(part.clone(), KeyPart { since }))
 }

@@ -6,7 +6,7 @@
 
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{AgentClock, AgentDue, AgentRow, SourceCount, SourceRow, Space, Watch, keys};
-use cybermesh_model::view::ViewError;
+use cybermesh_model::view::Result;
 use cybermesh_proto::audit::{AgentChange, AuditEntry, Reachability};
 use cybermesh_proto::scope::{source_of, tenant_of};
 
@@ -26,12 +26,12 @@ fn tick_max(parameters: &Parameters) -> u64 {
     TICK_MS_MAX.min(parameters.quiet_ms() / 2)
 }
 
-fn clock(ctx: &mut BlockContext<'_>) -> Result<AgentClock, ViewError> {
+fn clock(ctx: &mut BlockContext<'_>) -> Result<AgentClock> {
     ctx.state.get_or_default(&keys::single(Space::AgentClock))
 }
 
 /// Advances the clock. The call comes before the items of a block.
-pub(crate) fn tick(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
+pub(crate) fn tick(ctx: &mut BlockContext<'_>) -> Result<()> {
     let before = clock(ctx)?;
     if before.next_ms.is_none() {
         return Ok(());
@@ -42,14 +42,15 @@ pub(crate) fn tick(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
 }
 
 /// Handles the deadlines that have passed. The call comes after the items, so an acknowledgement in this block counts.
-pub(crate) fn expire(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
+pub(crate) fn expire(ctx: &mut BlockContext<'_>) -> Result<()> {
     let AgentClock { now_ms, next_ms, .. } = clock(ctx)?;
     let Some(next_ms) = next_ms.filter(|next| *next <= now_ms) else { return Ok(()) };
+
     let mut from = keys::agent_due(next_ms, "");
     let below = keys::below(Space::AgentDue, None).1;
     let mut handled = 0..ctx.protocol.deadlines_max;
     let next_ms = loop {
-        let Some(key) = ctx.state.first::<AgentDue>((&from, &below))? else { break None };
+        let Some(key) = ctx.state.first::<AgentDue>(&from, &below)? else { break None };
         let due = ctx.state.get_required::<AgentDue>(&key)?.clone();
         if due.at_ms > now_ms || handled.next().is_none() {
             break Some(due.at_ms);
@@ -57,15 +58,16 @@ pub(crate) fn expire(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
         from = keys::successor(&key);
         let path = due.path.as_str();
         match source_of(path) {
-            Some((owner, name)) => expire_source(ctx, [tenant_of(path), owner, name], now_ms)?,
+            Some((owner, name)) => expire_source(ctx, tenant_of(path), owner, name, now_ms)?,
             None => expire_agent(ctx, path, now_ms)?,
         }
     };
+
     let now = AgentClock { next_ms, ..clock(ctx)? };
     ctx.state.put(keys::single(Space::AgentClock), now)
 }
 
-fn expire_agent(ctx: &mut BlockContext<'_>, path: &str, now_ms: u64) -> Result<(), ViewError> {
+fn expire_agent(ctx: &mut BlockContext<'_>, path: &str, now_ms: u64) -> Result<()> {
     let agent = ctx.state.get_required::<AgentRow>(&keys::agent(path))?.clone();
     let mut watch = watch_of(&agent);
     worsen(ctx, &mut watch, Some(&agent), now_ms)?;
@@ -75,8 +77,13 @@ fn expire_agent(ctx: &mut BlockContext<'_>, path: &str, now_ms: u64) -> Result<(
     store(ctx, agent, watch)
 }
 
-fn expire_source(ctx: &mut BlockContext<'_>, path: [&str; 3], now_ms: u64) -> Result<(), ViewError> {
-    let [tenant, owner, name] = path;
+fn expire_source(
+    ctx: &mut BlockContext<'_>,
+    tenant: &str,
+    owner: &str,
+    name: &str,
+    now_ms: u64,
+) -> Result<()> {
     let key = keys::source(tenant, owner, name);
     let mut source = ctx.state.get_required::<SourceRow>(&key)?.clone();
     let is_due = source.watch.deadline_ms <= now_ms;
@@ -96,7 +103,7 @@ fn worsen(
     watch: &mut Watch,
     agent: Option<&AgentRow>,
     now_ms: u64,
-) -> Result<(), ViewError> {
+) -> Result<()> {
     if watch.deadline_ms <= now_ms {
         let rest = ctx.parameters.quiet_ms().saturating_mul(UNREACHABLE_PERIODS - STALE_PERIODS);
         let (to, slack) = match watch.reachability {
@@ -112,39 +119,35 @@ fn worsen(
 }
 
 /// Returns the time in ms by which the chain must make a block, so that the clock keeps running.
-pub(crate) fn next_due(ctx: &mut BlockContext<'_>) -> Result<Option<u64>, ViewError> {
+pub(crate) fn next_due(ctx: &mut BlockContext<'_>) -> Result<Option<u64>> {
     let AgentClock { now_ms, set_ms, next_ms } = clock(ctx)?;
     let longest = tick_max(&ctx.parameters) / 2;
     Ok(next_ms.map(|next| set_ms.saturating_add(next.saturating_sub(now_ms).min(longest))))
 }
 
 /// Stores an agent that has just enrolled or acknowledged.
-pub(crate) fn heard(ctx: &mut BlockContext<'_>, agent: AgentRow) -> Result<(), ViewError> {
+pub(crate) fn heard(ctx: &mut BlockContext<'_>, agent: AgentRow) -> Result<()> {
     let mut watch = watch_of(&agent);
     revive(ctx, &mut watch, Some(&agent))?;
     store(ctx, agent, watch)
 }
 
 /// Makes an agent healthy, or a source if `agent` is `None`.
-pub(crate) fn revive(
-    ctx: &mut BlockContext<'_>,
-    watch: &mut Watch,
-    agent: Option<&AgentRow>,
-) -> Result<(), ViewError> {
+pub(crate) fn revive(ctx: &mut BlockContext<'_>, watch: &mut Watch, agent: Option<&AgentRow>) -> Result<()> {
     change(ctx, watch, agent, Reachability::Healthy);
     let slack = ctx.parameters.quiet_ms().saturating_mul(STALE_PERIODS);
     set_deadline(ctx, watch, slack)
 }
 
 /// Makes a source absent. Its row stays until its reports are too old, so that no copy of a report brings it back.
-pub(crate) fn retire(ctx: &mut BlockContext<'_>, watch: &mut Watch) -> Result<(), ViewError> {
+pub(crate) fn retire(ctx: &mut BlockContext<'_>, watch: &mut Watch) -> Result<()> {
     change(ctx, watch, None, Reachability::Absent);
     let slack = ctx.parameters.max_age_ms.saturating_add(ctx.parameters.ahead_ms);
     set_deadline(ctx, watch, slack)
 }
 
 /// Deletes the row and the deadline of a removed agent.
-pub(crate) fn forget(ctx: &mut BlockContext<'_>, agent: &AgentRow) -> Result<(), ViewError> {
+pub(crate) fn forget(ctx: &mut BlockContext<'_>, agent: &AgentRow) -> Result<()> {
     let mut watch = watch_of(agent);
     dequeue(ctx, &mut watch)?;
     change(ctx, &mut watch, Some(agent), Reachability::Absent);
@@ -159,7 +162,7 @@ fn change(ctx: &mut BlockContext<'_>, watch: &mut Watch, agent: Option<&AgentRow
     }
 }
 
-fn set_deadline(ctx: &mut BlockContext<'_>, watch: &mut Watch, slack_ms: u64) -> Result<(), ViewError> {
+fn set_deadline(ctx: &mut BlockContext<'_>, watch: &mut Watch, slack_ms: u64) -> Result<()> {
     watch.deadline_ms = clock(ctx)?.now_ms.saturating_add(slack_ms);
     if watch.queued_ms.is_some_and(|queued| queued > watch.deadline_ms) {
         dequeue(ctx, watch)?;
@@ -167,7 +170,7 @@ fn set_deadline(ctx: &mut BlockContext<'_>, watch: &mut Watch, slack_ms: u64) ->
     enqueue(ctx, watch)
 }
 
-fn dequeue(ctx: &mut BlockContext<'_>, watch: &mut Watch) -> Result<(), ViewError> {
+fn dequeue(ctx: &mut BlockContext<'_>, watch: &mut Watch) -> Result<()> {
     match watch.queued_ms.take() {
         Some(queued) => ctx.state.delete::<AgentDue>(keys::agent_due(queued, watch.path.as_str())),
         None => Ok(()),
@@ -175,7 +178,7 @@ fn dequeue(ctx: &mut BlockContext<'_>, watch: &mut Watch) -> Result<(), ViewErro
 }
 
 /// Queues the deadline, unless it has an earlier entry.
-fn enqueue(ctx: &mut BlockContext<'_>, watch: &mut Watch) -> Result<(), ViewError> {
+fn enqueue(ctx: &mut BlockContext<'_>, watch: &mut Watch) -> Result<()> {
     if watch.queued_ms.is_some() {
         return Ok(());
     }
@@ -194,7 +197,7 @@ fn watch_of(agent: &AgentRow) -> Watch {
     Watch { path: agent.peer.path.clone(), reachability, deadline_ms, queued_ms }
 }
 
-fn store(ctx: &mut BlockContext<'_>, agent: AgentRow, watch: Watch) -> Result<(), ViewError> {
+fn store(ctx: &mut BlockContext<'_>, agent: AgentRow, watch: Watch) -> Result<()> {
     let Watch { path, reachability, deadline_ms, queued_ms } = watch;
     ctx.state.put(keys::agent(path.as_str()), AgentRow { reachability, deadline_ms, queued_ms, ..agent })
 }

@@ -6,7 +6,7 @@
 use cybermesh_model::policy::{Policy, PolicyId};
 use cybermesh_model::protected::{is_wider, site_of};
 use cybermesh_model::rows::{Activity, Held, Origin, PendingRule, RuleRow, keys};
-use cybermesh_model::view::ViewError;
+use cybermesh_model::view::{Result, ViewError};
 use cybermesh_proto::Digest;
 use cybermesh_proto::wire::Text;
 
@@ -33,7 +33,7 @@ pub(crate) fn record(
     tenant: &str,
     policy: &PolicyId,
     change: impl FnOnce(&mut Activity),
-) -> Result<(), ViewError> {
+) -> Result<()> {
     ctx.state.update(&keys::activity(tenant, policy), |activity: &mut Activity| {
         activity.policy.clone_from(policy);
         change(activity);
@@ -47,7 +47,7 @@ pub(crate) fn admit(
     policy: &Policy,
     holders: &[Digest],
     mut row: RuleRow,
-) -> Result<Fate, ViewError> {
+) -> Result<Fate> {
     match ctx.state.get::<RuleRow>(&row.key())? {
         Some(standing) if standing.expires_ms >= row.expires_ms => return Ok(Fate::Needless),
         Some(standing) if room::is_same(standing, &row) => return store(ctx, policy, row, None),
@@ -91,14 +91,15 @@ pub(crate) fn store(
     policy: &Policy,
     mut row: RuleRow,
     held: Option<Held>,
-) -> Result<Fate, ViewError> {
+) -> Result<Fate> {
     if held.is_some() && row.origin == Origin::Shared {
         // Each further offer would otherwise propose an approved rule again.
         let requested = keys::requested_rule(&row.subject, row.scope.as_str(), row.action.into());
-        if ctx.state.get::<RuleRow>(&requested)?.is_some() {
+        if ctx.state.has::<RuleRow>(&requested)? {
             return Ok(Fate::Needless);
         }
     }
+
     let standing = ctx.state.get::<RuleRow>(&row.key())?.cloned();
     let earlier = ctx.state.get::<PendingRule>(&keys::pending(&row))?.cloned();
     let has_room = match (held, &earlier) {

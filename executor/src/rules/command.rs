@@ -4,7 +4,7 @@
 //! `allow` months later.
 
 use cybermesh_model::rows::{Conduct, Marker, ProducerId, keys};
-use cybermesh_model::view::ViewError;
+use cybermesh_model::view::{Result, ViewError};
 use cybermesh_proto::state_proof::scope_of;
 use cybermesh_proto::{Code, Digest, Kid};
 
@@ -42,7 +42,7 @@ pub(crate) fn in_order(
 }
 
 /// Deletes the marker under this key.
-pub(crate) fn expire(ctx: &mut BlockContext<'_>, key: &[u8]) -> Result<(), ViewError> {
+pub(crate) fn expire(ctx: &mut BlockContext<'_>, key: &[u8]) -> Result<()> {
     let parts = scope_of(key).zip(keys::name_of(key).first_chunk());
     let (tenant, kid) = parts.ok_or(ViewError::Bound("a marker's key"))?;
     let conduct = keys::conduct(ProducerId { tenant, kid: Kid(Digest::new(*kid)) });

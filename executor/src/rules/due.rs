@@ -2,19 +2,19 @@
 
 use cybermesh_model::history::{ChangeKind, ChangedRule};
 use cybermesh_model::rows::{Budget, Due, Offer, PendingRule, RuleRow, Space, keys};
-use cybermesh_model::view::ViewError;
+use cybermesh_model::view::{Result, ViewError};
 use cybermesh_proto::message::pb::control::v1::RuleEnding;
 
 use super::{command, pending, rule, shared};
 use crate::context::BlockContext;
 
 /// Handles the due entries after `ctx.settled_ms`, oldest first.
-pub(crate) fn run(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
+pub(crate) fn run(ctx: &mut BlockContext<'_>) -> Result<()> {
     let settled = ctx.settled_ms;
     let mut from = keys::due_from(settled.saturating_add(1));
     let below = keys::due_from(ctx.now_ms.saturating_add(1));
     for _ in 0..ctx.protocol.expiries_max {
-        let Some(key) = ctx.state.first::<Due>((&from, &below))? else {
+        let Some(key) = ctx.state.first::<Due>(&from, &below)? else {
             ctx.settled_ms = settled.max(ctx.now_ms);
             return Ok(());
         };
@@ -28,7 +28,7 @@ pub(crate) fn run(ctx: &mut BlockContext<'_>) -> Result<(), ViewError> {
     Ok(())
 }
 
-fn expire(ctx: &mut BlockContext<'_>, key: &[u8]) -> Result<(), ViewError> {
+fn expire(ctx: &mut BlockContext<'_>, key: &[u8]) -> Result<()> {
     match Space::of(key) {
         Some(Space::Markers) => command::expire(ctx, key),
         Some(Space::Budgets) => ctx.state.delete::<Budget>(key.to_vec()),
@@ -51,9 +51,9 @@ fn expire(ctx: &mut BlockContext<'_>, key: &[u8]) -> Result<(), ViewError> {
 }
 
 /// Returns the time of the earliest entry, in ms.
-pub(crate) fn next(ctx: &mut BlockContext<'_>) -> Result<Option<u64>, ViewError> {
+pub(crate) fn next(ctx: &mut BlockContext<'_>) -> Result<Option<u64>> {
     let from = keys::due_from(ctx.settled_ms.saturating_add(1));
     let below = keys::below(Space::Due, None).1;
-    let Some(key) = ctx.state.first::<Due>((&from, &below))? else { return Ok(None) };
+    let Some(key) = ctx.state.first::<Due>(&from, &below)? else { return Ok(None) };
     Ok(Some(ctx.state.get_required::<Due>(&key)?.at_ms))
 }

@@ -1,15 +1,15 @@
 //! Makes, approves and ends rules, and keeps the scores of their subjects.
 
 pub(crate) mod budget;
-pub(crate) mod command;
+mod command;
 pub(crate) mod due;
-pub(crate) mod offer;
+mod offer;
 pub(crate) mod pending;
 pub(crate) mod policy_change;
 pub(crate) mod request;
-pub(crate) mod room;
+mod room;
 pub(crate) mod rule;
-pub(crate) mod shared;
+mod shared;
 pub(crate) mod subject;
 pub(crate) mod subject_expiry;
 pub(crate) mod verdict;

@@ -9,7 +9,7 @@ use cybermesh_model::policy::{DAY_MS, PolicyId};
 use cybermesh_model::protected::site_of;
 use cybermesh_model::rows::{Offer, Origin, RuleAction, RuleRow, keys};
 use cybermesh_model::subject::Subject;
-use cybermesh_model::view::ViewError;
+use cybermesh_model::view::{Result, ViewError};
 use cybermesh_model::winner::ranked;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::scope::is_tenant;
@@ -27,7 +27,7 @@ const KEY_HOURLY_MAX: u64 = 1500;
 const MATCHING_MAX: usize = 64;
 
 /// Makes the offer for a new rule, if the tenant shares it. An operator's `allow` withdraws the subject's offer instead.
-pub(crate) fn follow(ctx: &mut BlockContext<'_>, rule: &RuleRow) -> Result<(), ViewError> {
+pub(crate) fn follow(ctx: &mut BlockContext<'_>, rule: &RuleRow) -> Result<()> {
     let tenant = rule.scope.as_str();
     if rule.action == RuleAction::Allow && rule.origin == Origin::Requested {
         return withdraw(ctx, tenant, &rule.subject).map(drop);
@@ -62,7 +62,7 @@ pub(crate) fn follow(ctx: &mut BlockContext<'_>, rule: &RuleRow) -> Result<(), V
 }
 
 /// Returns whether the tenant itself blocks the subject. Policies also make rules under an `allow` or a kill switch.
-fn is_blocked(ctx: &mut BlockContext<'_>, tenant: &str, subject: &Subject) -> Result<bool, ViewError> {
+fn is_blocked(ctx: &mut BlockContext<'_>, tenant: &str, subject: &Subject) -> Result<bool> {
     let mut rules = Vec::new();
     for range in [ALL_TENANTS, tenant].iter().flat_map(|scope| keys::matching_rules(scope, subject)) {
         rules.extend(ctx.state.all::<RuleRow>(range)?);
@@ -74,11 +74,7 @@ fn is_blocked(ctx: &mut BlockContext<'_>, tenant: &str, subject: &Subject) -> Re
 }
 
 /// Withdraws a tenant's offer. Returns `false` if it has none.
-pub(crate) fn withdraw(
-    ctx: &mut BlockContext<'_>,
-    tenant: &str,
-    subject: &Subject,
-) -> Result<bool, ViewError> {
+pub(crate) fn withdraw(ctx: &mut BlockContext<'_>, tenant: &str, subject: &Subject) -> Result<bool> {
     let key = keys::offer(tenant, subject);
     let Some(Offer { rule, receivers }) = ctx.state.get::<Offer>(&key)?.cloned() else { return Ok(false) };
     receivers.iter().try_for_each(|receiver| queue(ctx, receiver.as_str(), subject))?;
@@ -89,6 +85,6 @@ pub(crate) fn withdraw(
 
 /// Lets a later block compare the receiver's shared rules for a subject with the offers. The entry in the queue of
 /// expiries names the subject's row, which never expires in that way.
-pub(crate) fn queue(ctx: &mut BlockContext<'_>, receiver: &str, subject: &Subject) -> Result<(), ViewError> {
+pub(crate) fn queue(ctx: &mut BlockContext<'_>, receiver: &str, subject: &Subject) -> Result<()> {
     ctx.move_due(&keys::score(receiver, subject), None, Some(ctx.now_ms.saturating_add(1)))
 }

@@ -6,7 +6,7 @@ use cybermesh_model::history::{ChangeKind, ChangedRule};
 use cybermesh_model::policy::DAY_MS;
 use cybermesh_model::rows::{Held, Origin, PendingRule, RuleAction, RuleRow, keys};
 use cybermesh_model::subject::Subject;
-use cybermesh_model::view::ViewError;
+use cybermesh_model::view::Result;
 use cybermesh_proto::message::pb::control::v1::RuleEnding;
 
 use super::rule::Change;
@@ -22,7 +22,7 @@ pub(crate) struct Standing {
 
 impl Standing {
     /// Ends the rule before its time.
-    pub(crate) fn end(&self, ctx: &mut BlockContext<'_>, ending: RuleEnding) -> Result<(), ViewError> {
+    pub(crate) fn end(&self, ctx: &mut BlockContext<'_>, ending: RuleEnding) -> Result<()> {
         match self.held {
             None => rule::end(ctx, &self.rule, ending),
             // A pending lift has reached its goal.
@@ -33,7 +33,7 @@ impl Standing {
 }
 
 /// Stores a pending rule, and replaces the earlier one of the same source. Returns `false` if the rule has no room.
-pub(crate) fn put(ctx: &mut BlockContext<'_>, rule: RuleRow, held: Held) -> Result<bool, ViewError> {
+pub(crate) fn put(ctx: &mut BlockContext<'_>, rule: RuleRow, held: Held) -> Result<bool> {
     let key = keys::pending(&rule);
     let before = ctx.state.get::<PendingRule>(&key)?.cloned();
     let replaced = before.as_ref().map(|before| &before.rule);
@@ -57,13 +57,13 @@ pub(crate) fn withdraw(
     rule: &RuleRow,
     held: Held,
     why: Option<&str>,
-) -> Result<(), ViewError> {
+) -> Result<()> {
     ctx.changed_rules.push(ChangedRule::new(ChangeKind::Withdrawn, rule, Some(held)).because(why));
     delete(ctx, rule)
 }
 
 /// Deletes a pending rule.
-pub(crate) fn delete(ctx: &mut BlockContext<'_>, rule: &RuleRow) -> Result<(), ViewError> {
+pub(crate) fn delete(ctx: &mut BlockContext<'_>, rule: &RuleRow) -> Result<()> {
     let key = keys::pending(rule);
     let &PendingRule { held, expires_ms, .. } = ctx.state.get_required(&key)?;
     ctx.move_due(&key, Some(expires_ms), None)?;
@@ -78,7 +78,7 @@ pub(crate) fn all(
     subject: &Subject,
     scope: &str,
     action: RuleAction,
-) -> Result<Vec<PendingRule>, ViewError> {
+) -> Result<Vec<PendingRule>> {
     ctx.state.all(keys::pending_rules(subject, scope, action.into()))
 }
 
@@ -88,7 +88,7 @@ pub(crate) fn with_rules(
     subject: &Subject,
     scope: &str,
     action: RuleAction,
-) -> Result<Vec<Standing>, ViewError> {
+) -> Result<Vec<Standing>> {
     let mut found = Vec::new();
     for origin in [Origin::Requested, Origin::Policy, Origin::Shared] {
         let rule = ctx.state.get::<RuleRow>(&keys::rule(subject, scope, origin, action.into()))?;

@@ -17,7 +17,7 @@ use cybermesh_proto::wire::{Blob, List};
 
 use super::pending::Standing;
 use super::{command, offer, pending, policy_change, room, rule, subject};
-use crate::context::{BlockContext, EventContext, ItemResult};
+use crate::context::{BlockContext, Checked, EventContext, ItemResult, ensure};
 use crate::registry;
 
 /// What an event `Rule.*` asks for.
@@ -30,26 +30,16 @@ pub(crate) enum Request {
     Lift,
 }
 
-/// A request whose form is valid.
-struct Valid {
-    payload: RuleRequest,
-    /// The rule to make. For a lift or an approval, only its subject, scope, action, reason and operator count.
-    row: RuleRow,
-}
-
 /// Applies a request.
-pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, kind: Request) -> ItemResult {
+pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, kind: Request) -> Checked<Code> {
     let is_quarantined = ctx.conduct(input.producer)?.quarantined;
     // Automatic rules cause the quarantine, so they must not disable the means against them.
-    if is_quarantined && !matches!(kind, Request::Make(RuleAction::Suspend) | Request::Lift) {
-        return Ok(Code::ProducerQuarantined);
-    }
-    let Valid { payload, row } = match validate(ctx, input, kind)? {
-        Ok(valid) => valid,
-        Err(code) => return Ok(code),
-    };
+    let is_remedy = matches!(kind, Request::Make(RuleAction::Suspend) | Request::Lift);
+    ensure(!is_quarantined || is_remedy, Code::ProducerQuarantined)?;
+    let payload = read(input, kind).ok_or(Code::RuleRequest)?;
+    let row = validate(ctx, input, kind, &payload)?;
 
-    command::in_order(ctx, input, &sha256(&[&row.key()]), |ctx| match kind {
+    let code = command::in_order(ctx, input, &sha256(&[&row.key()]), |ctx| match kind {
         Request::List(_) if payload.ttl_ms == 0 => remove(ctx, &row, false),
         Request::Make(_) | Request::List(_) if ctx.in_force(tenant_of(row.scope.as_str()))?.forbids(&row) => {
             Ok(Code::RuleProtected)
@@ -68,7 +58,8 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, kind: 
             }
             _ => lift(ctx, &row, is_quarantined),
         },
-    })
+    })?;
+    Ok(code)
 }
 
 fn needs_approval(ctx: &BlockContext<'_>, row: &RuleRow) -> bool {
@@ -135,6 +126,7 @@ fn approve(
     if policy_change::obsolete(ctx, &found.clone().into())?.is_some() {
         return Ok(Code::RulePendingUnknown);
     }
+
     let mut proposer = None;
     if let Some(kid) = found.rule.by {
         match registry::live(ctx, &kid)? {
@@ -143,6 +135,7 @@ fn approve(
             Some(key) => proposer = Some(Person { owner: key.subject.clone(), event: input.id }),
         }
     }
+
     let approval = ctx.changed_rules.len();
     let change = ChangedRule::new(ChangeKind::Approved, &found.rule, Some(found.held));
     ctx.changed_rules.push(change.because(Some(&request.reason)));
@@ -162,6 +155,7 @@ fn carry_out(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, found: &Pendi
     if found.held == Held::Lift {
         return if is_entry { remove(ctx, &found.rule, true) } else { lift(ctx, &found.rule, false) };
     }
+
     let proposer = found.rule.by;
     let lifetime_ms = found.rule.expires_ms.saturating_sub(found.rule.made_ms);
     let row = RuleRow {
@@ -174,6 +168,7 @@ fn carry_out(ctx: &mut BlockContext<'_>, input: &EventContext<'_>, found: &Pendi
         height: ctx.height,
         ..found.rule.clone()
     };
+
     let code = make(ctx, row, proposer.is_some())?;
     if code == Code::EventApplied {
         pending::delete(ctx, &found.rule)?;
@@ -190,6 +185,7 @@ fn lift(ctx: &mut BlockContext<'_>, target: &RuleRow, is_quarantined: bool) -> I
     if all.is_empty() && !was_offered {
         return Ok(if is_quarantined { Code::ProducerQuarantined } else { Code::RuleUnknown });
     }
+
     for mut found in all {
         found.rule.reason = target.reason.clone();
         found.end(ctx, RuleEnding::Lifted)?;
@@ -222,32 +218,29 @@ fn read(input: &EventContext<'_>, kind: Request) -> Option<RuleRequest> {
         .then_some(request)
 }
 
-/// Checks the form of a request.
+/// Checks the form of a request, and returns the rule to make. For a lift or an approval, only the rule's subject, scope,
+/// action, reason and operator count.
 fn validate(
     ctx: &mut BlockContext<'_>,
     input: &EventContext<'_>,
     kind: Request,
-) -> Result<Result<Valid, Code>, ViewError> {
+    request: &RuleRequest,
+) -> Checked<RuleRow> {
     let operator = input.producer;
-    let Some(request) = read(input, kind) else { return Ok(Err(Code::RuleRequest)) };
     let is_entry = matches!(kind, Request::List(_));
     let action = match kind {
         Request::Make(action) | Request::List(action) => Some(action),
         _ => u8::try_from(request.action).ok().and_then(|action| RuleAction::try_from(action).ok()),
     };
+    let action = action.ok_or(Code::RuleRequest)?;
+    ensure(request.ttl_ms <= ctx.parameters.requested_ttl_max_ms, Code::RuleRequest)?;
+
     let scope = Scope::new(if request.scope.is_empty() { operator.tenant.as_str() } else { &request.scope });
-    let (Some(action), Some(scope), true) =
-        (action, scope, request.ttl_ms <= ctx.parameters.requested_ttl_max_ms)
-    else {
-        return Ok(Err(Code::RuleRequest));
-    };
+    let scope = scope.ok_or(Code::RuleRequest)?;
     let tenant = tenant_of(scope.as_str());
-    if tenant != operator.tenant.as_str() && operator.reach != Reach::AllTenants {
-        return Ok(Err(Code::RuleScope));
-    }
-    if !registry::has_tenant(&mut ctx.state, tenant)? {
-        return Ok(Err(Code::RuleTenant));
-    }
+    ensure(tenant == operator.tenant.as_str() || operator.reach == Reach::AllTenants, Code::RuleScope)?;
+    ensure(registry::has_tenant(&mut ctx.state, tenant)?, Code::RuleTenant)?;
+
     let fits = match (action, input.subject.kind()) {
         (_, subject) if is_entry => matches!(subject, Kind::Ip | Kind::Cidr | Kind::Host),
         (RuleAction::Suspend, _) => *input.subject == Subject::automatic_rules(),
@@ -255,6 +248,7 @@ fn validate(
         (RuleAction::Quarantine, Kind::Producer) => !matches!(kind, Request::Make(_)),
         (_, subject) => subject.takes_rules(),
     };
+
     let mut row = RuleRow {
         subject: input.subject.clone(),
         origin: Origin::Requested,
@@ -271,6 +265,7 @@ fn validate(
         list: None,
         is_shareable: false,
     };
+
     if is_entry {
         row.origin = Origin::List;
         row.priority = ctx.automatic_priority()?;
@@ -280,5 +275,6 @@ fn validate(
         let attacker = subject::place(ctx, tenant_of(row.scope.as_str()), &input.subject.of_attacker())?;
         row.is_shareable = [place, attacker].iter().all(|place| subject::is_shareable(ctx, *place, input));
     }
-    Ok(if fits { Ok(Valid { payload: request, row }) } else { Err(Code::RuleSubject) })
+    ensure(fits, Code::RuleSubject)?;
+    Ok(row)
 }

@@ -7,7 +7,7 @@ use cybermesh_model::rows::{
     Conduct, Held, Origin, Pool, ProducerId, Room, RuleAction, RuleCounts, RuleRow, SCOPES_MAX, ScopeRow,
     Space, Used, keys,
 };
-use cybermesh_model::view::ViewError;
+use cybermesh_model::view::{Result, ViewError};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::wire::Text;
 
@@ -25,10 +25,11 @@ pub(crate) fn fits(
     row: &RuleRow,
     before: Option<&RuleRow>,
     held: Option<Held>,
-) -> Result<bool, ViewError> {
+) -> Result<bool> {
     if row.action == RuleAction::Suspend || before.is_some_and(|before| is_same(before, row)) {
         return Ok(true);
     }
+
     let tenant = tenant_of(row.scope.as_str());
     let most = ctx.parameters.rules_max;
     let mut counts: RuleCounts = ctx.state.get_or_default(&keys::subtree(Space::RuleCounts, tenant))?;
@@ -79,14 +80,14 @@ const fn used(room: &mut Room, held: Option<Held>) -> &mut Used {
 
 /// Returns whether the tenant has room for the rule's path. A kill switch that binds an agent always has, and the number
 /// of agents bounds such switches.
-pub(crate) fn path_fits(ctx: &mut BlockContext<'_>, row: &RuleRow) -> Result<bool, ViewError> {
+pub(crate) fn path_fits(ctx: &mut BlockContext<'_>, row: &RuleRow) -> Result<bool> {
     let scope = row.scope.as_str();
     let counts: RuleCounts = ctx.state.get_or_default(&keys::subtree(Space::RuleCounts, tenant_of(scope)))?;
     // The key of a feed must not use up the paths that operators need.
     let most = if row.origin == Origin::List { SCOPES_MAX / 2 } else { SCOPES_MAX };
     Ok(counts.scopes < most
         || scope == tenant_of(scope)
-        || ctx.state.get::<ScopeRow>(&keys::scope(scope))?.is_some()
+        || ctx.state.has::<ScopeRow>(&keys::scope(scope))?
         || row.action == RuleAction::Suspend && agent::any_within(&mut ctx.state, scope)?)
 }
 
@@ -96,7 +97,7 @@ pub(crate) fn count(
     row: &RuleRow,
     held: Option<Held>,
     change: i64,
-) -> Result<(), ViewError> {
+) -> Result<()> {
     let scope = row.scope.as_str();
     let tenant = tenant_of(scope);
     let mut counts = ctx.state.get_required::<RuleCounts>(&keys::subtree(Space::RuleCounts, tenant))?.clone();
@@ -139,6 +140,6 @@ pub(crate) fn count(
     ctx.state.put(keys::subtree(Space::RuleCounts, tenant), counts)
 }
 
-fn add(count: u64, change: i64) -> Result<u64, ViewError> {
+fn add(count: u64, change: i64) -> Result<u64> {
     count.checked_add_signed(change).ok_or(ViewError::Bound("a count of rules"))
 }

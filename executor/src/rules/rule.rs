@@ -6,8 +6,8 @@
 use std::collections::BTreeSet;
 
 use cybermesh_model::history::{ChangeKind, ChangedRule};
-use cybermesh_model::rows::{Conduct, KeyRow, Origin, ProducerId, RuleRow, Space, keys};
-use cybermesh_model::view::ViewError;
+use cybermesh_model::rows::{Conduct, Origin, ProducerId, RuleRow, keys};
+use cybermesh_model::view::Result;
 use cybermesh_proto::Count;
 use cybermesh_proto::audit::{AuditEntry, RuleChange, RulesLeftOut};
 use cybermesh_proto::message::pb::control::v1::RuleEnding;
@@ -26,7 +26,7 @@ pub(crate) enum Change {
 }
 
 /// Stores a rule, replacing any rule under the same key.
-pub(crate) fn put(ctx: &mut BlockContext<'_>, row: &RuleRow) -> Result<(), ViewError> {
+pub(crate) fn put(ctx: &mut BlockContext<'_>, row: &RuleRow) -> Result<()> {
     let key = row.key();
     let before = ctx.state.get::<RuleRow>(&key)?.cloned();
     before.iter().try_for_each(|before| room::count(ctx, before, None, -1))?;
@@ -43,7 +43,7 @@ pub(crate) fn put(ctx: &mut BlockContext<'_>, row: &RuleRow) -> Result<(), ViewE
 }
 
 /// Deletes a rule. If an operator lifts it, `row` has that operator's words as its reason.
-pub(crate) fn end(ctx: &mut BlockContext<'_>, row: &RuleRow, ending: RuleEnding) -> Result<(), ViewError> {
+pub(crate) fn end(ctx: &mut BlockContext<'_>, row: &RuleRow, ending: RuleEnding) -> Result<()> {
     room::count(ctx, row, None, -1)?;
     ctx.changed_rules.push(match ending {
         RuleEnding::Expired => ChangedRule::new(ChangeKind::Expired, row, None),
@@ -68,17 +68,18 @@ pub(crate) fn report_left_out(ctx: &mut BlockContext<'_>) {
 }
 
 /// Updates a key's flag after a rule about the key has begun or ended. Only the rules of the key's own tenant count.
-fn update_quarantine(ctx: &mut BlockContext<'_>, row: &RuleRow) -> Result<(), ViewError> {
+fn update_quarantine(ctx: &mut BlockContext<'_>, row: &RuleRow) -> Result<()> {
     let Some(kid) = row.subject.producer() else { return Ok(()) };
     let tenant = row.scope.as_str();
-    let registered = ctx.state.get::<KeyRow>(&keys::by_kid(Space::Keys, &kid))?;
+    let registered = ctx.state.registered(&kid)?;
     if registered.is_none_or(|key| key.tenant.as_str() != tenant) {
         return Ok(());
     }
+
     let mut quarantined = false;
     for origin in Origin::ALL {
         let key = keys::rule(&row.subject, tenant, origin, row.action.into());
-        quarantined |= ctx.state.get::<RuleRow>(&key)?.is_some();
+        quarantined |= ctx.state.has::<RuleRow>(&key)?;
     }
     let key = keys::conduct(ProducerId { tenant, kid });
     ctx.state.update(&key, |conduct: &mut Conduct| conduct.quarantined = quarantined)

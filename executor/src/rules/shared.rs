@@ -8,7 +8,7 @@ use cybermesh_model::policy::{Action, Clause, Partner, Trigger};
 use cybermesh_model::rows::{Cause, Held, Offer, Origin, PendingRule, RuleAction, RuleRow, keys};
 use cybermesh_model::score::SubjectRow;
 use cybermesh_model::subject::Subject;
-use cybermesh_model::view::ViewError;
+use cybermesh_model::view::{Result, ViewError};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::control::v1::RuleEnding;
 use cybermesh_proto::wire::{Blob, List};
@@ -25,7 +25,7 @@ struct Tally<'p> {
 }
 
 /// Brings the shared rules in line with the offers. `key` is that of the subject's row in the receiver.
-pub(crate) fn settle(ctx: &mut BlockContext<'_>, key: &[u8]) -> Result<(), ViewError> {
+pub(crate) fn settle(ctx: &mut BlockContext<'_>, key: &[u8]) -> Result<()> {
     let [receiver, kind, value] = keys::parts_of_score(key).ok_or(ViewError::Bound("a queued key"))?;
     let subject = Subject::parse(kind, value).ok_or(ViewError::Bound("a queued subject"))?;
     let lifted_ms = ctx.state.get::<SubjectRow>(key)?.map_or(0, |row| row.counts_from_ms);
@@ -81,7 +81,7 @@ fn offered_at(
     source: &str,
     receiver: &str,
     subject: &Subject,
-) -> Result<Option<u64>, ViewError> {
+) -> Result<Option<u64>> {
     let is_receiver = |name: &Partner| name.as_str() == receiver;
     if !ctx.in_force(source)?.receivers().any(is_receiver) {
         return Ok(None);
@@ -107,7 +107,7 @@ impl Tally<'_> {
     }
 
     /// Returns the rule for which the offers suffice, unless its time is over.
-    fn rule(&self, ctx: &BlockContext<'_>, subject: &Subject) -> Result<Option<RuleRow>, ViewError> {
+    fn rule(&self, ctx: &BlockContext<'_>, subject: &Subject) -> Result<Option<RuleRow>> {
         let trigger = self.clause.trigger.as_ref().ok_or(ViewError::Bound("a clause's count"))?;
         let run = self.run(trigger).unwrap_or_default();
         let (Some((first_ms, _)), Some((last_ms, _)), Some(for_ms)) =
@@ -134,6 +134,7 @@ impl Tally<'_> {
             payer: None,
             partners: List::new(partners).ok_or(ViewError::Bound("a rule's partners"))?,
         };
+
         let rule = RuleRow {
             subject: subject.clone(),
             origin: Origin::Shared,
@@ -154,12 +155,12 @@ impl Tally<'_> {
     }
 
     /// Stores the rule, as far as the receiver's limits allow.
-    fn ask(&self, ctx: &mut BlockContext<'_>, rule: RuleRow, was_blocked: bool) -> Result<(), ViewError> {
+    fn ask(&self, ctx: &mut BlockContext<'_>, rule: RuleRow, was_blocked: bool) -> Result<()> {
         let policy = self.running.policy();
-        let stands = ctx.state.get::<RuleRow>(&rule.key())?.is_some();
+        let stands = ctx.state.has::<RuleRow>(&rule.key())?;
         if !self.running.is_enabled() || self.clause.action == Action::Propose {
             // A replacement would get a new id, so a partner could keep an operator from approving.
-            if stands || ctx.state.get::<PendingRule>(&keys::pending(&rule))?.is_some() {
+            if stands || ctx.state.has::<PendingRule>(&keys::pending(&rule))? {
                 return Ok(());
             }
             let held = if self.running.is_enabled() { Held::Policy } else { Held::Shadow };

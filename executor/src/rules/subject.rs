@@ -5,7 +5,7 @@
 use cybermesh_model::rows::keys;
 use cybermesh_model::score::{ENTRIES_MAX, Entry, PublishedScore, SubjectRow, weight};
 use cybermesh_model::subject::Subject;
-use cybermesh_model::view::ViewError;
+use cybermesh_model::view::Result;
 use cybermesh_proto::message::pb::control::v1::Reputation;
 use smallvec::SmallVec;
 
@@ -15,7 +15,7 @@ use crate::context::{BlockContext, EventContext, outbound};
 use crate::registry;
 
 /// Loads a subject's row.
-pub(crate) fn place(ctx: &mut BlockContext<'_>, tenant: &str, subject: &Subject) -> Result<Place, ViewError> {
+pub(crate) fn place(ctx: &mut BlockContext<'_>, tenant: &str, subject: &Subject) -> Result<Place> {
     ctx.state.place::<SubjectRow>(&keys::inline_score(tenant, subject))
 }
 
@@ -39,11 +39,7 @@ pub(crate) fn change(ctx: &mut BlockContext<'_>, place: Place, change: impl FnOn
 
 /// Removes the entries of stolen keys, and returns the entry of any key of this owner, so
 /// that a renewed key does not agree with its predecessor.
-pub(crate) fn sift(
-    ctx: &mut BlockContext<'_>,
-    place: Place,
-    owner: &str,
-) -> Result<Option<Entry>, ViewError> {
+pub(crate) fn sift(ctx: &mut BlockContext<'_>, place: Place, owner: &str) -> Result<Option<Entry>> {
     let mut own = None;
     for entry in SmallVec::<[Entry; ENTRIES_MAX]>::from_slice(entries(ctx, place)) {
         let key = registry::row(ctx, &entry.kid)?;

@@ -7,14 +7,14 @@
 
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_model::score::{HALVINGS_MAX, SubjectRow};
-use cybermesh_model::view::ViewError;
+use cybermesh_model::view::Result;
 use cybermesh_proto::state_proof::scope_of;
 
 use crate::context::BlockContext;
 use crate::tree::{OldScore, TreeView};
 
 /// Deletes scores that existed before this block. Returns how many went because their tenant was above its limit.
-pub(crate) fn run(ctx: &mut BlockContext<'_>, store: &dyn TreeView) -> Result<u64, ViewError> {
+pub(crate) fn run(ctx: &mut BlockContext<'_>, store: &dyn TreeView) -> Result<u64> {
     let mut changed: Vec<(String, usize)> = Vec::new();
     ctx.state.subjects.for_each_changed(|key, _| {
         let scope = scope_of(key).unwrap_or_default();
@@ -23,17 +23,15 @@ pub(crate) fn run(ctx: &mut BlockContext<'_>, store: &dyn TreeView) -> Result<u6
             _ => changed.push((scope.into(), 1)),
         }
     });
+
     let lifetime_ms = ctx.parameters.half_life_ms.saturating_mul(HALVINGS_MAX);
     let mut evicted = 0_u64;
     for (scope, changed) in changed {
         let subtree = keys::subtree(Space::Subjects, scope.as_str());
         let before = store.tree().entry(&subtree).map_or(0, |entry| entry.rows);
         let mut scores = before.saturating_add_signed(ctx.state.subjects.growth(&subtree));
-        for score in store
-            .tree()
-            .oldest_scores(scope.as_str())
-            .take(changed.saturating_mul(ctx.protocol.scores_per_change))
-        {
+        let examined = changed.saturating_mul(ctx.protocol.scores_per_change);
+        for score in store.tree().oldest_scores(scope.as_str()).take(examined) {
             let is_expired = ctx.now_ms.saturating_sub(score.ages_from_ms) >= lifetime_ms;
             if !is_expired && scores <= ctx.parameters.scores_max {
                 break;
@@ -48,7 +46,7 @@ pub(crate) fn run(ctx: &mut BlockContext<'_>, store: &dyn TreeView) -> Result<u6
 }
 
 /// Deletes a score, unless this block has changed it. Returns whether the score was deleted.
-fn delete(ctx: &mut BlockContext<'_>, store: &dyn TreeView, score: OldScore<'_>) -> Result<bool, ViewError> {
+fn delete(ctx: &mut BlockContext<'_>, store: &dyn TreeView, score: OldScore<'_>) -> Result<bool> {
     let (key, value) = store.row(score.subtree, score.hash)?;
     if !ctx.state.subjects.load_unchanged(&key, value)? {
         return Ok(false);

@@ -4,7 +4,7 @@
 
 use cybermesh_model::protected::site_of;
 use cybermesh_model::rows::{Conduct, Held, Offer, ProducerId, RuleAction, keys};
-use cybermesh_model::view::ViewError;
+use cybermesh_model::view::Result;
 use cybermesh_proto::audit::{AnalystVerdict, AuditEntry};
 use cybermesh_proto::message::pb::control::v1::RuleEnding;
 use cybermesh_proto::{Code, Digest, ItemId};
@@ -52,6 +52,7 @@ fn judge(
         }
     }
     citing.retain(|found| found.rule.key_of_cited(event).is_some());
+
     let place = subject::place(ctx, analyst.tenant, input.subject)?;
     let entry = subject::entries(ctx, place).iter().find(|entry| entry.event == event).copied();
     let offer = ctx.state.get::<Offer>(&keys::offer(analyst.tenant, input.subject))?;
@@ -85,11 +86,7 @@ fn judge(
 }
 
 /// Ends a rule or pending rule that a clause should not have caused, and makes its subject's row forget the offence.
-pub(crate) fn take_back(
-    ctx: &mut BlockContext<'_>,
-    found: &Standing,
-    ending: RuleEnding,
-) -> Result<(), ViewError> {
+pub(crate) fn take_back(ctx: &mut BlockContext<'_>, found: &Standing, ending: RuleEnding) -> Result<()> {
     found.end(ctx, ending)?;
     let Standing { rule, held } = found;
     if held.is_none() && rule.action == RuleAction::Deny && rule.cause.is_some() {

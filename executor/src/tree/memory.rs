@@ -8,7 +8,7 @@ use std::ops::Bound::{Excluded, Included};
 use std::sync::Arc;
 
 use cybermesh_model::rows::Space;
-use cybermesh_model::view::{Row, View, ViewError, Writes};
+use cybermesh_model::view::{Result, Row, View, ViewError, Writes};
 use cybermesh_proto::state_proof::{key_hash, subtree_of};
 use cybermesh_proto::{Digest, Height};
 
@@ -47,7 +47,7 @@ impl MemoryStore {
         height: Height,
         rows: impl IntoIterator<Item = Row>,
         salt: impl Fn(&[u8]) -> Digest,
-    ) -> Result<Self, ViewError> {
+    ) -> Result<Self> {
         let rows: BTreeMap<_, _> = rows.into_iter().map(|(key, value)| (key, Some(value))).collect();
         let writes = Vec::from_iter(rows);
         let mut store = Self::default();
@@ -56,7 +56,7 @@ impl MemoryStore {
     }
 
     /// Stores the result of the next height.
-    pub fn apply(&mut self, height: Height, writes: &Writes, update: &TreeUpdate) -> Result<(), ViewError> {
+    pub fn apply(&mut self, height: Height, writes: &Writes, update: &TreeUpdate) -> Result<()> {
         let due = self.newest().map_or(Height::ZERO, Height::next);
         if height != due {
             return Err(ViewError::Fault(format!("expected height {due}, got height {height}")));
@@ -91,7 +91,7 @@ impl MemoryStore {
     }
 
     /// Returns a view of the rows after a stored height.
-    pub fn at(&self, height: Height) -> Result<HistoricalView<'_>, ViewError> {
+    pub fn at(&self, height: Height) -> Result<HistoricalView<'_>> {
         match self.inner.trees.get(&height) {
             Some(tree) => Ok(HistoricalView { inner: &self.inner, tree, height }),
             None if height < self.oldest() => Err(ViewError::Pruned { height, oldest: self.oldest() }),
@@ -100,7 +100,7 @@ impl MemoryStore {
     }
 
     /// Deletes all heights below `below`, which must be stored. The call visits every row.
-    pub fn prune(&mut self, below: Height) -> Result<(), ViewError> {
+    pub fn prune(&mut self, below: Height) -> Result<()> {
         self.at(below)?;
         let Inner { trees, rows, by_hash } = Arc::make_mut(&mut self.inner);
         *trees = trees.split_off(&below);
@@ -137,11 +137,11 @@ impl<'a> HistoricalView<'a> {
 }
 
 impl View for HistoricalView<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         Ok(self.inner.rows.get(key).and_then(|versions| self.value(versions)))
     }
 
-    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
+    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>> {
         // `BTreeMap::range` panics on a reversed range.
         let rows = self.inner.rows.range::<[u8], _>((Included(from), Excluded(below.max(from))));
         let mut ordered = rows.filter(|(key, _)| Space::of(key) != Some(Space::Subjects));
@@ -154,17 +154,17 @@ impl TreeView for HistoricalView<'_> {
         self.tree
     }
 
-    fn rows_from(&self, subtree: &[u8], from: Digest) -> Result<Scan<'_>, ViewError> {
+    fn rows_from(&self, subtree: &[u8], from: Digest) -> Result<Scan<'_>> {
         Ok(self.scan(subtree, from))
     }
 }
 
 impl View for MemoryStore {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         self.view().get(key)
     }
 
-    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
+    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>> {
         self.view().first(from, below)
     }
 }
@@ -174,7 +174,7 @@ impl TreeView for MemoryStore {
         &self.newest
     }
 
-    fn rows_from(&self, subtree: &[u8], from: Digest) -> Result<Scan<'_>, ViewError> {
+    fn rows_from(&self, subtree: &[u8], from: Digest) -> Result<Scan<'_>> {
         Ok(self.view().scan(subtree, from))
     }
 }

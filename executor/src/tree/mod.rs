@@ -6,7 +6,7 @@
 //! and which scores are oldest. Nothing of it survives a crash: [`Builder`] rebuilds it from the rows and the salts.
 
 pub mod memory;
-pub mod prove;
+mod prove;
 mod trie;
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_model::score::SubjectRow;
-use cybermesh_model::view::{Row, View, ViewError, Writes};
+use cybermesh_model::view::{Result, Row, View, ViewError, Writes};
 use cybermesh_proto::Digest;
 use cybermesh_proto::limits::{STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
 use cybermesh_proto::scope::tenant_of;
@@ -28,7 +28,7 @@ use trie::{Leaf, NEVER, Trie, Value};
 const BUILD_STEP: usize = 16 * 1024;
 
 /// Rows in ascending order of their hashed keys, read on demand. The caller stops at the first error.
-pub type Scan<'a> = Box<dyn Iterator<Item = Result<Row, ViewError>> + 'a>;
+pub type Scan<'a> = Box<dyn Iterator<Item = Result<Row>> + 'a>;
 
 /// The rows after one block, with their tree.
 pub trait TreeView: View {
@@ -36,10 +36,10 @@ pub trait TreeView: View {
     fn tree(&self) -> &Tree;
 
     /// The rows of a subtree whose hashed keys are at least `from`.
-    fn rows_from(&self, subtree: &[u8], from: Digest) -> Result<Scan<'_>, ViewError>;
+    fn rows_from(&self, subtree: &[u8], from: Digest) -> Result<Scan<'_>>;
 
     /// The row of a leaf of the tree.
-    fn row(&self, subtree: &[u8], hash: Digest) -> Result<Row, ViewError> {
+    fn row(&self, subtree: &[u8], hash: Digest) -> Result<Row> {
         self.rows_from(subtree, hash)?.next().ok_or_else(|| ViewError::differs(subtree))?
     }
 }
@@ -68,7 +68,7 @@ struct RowLeaf {
 }
 
 /// The tree after some writes.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct TreeUpdate {
     /// The new tree.
     pub tree: Tree,
@@ -151,7 +151,7 @@ impl Tree {
     /// Applies writes. `salt` returns the new salt for the id of each changed subtree.
     ///
     /// The call refuses unsorted or repeated keys, keys without a scope, oversized rows, and writes that change nothing.
-    pub fn update(&self, writes: &Writes, salt: impl Fn(&[u8]) -> Digest) -> Result<TreeUpdate, ViewError> {
+    pub fn update(&self, writes: &Writes, salt: impl Fn(&[u8]) -> Digest) -> Result<TreeUpdate> {
         self.update_on(1, writes, salt)
     }
 
@@ -161,13 +161,14 @@ impl Tree {
         threads: usize,
         writes: &Writes,
         salt: impl Fn(&[u8]) -> Digest,
-    ) -> Result<TreeUpdate, ViewError> {
-        if !writes.is_sorted_by(|(one, _), (next, _)| one < next) {
+    ) -> Result<TreeUpdate> {
+        if !writes.is_sorted_by(|(key, _), (next, _)| key < next) {
             return Err(ViewError::Fault("the keys of the writes are not strictly ascending".into()));
         }
+
         let mut key_hashes = Vec::with_capacity(writes.len());
         let mut changed = Vec::new();
-        for group in writes.chunk_by(|(one, _), (next, _)| subtree_of(one) == subtree_of(next)) {
+        for group in writes.chunk_by(|(key, _), (next, _)| subtree_of(key) == subtree_of(next)) {
             let id = group.first().and_then(|(key, _)| subtree_of(key));
             let id = id.ok_or_else(|| ViewError::Fault("the key of a write has no scope".into()))?;
             let before = self.subtree(id).map(|subtree| subtree.rows.clone()).unwrap_or_default();
@@ -177,12 +178,10 @@ impl Tree {
             let mut changes = changes.into_iter().collect::<Result<Vec<_>, _>>()?;
             key_hashes.extend(changes.iter().map(|(hash, _)| *hash));
             changes.sort_unstable_by_key(|(hash, _)| *hash);
-            changed.push(Subtree {
-                id: id.to_vec(),
-                salt: salt(id),
-                rows: before.update_at(0, &changes, threads),
-            });
+            let rows = before.update_at(0, &changes, threads);
+            changed.push(Subtree { id: id.to_vec(), salt: salt(id), rows });
         }
+
         let subtrees = changed.iter().map(|subtree| subtree.id.clone()).collect();
         Ok(TreeUpdate { tree: self.with_subtrees(changed), key_hashes, subtrees })
     }
@@ -196,6 +195,7 @@ impl Tree {
                 by_tenant.entry(key_hash(name.as_bytes())).or_insert_with(|| (name.into(), Vec::new()));
             changes.push((key_hash(&subtree.id), (subtree.rows.len > 0).then(|| Arc::new(subtree))));
         }
+
         let mut tenants = Vec::with_capacity(by_tenant.len());
         for (hash, (name, mut changes)) in by_tenant {
             changes.sort_unstable_by_key(|(hash, _)| *hash);
@@ -240,13 +240,14 @@ pub struct Builder {
 
 impl Builder {
     /// Adds the next row, and returns the hash of its key.
-    pub fn add(&mut self, key: &[u8], value: &[u8]) -> Result<Digest, ViewError> {
+    pub fn add(&mut self, key: &[u8], value: &[u8]) -> Result<Digest> {
         let id = subtree_of(key).ok_or_else(|| ViewError::Fault("the key of a row has no scope".into()))?;
         let hash = key_hash(key);
         let last = self.subtrees.last().map(|subtree| subtree.id.as_slice());
         if (last, self.last) >= (Some(id), Some(hash)) {
             return Err(ViewError::Fault("the rows of a new tree are not strictly ascending".into()));
         }
+
         if last != Some(id) {
             self.flush();
             self.subtrees.push(Subtree { id: id.to_vec(), salt: Digest::ZERO, rows: Trie::default() });
@@ -282,11 +283,7 @@ impl Subtree {
 }
 
 /// Returns the change of a subtree that a write causes.
-fn change_of(
-    before: &Trie<RowLeaf>,
-    key: &[u8],
-    value: Option<&[u8]>,
-) -> Result<Leaf<Option<RowLeaf>>, ViewError> {
+fn change_of(before: &Trie<RowLeaf>, key: &[u8], value: Option<&[u8]>) -> Result<Leaf<Option<RowLeaf>>> {
     let hash = key_hash(key);
     let leaf = value.map(|value| RowLeaf::of(key, value)).transpose()?;
     if before.get(&hash).map(|old| old.value) == leaf.map(|new| new.value) {
@@ -296,7 +293,7 @@ fn change_of(
 }
 
 impl RowLeaf {
-    fn of(key: &[u8], value: &[u8]) -> Result<Self, ViewError> {
+    fn of(key: &[u8], value: &[u8]) -> Result<Self> {
         if key.len() > STATE_KEY_BYTES_MAX || value.len() > STATE_VALUE_BYTES_MAX {
             return Err(ViewError::Fault(format!("a row with a key of {} bytes is too large", key.len())));
         }

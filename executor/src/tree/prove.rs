@@ -2,20 +2,19 @@
 //!
 //! Every row is compared with its leaf first, so a damaged store never yields a false proof.
 
-use cybermesh_model::view::{Row, ViewError};
+use cybermesh_model::view::{Result, Row, ViewError};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::snapshot::{PART_BYTES, PART_ROWS_MAX, PartRequest, SnapshotPart};
 use cybermesh_proto::state_proof::{
     EntryProof, Siblings, StateKey, StateLeaf, StateProof, StateValue, key_hash, scope_of, subtree_of,
     value_hash,
 };
-use cybermesh_proto::state_range::{Span, StateRange};
+use cybermesh_proto::state_range::StateRange;
 use cybermesh_proto::wire::{Blob, List};
 use cybermesh_proto::{Digest, Height};
 
-use super::Tree;
-use super::trie::{RangeProof, Trie, Value};
-use crate::tree::TreeView;
+use super::trie::{Trie, Value};
+use super::{Tree, TreeView};
 
 /// Proves the entry of a subtree, or that the subtree is empty. The result is `None` for an unknown tenant.
 #[must_use]
@@ -28,11 +27,13 @@ pub fn prove_entry(tree: &Tree, subtree: &[u8]) -> Option<EntryProof> {
 
 /// Proves the value or the absence of a key in the state after `height`. The result is `None` for an invalid key or
 /// an unknown tenant.
-pub fn prove(state: &dyn TreeView, height: Height, key: &[u8]) -> Result<Option<StateProof>, ViewError> {
+pub fn prove(state: &dyn TreeView, height: Height, key: &[u8]) -> Result<Option<StateProof>> {
     let tree = state.tree();
-    let (Some(id), Some(name)) = (subtree_of(key), StateKey::new(key.to_vec())) else { return Ok(None) };
+    let Some(id) = subtree_of(key) else { return Ok(None) };
+    let Some(name) = StateKey::new(key.to_vec()) else { return Ok(None) };
     let Some(subtree) = prove_entry(tree, id) else { return Ok(None) };
     let (neighbour, siblings) = tree.subtree(id).map(|found| path(&found.rows, key)).unwrap_or_default();
+
     let value = state.get(key)?;
     if value.as_deref().map(value_hash) != tree.value_hash(id, &key_hash(key)) {
         return Err(ViewError::differs(id));
@@ -61,7 +62,7 @@ fn path<V: Value>(trie: &Trie<V>, key: &[u8]) -> (Option<StateLeaf>, Siblings) {
 /// state after the height of the request.
 ///
 /// The proven range ends at the last leaf if a limit is reached, and otherwise at the end of the request.
-pub fn part(state: &dyn TreeView, request: &PartRequest) -> Result<Option<SnapshotPart>, ViewError> {
+pub fn part(state: &dyn TreeView, request: &PartRequest) -> Result<Option<SnapshotPart>> {
     let tree = state.tree();
     let name = request.tree.as_slice();
     if name.is_empty() {
@@ -69,6 +70,7 @@ pub fn part(state: &dyn TreeView, request: &PartRequest) -> Result<Option<Snapsh
             Ok((tenant.name.clone().into_bytes(), tenant.subtrees.hash.as_bytes().to_vec()))
         });
     }
+
     if let Some(subtree) = tree.subtree(name) {
         let mut rows = state.rows_from(name, request.from)?;
         return part_of(&subtree.rows, request, |hash, leaf| match rows.next().transpose()? {
@@ -78,6 +80,7 @@ pub fn part(state: &dyn TreeView, request: &PartRequest) -> Result<Option<Snapsh
             _ => Err(ViewError::differs(name)),
         });
     }
+
     match str::from_utf8(name).ok().and_then(|name| tree.tenant(name)) {
         Some(tenant) => {
             part_of(&tenant.subtrees, request, |_, found| Ok((found.id.clone(), found.entry().to_bytes())))
@@ -90,8 +93,8 @@ pub fn part(state: &dyn TreeView, request: &PartRequest) -> Result<Option<Snapsh
 fn part_of<V: Value>(
     trie: &Trie<V>,
     request: &PartRequest,
-    mut read: impl FnMut(&Digest, &V) -> Result<Row, ViewError>,
-) -> Result<Option<SnapshotPart>, ViewError> {
+    mut read: impl FnMut(&Digest, &V) -> Result<Row>,
+) -> Result<Option<SnapshotPart>> {
     let PartRequest { height, from, mut to, .. } = *request;
     let mut hashes = Vec::new();
     let mut rows = Vec::new();
@@ -108,14 +111,15 @@ fn part_of<V: Value>(
         hashes.push(*hash);
         rows.push(row);
     }
+
     let prove_to = |to| {
-        let mut proof = RangeProof::default();
-        trie.prove_range(Span::ALL, &from, &to, &mut proof);
+        let proof = trie.prove_range(&from, &to);
         let shape = Blob::new(proof.shape)?;
         let leaves = List::new(proof.leaves)?;
         let outside = List::new(proof.outside)?;
         Some(StateRange { version: StateRange::VERSION, height, from, to, shape, leaves, outside })
     };
+
     let mut range = prove_to(to);
     if range.is_none() {
         // A producer can choose subjects whose hashes share long prefixes, which need a large shape. The part keeps as

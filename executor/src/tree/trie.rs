@@ -143,6 +143,7 @@ impl<V: Value> Trie<V> {
             let half = |leaves| Half::new(split(leaves, depth.saturating_add(1)).map(quarter));
             return Self::inner(split(leaves, depth).map(half));
         }
+
         Self {
             hash: bucket_hash(leaves, depth),
             len: leaves.len() as u64,
@@ -154,7 +155,7 @@ impl<V: Value> Trie<V> {
     fn inner(halves: [Half<V>; 2]) -> Self {
         let [left, right] = &halves;
         Self {
-            hash: parent_hash((left.hash, left.len()), (right.hash, right.len())),
+            hash: parent_hash(left.hash, left.len(), right.hash, right.len()),
             len: left.len().saturating_add(right.len()),
             stamp: quarters(&halves).iter().map(|quarter| quarter.stamp).fold(NEVER, u64::min),
             node: Node::Inner(Arc::new(halves)),
@@ -170,6 +171,7 @@ impl<V: Value> Trie<V> {
             later.extend(quarters(halves).into_iter().skip(quarter_of(&from, depth)).rev());
             depth = depth.saturating_add(2);
         }
+
         let buckets = std::iter::from_fn(move || {
             loop {
                 match &later.pop()?.node {
@@ -187,6 +189,7 @@ impl<V: Value> Trie<V> {
             Branch(&'a Trie<V>, Span),
             Leaf(&'a Leaf<V>),
         }
+
         // Open branches are disjoint, so their lowest keys order them as their leaves would.
         let mut open = BTreeMap::from([(Reverse((self.stamp, Digest::ZERO)), Open::Branch(self, Span::ALL))]);
         std::iter::from_fn(move || {
@@ -227,16 +230,18 @@ impl<V: Value> Trie<V> {
         (branch.only_leaf(), siblings)
     }
 
-    /// Appends the proof of the leaves with `from <= key <= to`. `span` is the span of this branch.
-    pub(super) fn prove_range(&self, span: Span, from: &Digest, to: &Digest, proof: &mut RangeProof) {
-        Branch::Trie(self).prove_range(span, from, to, proof);
+    /// Returns the proof of the leaves with `from <= key <= to`.
+    pub(super) fn prove_range(&self, from: &Digest, to: &Digest) -> RangeProof {
+        let mut proof = RangeProof::default();
+        Branch::Trie(self).prove_range(Span::ALL, from, to, &mut proof);
+        proof
     }
 }
 
 impl<V: Value> Half<V> {
     fn new(quarters: [Trie<V>; 2]) -> Self {
         let [left, right] = &quarters;
-        Self { hash: parent_hash((left.hash, left.len), (right.hash, right.len)), quarters }
+        Self { hash: parent_hash(left.hash, left.len, right.hash, right.len), quarters }
     }
 
     const fn len(&self) -> u64 {
@@ -313,7 +318,7 @@ impl<V: Value> Branch<'_, V> {
 }
 
 /// Returns the hash of a branch from the hash and the number of leaves of each half.
-fn parent_hash((left, left_len): (Digest, u64), (right, right_len): (Digest, u64)) -> Digest {
+fn parent_hash(left: Digest, left_len: u64, right: Digest, right_len: u64) -> Digest {
     // A single leaf has the same hash at any depth.
     match (left_len, right_len) {
         (0 | 1, 0) => left,
@@ -324,7 +329,8 @@ fn parent_hash((left, left_len): (Digest, u64), (right, right_len): (Digest, u64
 
 /// Returns the children of an inner node, ascending.
 const fn quarters<V>([left, right]: &[Half<V>; 2]) -> [&Trie<V>; 4] {
-    let ([first, second], [third, fourth]) = (&left.quarters, &right.quarters);
+    let [first, second] = &left.quarters;
+    let [third, fourth] = &right.quarters;
     [first, second, third, fourth]
 }
 

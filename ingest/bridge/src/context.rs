@@ -38,12 +38,8 @@ pub(crate) struct Bridge<'a> {
 impl Bridge<'_> {
     /// Returns the name of a group. The name has the chain's hash, so a new chain inherits no offsets.
     pub(crate) fn group(&self, direction: Direction) -> String {
-        format!(
-            "{}.{}.{:.8}",
-            self.settings.group,
-            direction.name(),
-            self.nodes.cluster().chain.0.to_string()
-        )
+        let chain = self.nodes.cluster().chain.0.to_string();
+        format!("{}.{}.{chain:.8}", self.settings.group, direction.name())
     }
 }
 
@@ -52,8 +48,8 @@ impl Bridge<'_> {
 pub(crate) enum Interruption {
     #[error(transparent)]
     Kafka(#[from] KafkaError),
-    #[error("{0}")]
-    Thread(Failure),
+    #[error(transparent)]
+    Thread(#[from] Failure),
     #[error("{}", .0.join("; "))]
     Topics(Vec<String>),
     #[error("a topic or the group's offsets were deleted; the group begins there at the oldest record")]
@@ -62,12 +58,6 @@ pub(crate) enum Interruption {
         "this bridge cannot write control.*, and lets the group choose again; see the line `sink_unavailable`"
     )]
     CannotWrite,
-}
-
-impl From<Failure> for Interruption {
-    fn from(failure: Failure) -> Self {
-        Self::Thread(failure)
-    }
 }
 
 #[allow(clippy::disallowed_methods, reason = "periodic checks need a sleep")]

@@ -80,11 +80,8 @@ struct Letter {
 
 impl Letter {
     fn new(place: Place, record: &Record, refusal: &Refusal) -> Self {
-        Self {
-            record: dead_letter(&place.0.topic, place.0.partition, record, refusal),
-            code: refusal.code,
-            place,
-        }
+        let record = dead_letter(&place.0.topic, place.0.partition, record, refusal);
+        Self { place, code: refusal.code, record }
     }
 }
 
@@ -129,12 +126,8 @@ impl<'a> Assignment<'a> {
         match producers_bundle(&record) {
             Ok(bundle) => {
                 if self.backlog.open(&place, record.memory_size()) {
-                    self.queue(Job {
-                        place: place.clone(),
-                        record,
-                        bundle: Arc::new(bundle),
-                        backoff: Backoff::default(),
-                    });
+                    let bundle = Arc::new(bundle);
+                    self.queue(Job { place: place.clone(), record, bundle, backoff: Backoff::default() });
                 }
             }
             Err(refusal) => {
@@ -144,6 +137,7 @@ impl<'a> Assignment<'a> {
                 }
             }
         }
+
         self.publish(&place.0);
     }
 
@@ -186,9 +180,9 @@ impl<'a> Assignment<'a> {
         let mut conflict = None;
         for (signed, number) in job.bundle.events().iter().zip(numbers) {
             match number {
-                Number::Own { .. } => self.bridge.metrics.events.inc(),
+                Number::Own { .. } => self.bridge.metrics.values.events.inc(),
                 Number::Old => {
-                    self.bridge.metrics.old_events.inc();
+                    self.bridge.metrics.values.old_events.inc();
                     self.old = Some(job.place.clone());
                 }
                 Number::Taken | Number::Unused => conflict = conflict.or(Some(signed.event())),
@@ -215,7 +209,7 @@ impl<'a> Assignment<'a> {
                 }
                 failed.push(letter);
             } else {
-                self.bridge.metrics.dead_letters.with_label_values(&[topic, letter.code.name()]).inc();
+                self.bridge.metrics.values.dead_letters.with_label_values(&[topic, letter.code.name()]).inc();
                 self.finish(&letter.place);
             }
         }
@@ -279,7 +273,7 @@ impl<'a> Assignment<'a> {
     }
 
     fn report(&mut self, ends: &BTreeMap<TopicPartition, u64>) {
-        let metrics = self.bridge.metrics;
+        let metrics = &self.bridge.metrics.values;
         for (tp, end) in ends {
             let Some(offset) = self.backlog.offset(tp) else { continue };
             let labels = [&tp.topic, &tp.partition.to_string()];

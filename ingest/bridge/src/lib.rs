@@ -19,6 +19,7 @@
 
 mod backlog;
 mod context;
+pub mod dlq;
 mod inbound;
 mod member;
 mod metrics;
@@ -27,5 +28,6 @@ pub mod serve;
 mod topics;
 
 pub use context::Settings;
+pub use outbound::resend_control;
 pub use serve::serve;
 pub use topics::{inbound_topics, outbound_topics};

@@ -56,16 +56,9 @@ impl Member {
     ) -> Result<Self, Interruption> {
         // Any writer could stop a reader of committed records with an open transaction.
         let group = Group::join(&bridge.settings.connection, &bridge.group(direction), topics, false)?;
-        let (sender, events) = mpsc::channel(EVENTS_MAX);
+        let (events, receiver) = mpsc::channel(EVENTS_MAX);
         let metrics = Arc::clone(bridge.metrics);
-        let mut driver = Driver {
-            group,
-            direction,
-            metrics: Arc::clone(&metrics),
-            events: sender,
-            held: None,
-            unopened: None,
-        };
+        let mut driver = Driver { group, direction, metrics, events, held: None, unopened: None };
 
         let is_member = bridge.members.clone();
         tokio::task::spawn_blocking(move || {
@@ -74,7 +67,7 @@ impl Member {
             }
             drop((driver, is_member));
         });
-        Ok(Self { events, direction, metrics })
+        Ok(Self { events: receiver, direction, metrics: Arc::clone(bridge.metrics) })
     }
 
     /// Waits for the next event. The caller may cancel the wait.
@@ -169,10 +162,8 @@ impl Driver {
             let (low, high) = self.group.served_watermarks(tp).unwrap_or_default();
             if high > 0 {
                 let cause = if self.direction == Direction::In { "no_offset" } else { "no_position" };
-                self.metrics.reset(
-                    cause,
-                    &format!("the group has no offset in {tp}, and begins with the oldest data"),
-                );
+                let note = format!("the group has no offset in {tp}, and begins with the oldest data");
+                self.metrics.reset(cause, &note);
             }
             new.insert(tp.clone(), Committed { offset: low, ..Committed::default() });
         }
@@ -192,10 +183,8 @@ impl Driver {
             let Some((low, high)) = self.group.served_watermarks(tp) else { continue };
             if !(low..=high).contains(offset) {
                 let cause = if *offset < low { "expired" } else { "recreated" };
-                self.metrics.reset(
-                    cause,
-                    &format!("{tp} no longer has offset {offset}; the group continues at {low}"),
-                );
+                let note = format!("{tp} no longer has offset {offset}; the group continues at {low}");
+                self.metrics.reset(cause, &note);
                 *offset = low;
             }
         }

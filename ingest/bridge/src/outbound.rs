@@ -6,10 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use cybermesh_client::{Backoff, Cluster, Detail, HeightSource, Source as _, SourceError};
+use cybermesh_client::{
+    Backoff, Cluster, Detail, HeightSource, Nodes, PATIENCE, ReadHeights as _, SourceError,
+};
 use cybermesh_forward::sinks::control::{COMMITS, CONTROL, ControlSink, position_in};
-use cybermesh_forward::{Begin, Position, ReadAhead, SinkFiles, SinkMetrics, Task, TaskOptions, Timing};
-use cybermesh_kafka::{Committed, TopicPartition};
+use cybermesh_forward::{Begin, ReadAhead, SinkFiles, SinkMetrics, SinkPosition, Task, TaskOptions, Timing};
+use cybermesh_kafka::{Committed, Connection, TopicPartition};
+use cybermesh_proto::Height;
+use cybermesh_service::Failure;
 use cybermesh_service::time::now_ms;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -25,6 +29,28 @@ const RESTART_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A writer leaves the group after 15 s of failures, so that another member gets its chance.
 const FAILING_MAX: Duration = Duration::from_secs(15);
+
+/// Writes kept records to these topics again, or to all of `control.*`. Returns the first and the last height.
+pub async fn resend_control(
+    cluster: Cluster,
+    connection: Connection,
+    from: Option<Height>,
+    topics: Vec<String>,
+    on_progress: fn(SinkPosition),
+) -> Result<[Height; 2], Failure> {
+    let known = crate::topics::outbound_topics(cluster.client().await?.light_client().genesis());
+    let known = Vec::from_iter(known.into_iter().map(|spec| spec.name));
+    if let Some(unknown) = topics.iter().find(|name| !known.contains(name)) {
+        let remedy = format!("use one of: {}", known.join(", "));
+        return Err(Failure::usage(format!("the chain has no topic {unknown}"), remedy));
+    }
+
+    let nodes = Arc::new(Nodes::new(cluster, PATIENCE));
+    let report = move |place: &Committed| position_in(place).into_iter().for_each(on_progress);
+    let sink = ControlSink::new(connection, nodes, Committed::default(), report);
+    let remedy = "remove the cause and run the command again; repeats do no harm";
+    Box::pin(sink.resend(from, topics)).await.map_err(|error| Failure::unhealthy(error.to_string(), remedy))
+}
 
 /// Writes or stands by as a member of the outbound group.
 pub(crate) async fn run(bridge: &Bridge<'_>) -> Result<Infallible, Interruption> {
@@ -46,10 +72,10 @@ pub(crate) async fn run(bridge: &Bridge<'_>) -> Result<Infallible, Interruption>
 /// Waits for a period with failures and without progress. The cause may be this bridge's own rights or network.
 async fn keeps_failing(sink: &SinkMetrics) {
     loop {
-        let (failures_before, height_before) = sink.failures_and_height();
+        let failures = sink.values.failures.get();
+        let height = sink.values.height.get();
         pause(FAILING_MAX).await;
-        let (failures, height) = sink.failures_and_height();
-        if failures > failures_before && height == height_before {
+        if sink.values.failures.get() > failures && sink.values.height.get() == height {
             return;
         }
     }
@@ -61,7 +87,7 @@ async fn write(bridge: &Bridge<'_>, progress: Option<watch::Sender<Progress>>) -
     let place = || progress.borrow().places.get(&lease).cloned();
 
     while let Some(place) = place() {
-        bridge.metrics.writer.set(1);
+        bridge.metrics.values.writer.set(1);
         let progress = progress.clone();
         let lease = lease.clone();
         let accept_gap = Arc::clone(&bridge.settings.accept_gap);
@@ -71,12 +97,8 @@ async fn write(bridge: &Bridge<'_>, progress: Option<watch::Sender<Progress>>) -
         };
 
         let place = checked(bridge, place).await;
-        let sink = ControlSink::new(
-            bridge.settings.connection.clone(),
-            Arc::clone(&bridge.nodes),
-            place,
-            on_progress,
-        );
+        let connection = bridge.settings.connection.clone();
+        let sink = ControlSink::new(connection, Arc::clone(&bridge.nodes), place, on_progress);
         let source = ReadAhead::new(HeightSource::new(CONTROL, &bridge.nodes.preferred(), Detail::Commits));
         Task::new(source, sink, options(bridge)).run(pending()).await;
         pause(RESTART_INTERVAL).await;
@@ -120,7 +142,7 @@ async fn checked(bridge: &Bridge<'_>, mut place: Committed) -> Committed {
     place
 }
 
-async fn is_certified(cluster: &Cluster, position: Position) -> bool {
+async fn is_certified(cluster: &Cluster, position: SinkPosition) -> bool {
     let read_at_ms = now_ms();
     let mut source = HeightSource::new(CONTROL, cluster, Detail::Records);
     let mut backoff = Backoff::default();
@@ -128,7 +150,7 @@ async fn is_certified(cluster: &Cluster, position: Position) -> bool {
     loop {
         match timeout(POSITION_TIMEOUT, source.read(position.height)).await {
             Ok(Ok(heights)) => {
-                return heights.first().is_some_and(|first| Position::after(&first.decision) == position);
+                return heights.first().is_some_and(|first| SinkPosition::after(&first.decision) == position);
             }
             // The sink reports the gap.
             Ok(Err(SourceError::Pruned { .. })) => return true,

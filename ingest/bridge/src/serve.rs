@@ -8,7 +8,7 @@ use cybermesh_client::{Backoff, Client, ClientError, Cluster, Nodes};
 use cybermesh_kafka::TopicSpec;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_service::metrics::start_alone;
-use cybermesh_service::process::{VERSION, shutdown_signal};
+use cybermesh_service::process::{VERSION, build_runtime, shutdown_signal};
 use cybermesh_service::{Failure, traces};
 use prometheus::Registry;
 use tokio::sync::mpsc;
@@ -31,14 +31,10 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// credentials and addresses need no restart.
 pub fn serve(settings: &Settings, find: impl Fn() -> Result<Cluster, Failure>) -> Result<(), Failure> {
     // Kafka's clients and the checks of heights have their own threads, and a second worker would mostly wake in vain.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime =
-        runtime.map_err(|error| Failure::file("cannot start the async runtime".as_ref(), &error))?;
+    let runtime = build_runtime(&mut tokio::runtime::Builder::new_current_thread())?;
 
     let registry = Registry::new();
-    let unregistered =
-        |error| Failure::usage(format!("cannot register the metrics: {error}"), "report this as a bug");
-    let metrics = &Arc::new(Metrics::register(&registry).map_err(unregistered)?);
+    let metrics = &Arc::new(Metrics::new(&registry));
     traces::start(&[("service.name", "cybermesh-bridge")], &registry)?;
     let address = settings.metrics.map(|address| start_alone(address, &runtime, registry)).transpose()?;
 
@@ -76,6 +72,7 @@ async fn while_connected(bridge: &Bridge<'_>) {
             pause(CONTACT_INTERVAL).await;
         }
     };
+
     let work = async {
         bridge.nodes.reach_enough().await;
         let genesis = bridge.nodes.ask(genesis_if_allowed).await;

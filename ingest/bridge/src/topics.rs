@@ -64,7 +64,7 @@ pub(crate) struct TopicCheck {
 impl TopicCheck {
     pub(crate) fn new(bridge: &Bridge<'_>, direction: Direction, specs: Vec<TopicSpec>) -> Self {
         let connection = bridge.settings.connection.clone();
-        let problems = bridge.metrics.topic_problems.with_label_values(&[direction.name()]);
+        let problems = bridge.metrics.values.topic_problems.with_label_values(&[direction.name()]);
         Self { connection, specs: specs.into(), problems, warned: BTreeSet::new(), was_safe: false }
     }
 

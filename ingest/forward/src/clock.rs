@@ -3,7 +3,7 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 
-use crate::sink::SinkError;
+use crate::sink::{SinkResult, unavailable};
 
 /// The pauses and time limits of one sink.
 #[derive(Clone, Copy, Debug)]
@@ -38,12 +38,9 @@ impl Timing {
     }
 
     /// Limits the duration of a call of the sink.
-    pub(crate) async fn limit<T>(
-        self,
-        call: impl Future<Output = Result<T, SinkError>>,
-    ) -> Result<T, SinkError> {
+    pub(crate) async fn limit<T>(self, call: impl Future<Output = SinkResult<T>>) -> SinkResult<T> {
         tokio::time::timeout(self.call_max, call).await.unwrap_or_else(|_| {
-            Err(SinkError::Unavailable(format!("the system did not answer within {:?}", self.call_max)))
+            Err(unavailable(format!("the system did not answer within {:?}", self.call_max)))
         })
     }
 }

@@ -54,6 +54,7 @@ impl Decryptor {
         if self.reader.as_ref().is_some_and(|reader| *reader != addressed) {
             return Ok(Payload::Unchanged);
         }
+
         let mut secret = None;
         if !encryption.person.is_empty() && self.persons.is_some() {
             let Some(person) = names.person(&event.tenant, &encryption.person)? else {
@@ -61,6 +62,7 @@ impl Decryptor {
             };
             secret = Some(&person.secret);
         }
+
         let Some(keys) = &self.keys else { return Ok(Payload::Unchanged) };
         Ok(match keys.decrypt(event, secret) {
             Ok(clear) => Payload::Clear(clear),
@@ -80,11 +82,11 @@ impl Decryptor {
         names: &mut Names<'_>,
     ) -> Result<Option<Refusal>, Failure> {
         let scope = TENANTS.iter().find_map(|pointer| record.pointer(pointer)?.as_str());
-        if let Some(tenant) =
-            scope.filter(|_| self.persons.is_some()).map(|scope| tenant_of(scope).to_owned())
-        {
+        if let Some(scope) = scope.filter(|_| self.persons.is_some()) {
+            let tenant = tenant_of(scope).to_owned();
             names.restore(&tenant, record)?;
         }
+
         let (Some(event), Some(Value::Object(shown))) = (encrypted, record.get_mut("event")) else {
             return Ok(None);
         };
@@ -94,6 +96,7 @@ impl Decryptor {
             Payload::Clear(clear) => ("decrypted", clear),
             Payload::Erased => ("erased", Vec::new()),
         };
+
         shown.insert(mark.into(), true.into());
         shown.insert("encrypted".into(), false.into());
         shown.remove("encryption");

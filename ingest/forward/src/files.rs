@@ -9,11 +9,12 @@
 //! | `NAME.lock` | locked by the process that moves `NAME.position` |
 //! | `NAME.write.lock` | locked during each change of `NAME.begin` and `NAME.skip` |
 
-use std::fs::{File, OpenOptions, TryLockError};
-use std::io::{self};
+use std::fs::{File, OpenOptions};
+use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
+use cybermesh_service::Failure;
 use cybermesh_service::dead_file::DeadFile;
 
 /// The files of one sink.
@@ -42,23 +43,20 @@ impl SinkFiles {
         DeadFile::new(self.path("dead"))
     }
 
-    /// Locks `NAME.extension` until the result is dropped, or fails if another process has the lock.
-    pub fn try_lock(&self, extension: &str) -> Result<File, TryLockError> {
-        let file = self.open(extension).map_err(TryLockError::Error)?;
-        file.try_lock()?;
+    /// Locks the position until the result is dropped, or fails if another process has the lock.
+    pub(crate) fn lock_position(&self) -> Result<File, Failure> {
+        let path = self.path("lock");
+        let file = open(&path).map_err(|error| Failure::file(&path, &error))?;
+        let remedy = "stop the other forwarder; only sinks for Redis and PostgreSQL may run twice";
+        file.try_lock().map_err(|error| Failure::lock(&path, &error, remedy))?;
         Ok(file)
     }
 
     /// Waits for the lock that guards changes. The lock has its own file, because a change replaces the others.
     pub(crate) fn lock_for_writing(&self) -> io::Result<File> {
-        let file = self.open("write.lock")?;
+        let file = open(&self.path("write.lock"))?;
         file.lock()?;
         Ok(file)
-    }
-
-    /// Opens `NAME.extension` for appending.
-    pub(crate) fn open(&self, extension: &str) -> io::Result<File> {
-        open(&self.path(extension))
     }
 }
 

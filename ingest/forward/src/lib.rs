@@ -1,7 +1,7 @@
 //! Delivers the decided records of a chain to other systems, after verifying that they are genuine and complete.
 //!
 //! ```text
-//!   node ─▶ Source ─▶ ProvenHeight ─▶ Route (filter, destination, envelope) ─▶ Batch ─▶ Sink
+//!   node ─▶ ReadHeights ─▶ ProvenHeight ─▶ Route (filter, destination, envelope) ─▶ Batch ─▶ Sink
 //! ```
 //!
 //! Each sink is one task with its own stream from a node and its own position, so a dead sink delays no other.
@@ -43,12 +43,12 @@ mod traces;
 pub use clock::Timing;
 pub use decrypt::Decryptor;
 pub use files::SinkFiles;
-pub use metrics::SinkMetrics;
+pub use metrics::{SinkMetrics, SinkValues};
 pub use read_ahead::ReadAhead;
-pub use retry::{ResendError, resend_record, retry_dead_letters};
+pub use retry::{resend_record, retry_dead_letters};
 pub use route::{Format, Route, Routed, Selection};
 pub use serve::Forwarder;
 pub use settings::{Begin, EnvelopeSetting, SinkSettings, parse_settings};
-pub use sink::{Batch, Cause, Position, Record, RecordId, Rejection, Sink, SinkError};
+pub use sink::{Batch, Cause, Record, RecordId, Rejection, Sink, SinkError, SinkPosition, SinkResult};
 pub use skip::skip_records;
 pub use task::{Task, TaskOptions};

@@ -4,62 +4,52 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use cybermesh_service::metrics::added;
 use cybermesh_service::time::now_ms;
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
-use prometheus::{Gauge, IntCounter, IntGauge, Opts, Registry};
+use prometheus::{Gauge, Opts, Registry};
 
 /// The value of [`Delay::since_ms`] while the sink is up to date.
 const UP_TO_DATE: u64 = u64::MAX;
 
+cybermesh_metrics::metrics! {
+    /// The counters and gauges that a sink's task sets.
+    pub struct SinkValues("cybermesh_forward_") {
+        height: IntGauge = "height", "The newest height that is delivered completely.";
+        records: IntCounter = "records_total", "Records that the system accepted.";
+        dead_letters: IntCounter = "dead_letters_total",
+            "Records that the system refused or that do not fit the envelope.";
+        failures: IntCounter = "failures_total", "Attempts that failed and are repeated.";
+        ready: IntGauge = "ready", "1 if the newest attempt to deliver has succeeded.";
+        stopped: IntGauge = "stopped", "1 if the sink has stopped and needs an operator.";
+    }
+}
+
 /// The metrics of one sink. Clones share their values.
 #[derive(Clone)]
 pub struct SinkMetrics {
-    pub(crate) height: IntGauge,
+    /// The counters and gauges.
+    pub values: SinkValues,
     pub(crate) delay: Delay,
-    pub(crate) records: IntCounter,
-    pub(crate) dead_letters: IntCounter,
-    pub(crate) failures: IntCounter,
-    pub(crate) stopped: IntGauge,
-    pub(crate) ready: IntGauge,
 }
 
 impl SinkMetrics {
-    /// Returns the number of failed attempts, and the delivered height.
-    #[must_use]
-    pub fn failures_and_height(&self) -> (u64, i64) {
-        (self.failures.get(), self.height.get())
-    }
-
     /// Notes whether another process is known to deliver in this one's place. Otherwise the delay counts.
     pub fn set_standing_by(&self, is_standing_by: bool) {
-        self.ready.set(is_standing_by.into());
-        self.stopped.set(0);
+        self.values.ready.set(is_standing_by.into());
+        self.values.stopped.set(0);
         if is_standing_by { self.delay.clear() } else { self.delay.start() }
     }
 
     /// Registers the metrics with the label `sink`.
-    pub fn register(registry: &Registry, sink: &str) -> prometheus::Result<Self> {
-        let opts = |name: &str, help: &str| {
-            Opts::new(format!("cybermesh_forward_{name}"), help).const_label("sink", sink)
-        };
-        let gauge = |name, help| added(registry, IntGauge::with_opts(opts(name, help))?);
-        let counter = |name, help| added(registry, IntCounter::with_opts(opts(name, help))?);
-        let delay = opts("delay_seconds", "Age of the oldest undelivered height, or duration of the outage.");
-        let delay = Delay { gauge: Gauge::with_opts(delay)?, since_ms: Arc::new(AtomicU64::new(now_ms())) };
-        Ok(Self {
-            height: gauge("height", "The newest height that is delivered completely.")?,
-            delay: added(registry, delay)?,
-            records: counter("records_total", "Records that the system accepted.")?,
-            dead_letters: counter(
-                "dead_letters_total",
-                "Records that the system refused or that do not fit the envelope.",
-            )?,
-            failures: counter("failures_total", "Attempts that failed and are repeated.")?,
-            ready: gauge("ready", "1 if the newest attempt to deliver has succeeded.")?,
-            stopped: gauge("stopped", "1 if the sink has stopped and needs an operator.")?,
-        })
+    pub fn new(registry: &Registry, sink: &str) -> Self {
+        let help = "Age of the oldest undelivered height, or duration of the outage.";
+        let options = Opts::new("cybermesh_forward_delay_seconds", help).const_label("sink", sink);
+        let values = SinkValues::labelled(registry, &options.const_labels);
+
+        let since_ms = Arc::new(AtomicU64::new(now_ms()));
+        let delay = Gauge::with_opts(options).map(|gauge| Delay { gauge, since_ms });
+        Self { values, delay: cybermesh_metrics::register(registry, delay) }
     }
 }
 
@@ -116,8 +106,8 @@ mod tests {
     #[test]
     fn each_sink_exports_every_metric_that_the_alerts_use() {
         let registry = Registry::new();
-        SinkMetrics::register(&registry, "a").unwrap().delay.clear();
-        SinkMetrics::register(&registry, "b").unwrap().delay.count_from(0);
+        SinkMetrics::new(&registry, "a").delay.clear();
+        SinkMetrics::new(&registry, "b").delay.count_from(0);
         let text = TextEncoder::new().encode_to_string(&registry.gather()).unwrap();
         let rules = include_str!("../../../deploy/prometheus/rules.yml");
         let words = rules.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');

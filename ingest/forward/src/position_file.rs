@@ -5,14 +5,14 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use cybermesh_proto::{Digest, Height};
-use cybermesh_service::files::{PRIVATE, replace_with_mode};
+use cybermesh_service::files::{PRIVATE, optional, replace_with_mode};
+use cybermesh_service::process::blocking;
 use serde_json::{Value, json};
 
-use crate::sink::{Batch, Position, SinkError};
+use crate::sink::{Batch, SinkError, SinkPosition, SinkResult, unavailable};
 
 /// The file that stores one sink's position.
 #[derive(Clone, Debug)]
@@ -22,7 +22,7 @@ pub struct PositionFile {
     /// attempt leaves them out, so a throttled batch makes progress and a refused record does not repeat the others.
     accepted: BTreeSet<String>,
     /// A position beyond that of the file. A restart forgets it, and reads the records in between again.
-    unsaved: Option<Position>,
+    unsaved: Option<SinkPosition>,
 }
 
 impl PositionFile {
@@ -33,26 +33,24 @@ impl PositionFile {
     }
 
     /// Reads the position, or returns `None` if the file does not exist.
-    pub async fn read(&self) -> Result<Option<Position>, SinkError> {
+    pub async fn read(&self) -> SinkResult<Option<SinkPosition>> {
         if self.unsaved.is_some() {
             return Ok(self.unsaved);
         }
 
         let path = self.path.clone();
         let name = self.path.display().to_string();
-        match blocking(move || fs::read(path)).await? {
-            Ok(bytes) => parse(&bytes).map(Some).ok_or_else(|| {
-                SinkError::Conflict(format!(
-                    "{name} contains no position; restore the file, or delete it to begin again"
-                ))
-            }),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(SinkError::Unavailable(format!("cannot read {name}: {error}"))),
-        }
+        let read = blocking(move || optional(fs::read(path))).await.map_err(unavailable)?;
+        let bytes = read.map_err(|error| unavailable(format!("cannot read {name}: {error}")))?;
+        let Some(bytes) = bytes else { return Ok(None) };
+
+        let damaged =
+            || format!("{name} contains no position; restore the file, or delete it to begin again");
+        parse(&bytes).map(Some).ok_or_else(|| SinkError::Conflict(damaged()))
     }
 
     /// Returns [`SinkError::Moved`] if the batch would move the position but does not start at the stored position.
-    pub async fn check(&self, batch: &Batch<'_>) -> Result<(), SinkError> {
+    pub async fn check(&self, batch: &Batch<'_>) -> SinkResult {
         if batch.end().is_some() && self.read().await? != batch.after {
             return Err(SinkError::Moved);
         }
@@ -74,7 +72,7 @@ impl PositionFile {
     }
 
     /// Stores the position after the batch. A batch without heights leaves the file as it is.
-    pub async fn advance(&mut self, batch: &Batch<'_>) -> Result<(), SinkError> {
+    pub async fn advance(&mut self, batch: &Batch<'_>) -> SinkResult {
         if let Some(end) = batch.end() {
             self.write(end).await?;
             self.unsaved = None;
@@ -89,32 +87,25 @@ impl PositionFile {
         self.accepted.clear();
     }
 
-    pub(crate) async fn save(&self) -> Result<(), SinkError> {
+    pub(crate) async fn save(&self) -> SinkResult {
         let Some(end) = self.unsaved else { return Ok(()) };
         self.write(end).await
     }
 
-    pub(crate) async fn write(&self, end: Position) -> Result<(), SinkError> {
+    pub(crate) async fn write(&self, end: SinkPosition) -> SinkResult {
         let text = format!("{}\n", json!({ "height": end.height.get(), "block": end.block.to_string() }));
         let path = self.path.clone();
-        let written = blocking(move || replace_with_mode(&path, text.as_bytes(), PRIVATE)).await?;
-        written
-            .map_err(|error| SinkError::Unavailable(format!("cannot write {}: {error}", self.path.display())))
+        let written = blocking(move || replace_with_mode(&path, text.as_bytes(), PRIVATE))
+            .await
+            .map_err(unavailable)?;
+        written.map_err(|error| unavailable(format!("cannot write {}: {error}", self.path.display())))
     }
 }
 
-/// Runs blocking work off the reactor.
-pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, SinkError> {
-    let result = tokio::task::spawn_blocking(work).await;
-    result.map_err(|error| SinkError::Unavailable(format!("a background task failed: {error}")))
-}
-
-fn parse(bytes: &[u8]) -> Option<Position> {
+fn parse(bytes: &[u8]) -> Option<SinkPosition> {
     let stored: Value = serde_json::from_slice(bytes).ok()?;
     let height = Height::new(stored.get("height")?.as_u64()?);
-    Some(Position { height, block: Digest::from_hex(stored.get("block")?.as_str()?)? })
+    Some(SinkPosition { height, block: Digest::from_hex(stored.get("block")?.as_str()?)? })
 }
 
 #[cfg(test)]
@@ -172,7 +163,7 @@ pub(crate) mod tests {
         let retry = Batch { heights: &[], ..batch };
         file.check(&retry).await.unwrap();
         file.advance(&retry).await.unwrap();
-        assert_eq!(file.read().await, Ok(Some(Position::after(&heights[0].decision))));
+        assert_eq!(file.read().await, Ok(Some(SinkPosition::after(&heights[0].decision))));
     }
 
     #[tokio::test]

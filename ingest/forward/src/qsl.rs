@@ -16,6 +16,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use cybermesh_keys::{KeyRole, KeySet, Signer as _};
+use cybermesh_proto::Kid;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_service::time::utc_from_ms;
 use serde_json::{Value, json};
@@ -29,7 +30,7 @@ const HEADER: [(&str, &str); 3] = [("alg", "Dilithium2"), ("hash", "SHA-256"), (
 #[derive(Clone, Debug)]
 pub struct Qsl {
     key: Arc<KeySet>,
-    kid: String,
+    pub(crate) kid: Kid,
 }
 
 impl Qsl {
@@ -38,11 +39,11 @@ impl Qsl {
         if key.role() != KeyRole::Forwarder {
             return Err(format!(
                 "the signing key has the role {}, but qsl needs a service key with ML-DSA-44; create one with \
-                 `cybermesh keys create FILE --role forwarder`, and register it",
+                 `cybermesh key create FILE --role forwarder`, and register it",
                 key.role().as_str()
             ));
         }
-        Ok(Self { kid: key.key_list().kid().to_string(), key: Arc::new(key) })
+        Ok(Self { kid: key.key_list().kid(), key: Arc::new(key) })
     }
 
     /// Returns `{source, detail-type, resources, detail}` for the JSON of a record, or the reason why the record
@@ -56,6 +57,7 @@ impl Qsl {
         if !event["migration"].is_null() {
             return Err("an operator has migrated the event's payload, but qsl cannot say so".to_owned());
         }
+
         // The record's `data` has already lost duplicate keys and the last digits of large integers.
         let payload = STANDARD
             .decode(event["payload"].as_str().unwrap_or_default())
@@ -65,11 +67,13 @@ impl Qsl {
         if !core.is_object() {
             return Err("the event's payload is not a JSON object".to_owned());
         }
+
         let compact = self.sign(&core, now_ms)?;
         let entity = event_type.split('.').next().unwrap_or_default();
         let trace = &event["trace"];
         let tenant = if trace["tenant_user"].is_null() { &event["tenant"] } else { &trace["tenant_user"] };
         let resources: Vec<&str> = event["resource"].as_str().into_iter().collect();
+
         Ok(json!({
             "source": format!("qsl.{}", entity.to_ascii_lowercase()),
             "detail-type": event_type,
@@ -92,7 +96,7 @@ impl Qsl {
 
     /// Returns the `sig_compact` of a `detailCore` that [`parse`] has accepted.
     pub fn sign(&self, core: &Value, now_ms: u64) -> Result<String, String> {
-        let mut header = json!({ "kid": self.kid, "ts": utc_from_ms(now_ms) });
+        let mut header = json!({ "kid": self.kid.to_string(), "ts": utc_from_ms(now_ms) });
         for (name, value) in HEADER {
             header[name] = value.into();
         }

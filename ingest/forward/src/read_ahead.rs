@@ -2,15 +2,13 @@
 
 use std::sync::Arc;
 
-use cybermesh_client::{ProvenHeight, Source, SourceError};
+use cybermesh_client::{ProvenHeight, ReadHeights, SourceError};
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
 use tokio::sync::{Mutex, Notify};
 use tokio::task::JoinSet;
 
-/// The source gathers up to 4 MiB of records, or 256 heights, which is the size of a batch.
-const BYTES_MAX: usize = 4 * 1024 * 1024;
-const HEIGHTS_MAX: usize = 256;
+use crate::reader::{BATCH_BYTES_MAX, BATCH_HEIGHTS_MAX, record_bytes};
 
 /// A source that gathers the heights that arrive between two calls. A slow sink thus gets larger batches, and no backlog.
 pub struct ReadAhead<S> {
@@ -23,7 +21,7 @@ pub struct ReadAhead<S> {
     running: JoinSet<Result<Vec<ProvenHeight>, SourceError>>,
 }
 
-impl<S: Source + 'static> ReadAhead<S> {
+impl<S: ReadHeights + 'static> ReadAhead<S> {
     /// Wraps a source, without reading yet.
     pub fn new(source: S) -> Self {
         Self {
@@ -36,7 +34,8 @@ impl<S: Source + 'static> ReadAhead<S> {
 
     fn start(&mut self, from: Height) {
         let source = Arc::clone(&self.source);
-        (self.from, self.running) = (from, JoinSet::new());
+        self.from = from;
+        self.running = JoinSet::new();
         self.wanted = Arc::default();
         let wanted = Arc::clone(&self.wanted);
         self.running.spawn(async move { gather(&mut *source.lock().await, from, &wanted).await });
@@ -45,20 +44,15 @@ impl<S: Source + 'static> ReadAhead<S> {
 
 /// An error after the first heights comes again with the next call. The archive's heights are large, and come alone.
 async fn gather(
-    source: &mut impl Source,
+    source: &mut impl ReadHeights,
     from: Height,
     wanted: &Notify,
 ) -> Result<Vec<ProvenHeight>, SourceError> {
     let mut heights = source.read(from).await?;
     while let Some(last) = heights.last()
         && last.contents.is_none()
-        && heights.len() < HEIGHTS_MAX
-        && heights
-            .iter()
-            .flat_map(|height| &height.leaves)
-            .map(|leaf| leaf.value.len() + leaf.event.len())
-            .sum::<usize>()
-            < BYTES_MAX
+        && heights.len() < BATCH_HEIGHTS_MAX
+        && heights.iter().map(record_bytes).sum::<usize>() < BATCH_BYTES_MAX
     {
         tokio::select! {
             biased;
@@ -69,7 +63,7 @@ async fn gather(
     Ok(heights)
 }
 
-impl<S: Source + 'static> Source for ReadAhead<S> {
+impl<S: ReadHeights + 'static> ReadHeights for ReadAhead<S> {
     async fn read(&mut self, from: Height) -> Result<Vec<ProvenHeight>, SourceError> {
         if self.from != from || self.running.is_empty() {
             self.start(from);
@@ -105,7 +99,7 @@ mod tests {
     /// Nodes that report each read, send two of their six heights at a time, and then stay idle.
     struct Nodes(Sender<u64>);
 
-    impl Source for Nodes {
+    impl ReadHeights for Nodes {
         async fn read(&mut self, from: Height) -> Result<Vec<ProvenHeight>, SourceError> {
             self.0.try_send(from.get()).unwrap();
             if from.get() > 6 {
@@ -123,7 +117,7 @@ mod tests {
         timeout(TIMEOUT, reads.recv()).await.unwrap().unwrap()
     }
 
-    async fn first_height(source: &mut impl Source, from: u64) -> u64 {
+    async fn first_height(source: &mut impl ReadHeights, from: u64) -> u64 {
         source.read(Height::new(from)).await.unwrap()[0].decision.height.get()
     }
 

@@ -5,20 +5,19 @@
 use std::cmp::Ordering;
 use std::time::Duration;
 
-use cybermesh_client::{ProvenHeight, Source, SourceError};
+use cybermesh_client::{ProvenHeight, ReadHeights, SourceError};
 use cybermesh_proto::Height;
-use cybermesh_proto::consensus::Decision;
 use cybermesh_service::time::now_ms;
 use tokio::time::timeout;
 
 use crate::metrics::Delay;
-use crate::sink::{Position, SinkError};
+use crate::sink::{SinkError, SinkPosition, SinkResult, unavailable};
 
 /// A batch ends before it exceeds one of these limits, which bound the work that a failure repeats. A height is never
 /// divided, so the limits of a block bound a batch of one height.
-const BATCH_HEIGHTS_MAX: usize = 256;
+pub(crate) const BATCH_HEIGHTS_MAX: usize = 256;
 const BATCH_RECORDS_MAX: usize = 2000;
-const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub(crate) const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// A sink that has delivered a height younger than 2 s counts as up to date, without a question to a node.
 const FRESH_MS: u64 = 2000;
 /// After an older height, the reader waits 1 s for the next one before it asks the nodes. A busy stream thus causes no
@@ -47,11 +46,11 @@ pub(crate) struct Reader<S> {
     first: Height,
     /// The newest height that a node has reported.
     head: Height,
-    /// Consecutive heights, at most one result of [`Source::read`].
+    /// Consecutive heights, at most one result of [`ReadHeights::read`].
     pending: Vec<ProvenHeight>,
 }
 
-impl<S: Source> Reader<S> {
+impl<S: ReadHeights> Reader<S> {
     pub(crate) fn new(name: &str, source: S, delay: Delay, accept_gap: bool) -> Self {
         Self {
             name: name.to_owned(),
@@ -65,23 +64,19 @@ impl<S: Source> Reader<S> {
     }
 
     /// Returns the position of a sink that is up to date.
-    pub(crate) async fn newest(&mut self) -> Result<Position, SinkError> {
-        let newest = self.source.newest().await.map_err(|error| unavailable(&error))?;
+    pub(crate) async fn newest(&mut self) -> SinkResult<SinkPosition> {
+        let newest = self.source.newest().await.map_err(|error| unreadable(&error))?;
         self.head = newest.height;
-        Ok(Position::after(&newest))
+        Ok(SinkPosition::after(&newest))
     }
 
     /// Waits until [`Self::batch`] has the heights that follow `after`.
-    pub(crate) async fn fill(
-        &mut self,
-        after: Option<Position>,
-        silence_max: Duration,
-    ) -> Result<(), SinkError> {
+    pub(crate) async fn fill(&mut self, after: Option<SinkPosition>, silence_max: Duration) -> SinkResult {
         loop {
             let from = self.next_height(after);
             let age_ms = self.discard_below(from);
             if let Some(first) = self.pending.first() {
-                self.delay.count_from(time_ms(&first.decision));
+                self.delay.count_from(first.decision.time_us.ms());
                 return match after {
                     Some(after) if after.height.next() == from && after.block != first.header.parent.0 => {
                         Err(other_chain(after))
@@ -89,6 +84,7 @@ impl<S: Source> Reader<S> {
                     _ => Ok(()),
                 };
             }
+
             let mut wait = silence_max;
             if self.head < from {
                 match age_ms {
@@ -98,6 +94,7 @@ impl<S: Source> Reader<S> {
                     _ => self.compare_with_head(after).await?,
                 }
             }
+
             let result = if self.head < from {
                 let Ok(result) = timeout(wait, self.source.read(from)).await else {
                     self.delay.start();
@@ -109,13 +106,14 @@ impl<S: Source> Reader<S> {
                 self.delay.start();
                 self.source.read(from).await
             };
+
             match result {
                 Ok(heights) if heights.first().is_some_and(|first| first.decision.height == from) => {
                     self.pending = heights;
                 }
-                Ok(_) => return Err(SinkError::Unavailable(format!("no node sent height {from}"))),
+                Ok(_) => return Err(unavailable(format!("no node sent height {from}"))),
                 Err(SourceError::Pruned { oldest }) if oldest > from => self.skip_to(after, oldest)?,
-                Err(error) => return Err(unavailable(&error)),
+                Err(error) => return Err(unreadable(&error)),
             }
         }
     }
@@ -127,7 +125,7 @@ impl<S: Source> Reader<S> {
         let mut bytes = 0;
         for height in self.pending.iter().take(BATCH_HEIGHTS_MAX) {
             records += height.leaves.len();
-            bytes += height.leaves.iter().map(|leaf| leaf.value.len() + leaf.event.len()).sum::<usize>();
+            bytes += record_bytes(height);
             if count > 0 && (records > BATCH_RECORDS_MAX || bytes > BATCH_BYTES_MAX) {
                 break;
             }
@@ -141,7 +139,7 @@ impl<S: Source> Reader<S> {
         self.source.read(from).await.unwrap_or_default()
     }
 
-    fn next_height(&mut self, after: Option<Position>) -> Height {
+    fn next_height(&mut self, after: Option<SinkPosition>) -> Height {
         let Some(after) = after else { return self.first };
         if let Gap::Until(oldest) = self.gap {
             if after.height < oldest {
@@ -161,13 +159,14 @@ impl<S: Source> Reader<S> {
             self.pending.clear();
         }
         let last = last.filter(|last| last.decision.height.next() == from)?;
-        Some(now_ms().saturating_sub(time_ms(&last.decision)))
+        Some(now_ms().saturating_sub(last.decision.time_us.ms()))
     }
 
     /// Clears the delay only if the position is the chain's newest height.
-    async fn compare_with_head(&mut self, after: Option<Position>) -> Result<(), SinkError> {
+    async fn compare_with_head(&mut self, after: Option<SinkPosition>) -> SinkResult {
         let newest = self.newest().await?;
         let Some(after) = after else { return Ok(()) };
+
         match after.height.cmp(&newest.height) {
             Ordering::Less => {}
             Ordering::Equal if after == newest => self.delay.clear(),
@@ -184,11 +183,12 @@ impl<S: Source> Reader<S> {
         Ok(())
     }
 
-    fn skip_to(&mut self, after: Option<Position>, oldest: Height) -> Result<(), SinkError> {
+    fn skip_to(&mut self, after: Option<SinkPosition>, oldest: Height) -> SinkResult {
         let Some(after) = after else {
             self.first = oldest;
             return Ok(());
         };
+
         let name = self.name.as_str();
         let from = after.height.next().get();
         let to = oldest.get().saturating_sub(1);
@@ -198,22 +198,23 @@ impl<S: Source> Reader<S> {
                  by a restart with `--accept-gap {name}`"
             )));
         }
+
         tracing::warn!(event = "gap_accepted", sink = name, from, to);
         self.gap = Gap::Until(oldest);
         Ok(())
     }
 }
 
-/// Returns the time of a decision in milliseconds.
-pub(crate) const fn time_ms(decision: &Decision) -> u64 {
-    decision.time_us.ms()
+/// Returns the size of the records of a height.
+pub(crate) fn record_bytes(height: &ProvenHeight) -> usize {
+    height.leaves.iter().map(|leaf| leaf.value.len() + leaf.event.len()).sum()
 }
 
-fn unavailable(error: &SourceError) -> SinkError {
-    SinkError::Unavailable(format!("cannot read from the nodes: {error}"))
+fn unreadable(error: &SourceError) -> SinkError {
+    unavailable(format!("cannot read from the nodes: {error}"))
 }
 
-fn other_chain(position: Position) -> SinkError {
+fn other_chain(position: SinkPosition) -> SinkError {
     SinkError::Conflict(format!(
         "the position names the block {} at height {}, which is not in this chain; check the genesis hash, or give \
          the sink a new name or an empty system",

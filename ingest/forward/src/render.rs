@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use cybermesh_answers::pb;
 use cybermesh_client::ProvenHeight;
 use cybermesh_proto::Digest;
 use cybermesh_proto::consensus::Decision;
@@ -16,9 +17,8 @@ use cybermesh_service::time::now_ms;
 use prost::Message as _;
 use serde_json::Value;
 
-use crate::reader::time_ms;
 use crate::route::{Route, Routed};
-use crate::sink::{Record, RecordId, SinkError};
+use crate::sink::{Record, RecordId, SinkResult, unavailable};
 
 /// An outbound record within its height.
 #[derive(Clone)]
@@ -35,39 +35,34 @@ impl Origin<'_> {
         RecordId { height: self.decision.height, index: self.index }
     }
 
+    /// Encodes the record with its proof, if the origin has a path.
+    pub(crate) fn proven(&self) -> Option<Vec<u8>> {
+        let path = self.path.as_ref()?.iter().map(|step| step.as_bytes().to_vec()).collect();
+        let height = self.decision.height.get();
+        let record = ControlRecord { leaf: Some(self.leaf.clone()), height, index: self.index.into(), path };
+        Some(record.encode_to_vec())
+    }
+
     fn json(&self) -> Value {
-        let mut json = cybermesh_answers::pb::Record::new(
-            self.decision.height,
-            time_ms(self.decision),
-            self.index,
-            self.leaf,
-        )
-        .to_json();
-        if let Some(path) = &self.path {
-            let record = ControlRecord {
-                leaf: Some(self.leaf.clone()),
-                height: self.decision.height.get(),
-                index: self.index.into(),
-                path: path.iter().map(|step| step.as_bytes().to_vec()).collect(),
-            };
-            json["record"] = STANDARD.encode(record.encode_to_vec()).into();
+        let Decision { height, time_us, .. } = self.decision;
+        let mut json = pb::Record::new(*height, time_us.ms(), self.index, self.leaf).to_json();
+        if let Some(proven) = self.proven() {
+            json["record"] = STANDARD.encode(proven).into();
         }
         json
     }
 
     /// Returns the form in which a record outlasts its height, and from which [`render_again`] makes an envelope.
     pub(crate) fn dead_letter(&self, to: String, reason: String) -> DeadLetter {
-        let key = STANDARD.encode(&self.leaf.key);
-        let record = self.json().to_string();
         let encrypted = encrypted_event(&self.leaf.event).map(|_| STANDARD.encode(&self.leaf.event));
         DeadLetter {
             id: self.id().to_string(),
             time_ms: now_ms(),
             place: to,
             reason,
-            key,
+            key: STANDARD.encode(&self.leaf.key),
             binary: encrypted.unwrap_or_default(),
-            record,
+            record: self.json().to_string(),
             ..DeadLetter::default()
         }
     }
@@ -78,7 +73,11 @@ fn encrypted_event(bytes: &[u8]) -> Option<Event> {
 }
 
 /// A record that becomes a dead letter, with its destination and the reason.
-pub(crate) type Refusal<'a> = (Origin<'a>, String, String);
+pub(crate) struct Undelivered<'a> {
+    pub(crate) origin: Origin<'a>,
+    pub(crate) to: String,
+    pub(crate) reason: String,
+}
 
 /// The records of one attempt.
 #[derive(Default)]
@@ -87,13 +86,14 @@ pub(crate) struct Rendered<'a> {
     /// The origin of each record.
     pub(crate) origins: Vec<Origin<'a>>,
     /// The records that do not fit the envelope.
-    pub(crate) unfit: Vec<Refusal<'a>>,
+    pub(crate) unfit: Vec<Undelivered<'a>>,
 }
 
 impl<'a> Rendered<'a> {
     /// Returns the refusal of the record at an index.
-    pub(crate) fn refusal(&self, index: usize, reason: &str) -> Option<Refusal<'a>> {
-        Some((self.origins.get(index)?.clone(), self.records.get(index)?.to.clone(), reason.to_owned()))
+    pub(crate) fn refusal(&self, index: usize, reason: &str) -> Option<Undelivered<'a>> {
+        let origin = self.origins.get(index)?.clone();
+        Some(Undelivered { origin, to: self.records.get(index)?.to.clone(), reason: reason.to_owned() })
     }
 }
 
@@ -102,29 +102,29 @@ pub(crate) fn render<'a>(
     route: &Route,
     heights: &'a [ProvenHeight],
     left_out: &BTreeSet<RecordId>,
-) -> Result<Rendered<'a>, SinkError> {
+) -> SinkResult<Rendered<'a>> {
     let mut rendered = Rendered::default();
     let mut names = route.decryptor.names();
+
     for ProvenHeight { decision, leaves, .. } in heights {
         let tree = if route.proof { outbox_tree(leaves) } else { None };
         for (index, leaf) in (0_u32..).zip(leaves) {
-            if !route.has_topic(&leaf.topic)
-                || left_out.contains(&RecordId { height: decision.height, index })
-            {
+            let id = RecordId { height: decision.height, index };
+            if !route.has_topic(&leaf.topic) || left_out.contains(&id) {
                 continue;
             }
             let path = tree.as_ref().and_then(|tree| tree.path(index as usize));
             let origin = Origin { decision, index, leaf, path };
             let encrypted = if route.decryptor.is_active() { encrypted_event(&leaf.event) } else { None };
             let routed = route.open_and_apply(origin.json(), encrypted, &mut names, now_ms());
-            match routed.map_err(|failure| SinkError::Unavailable(failure.to_string()))? {
+            match routed.map_err(unavailable)? {
                 Routed::Deliver { to, body } => {
-                    let id = origin.id().to_string();
+                    let id = id.to_string();
                     let body = body.to_string();
                     rendered.records.push(Record { id, to, key: leaf.key.clone(), body, traceparent: None });
                     rendered.origins.push(origin);
                 }
-                Routed::DeadLetter { to, reason } => rendered.unfit.push((origin, to, reason)),
+                Routed::DeadLetter { to, reason } => rendered.unfit.push(Undelivered { origin, to, reason }),
                 Routed::Skip(_) => {}
             }
         }
@@ -133,7 +133,7 @@ pub(crate) fn render<'a>(
 }
 
 /// The source has hashed the same leaves to verify their height, so the tree exists.
-fn outbox_tree(leaves: &[Leaf]) -> Option<BlockTree> {
+pub(crate) fn outbox_tree(leaves: &[Leaf]) -> Option<BlockTree> {
     let hashes: Vec<_> = leaves.iter().map(outbox_leaf_hash).collect::<Result<_, _>>().ok()?;
     Some(BlockTree::of_hashes(&hashes))
 }

@@ -5,14 +5,14 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use cybermesh_client::{Source, SourceError};
+use cybermesh_client::{ReadHeights, SourceError};
+use cybermesh_service::Failure;
 use cybermesh_service::dead_file::{DeadFile, DeadLetter};
-use cybermesh_service::{Exit, Failure};
 
 use crate::clock::{Timing, pause};
 use crate::render::{render, render_again};
 use crate::route::Route;
-use crate::sink::{Batch, RecordId, Sink, SinkError};
+use crate::sink::{Batch, RecordId, Sink, SinkError, SinkResult};
 
 /// The number of dead letters in one delivery. The file is rewritten after each.
 const BATCH_RECORDS_MAX: usize = 500;
@@ -37,56 +37,55 @@ pub async fn retry_dead_letters(
     for batch in dead_letters.chunks(BATCH_RECORDS_MAX) {
         let changes = send(batch.to_vec(), route, sink, timing).await.map_err(|error| {
             let remedy = "remove the cause and run the command again; no dead letter is lost";
-            Failure { exit: Exit::Unhealthy, ..Failure::usage(error.to_string(), remedy) }
+            Failure::unhealthy(error.to_string(), remedy)
         })?;
         file.update(changes)?;
     }
     Ok(())
 }
 
-/// The reason why a record was not sent again.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum ResendError {
-    /// The nodes do not have the record, or the record is not meant for the sink.
-    #[error("{0}")]
-    NotFound(String),
-    /// The nodes or the system failed.
-    #[error("{0}")]
-    Failed(String),
+/// The nodes do not have the record, or the record is not meant for the sink.
+fn missing(why: impl Into<String>) -> Failure {
+    Failure::not_found(why).with_remedy("check the ID, or ask a full-history node with --node")
+}
+
+/// The nodes or the system failed.
+fn failed(why: impl ToString) -> Failure {
+    Failure::unhealthy(why.to_string(), "remove the cause, and continue with this ID")
 }
 
 /// Reads a record from the nodes, and sends it in a new envelope. The sink's position and dead letters stay as they are.
 pub async fn resend_record(
     id: RecordId,
-    source: &mut impl Source,
+    source: &mut impl ReadHeights,
     route: &Route,
     sink: &mut impl Sink,
     timing: Timing,
-) -> Result<(), ResendError> {
+) -> Result<(), Failure> {
     let unreadable = |error: SourceError| match error {
         SourceError::Pruned { oldest } => {
-            ResendError::NotFound(format!("the nodes have pruned its height; the oldest is {oldest}"))
+            missing(format!("the nodes have pruned its height; the oldest is {oldest}"))
         }
-        SourceError::Unavailable(error) => ResendError::Failed(error),
+        SourceError::Unavailable(error) => failed(error),
     };
+
     // A read would wait for a future height.
     let newest = source.newest().await.map_err(unreadable)?.height;
     if id.height > newest {
-        return Err(ResendError::NotFound(format!("the newest height is {newest}")));
+        return Err(missing(format!("the newest height is {newest}")));
     }
+
     let mut heights = source.read(id.height).await.map_err(unreadable)?;
     heights.truncate(1);
-    let rendered =
-        render(route, &heights, &BTreeSet::new()).map_err(|error| ResendError::Failed(error.to_string()))?;
-    let mut origins = rendered.origins.iter().chain(rendered.unfit.iter().map(|(origin, ..)| origin));
+    let rendered = render(route, &heights, &BTreeSet::new()).map_err(failed)?;
+    let mut origins = rendered.origins.iter().chain(rendered.unfit.iter().map(|unfit| &unfit.origin));
     let Some(origin) = origins.find(|origin| origin.id() == id) else {
-        return Err(ResendError::NotFound(
-            "the record does not exist, or the sink's settings skip it".to_owned(),
-        ));
+        return Err(missing("the record does not exist, or the sink's settings skip it"));
     };
+
     let changes = send(vec![origin.dead_letter(String::new(), String::new())], route, sink, timing).await;
-    match changes.map_err(|error| ResendError::Failed(error.to_string()))?.into_values().flatten().next() {
-        Some(refused) => Err(ResendError::Failed(refused.reason)),
+    match changes.map_err(failed)?.into_values().flatten().next() {
+        Some(refused) => Err(failed(refused.reason)),
         None => Ok(()),
     }
 }
@@ -96,7 +95,7 @@ async fn send(
     route: &Route,
     sink: &mut impl Sink,
     timing: Timing,
-) -> Result<Changes, SinkError> {
+) -> SinkResult<Changes> {
     let mut changes = Changes::new();
     let mut moves = 0;
     loop {
@@ -115,6 +114,7 @@ async fn send(
         if records.is_empty() {
             return Ok(changes);
         }
+
         let after = timing.limit(sink.position()).await?;
         let result = timing.limit(sink.deliver(Batch { after, heights: &[], records: &records })).await;
         let result = match result.map_err(|error| route.public_error(error)) {
@@ -124,6 +124,7 @@ async fn send(
             )),
             result => result,
         };
+
         match result {
             Ok(()) => {
                 changes.extend(records.into_iter().map(|record| (record.id, None)));

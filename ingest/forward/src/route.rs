@@ -77,7 +77,7 @@ impl Route {
     /// Returns whether records of a topic can pass, so that a caller need not build the JSON of the others.
     #[must_use]
     pub fn has_topic(&self, topic: &str) -> bool {
-        self.selection.topics.as_ref().is_none_or(|topics| topics.iter().any(|one| one == topic))
+        self.selection.topics.as_ref().is_none_or(|topics| topics.iter().any(|listed| listed == topic))
     }
 
     /// Returns whether the settings name a destination. Any other destination is a value from a record.
@@ -121,15 +121,32 @@ impl Route {
 
     /// Routes the JSON of a record. `now_ms` is the time of sending.
     #[must_use]
-    pub fn apply(&self, mut record: Value, now_ms: u64) -> Routed {
+    pub fn apply(&self, record: Value, now_ms: u64) -> Routed {
+        let unfit = |error: MappingError| Routed::DeadLetter { to: String::new(), reason: error.to_string() };
+        self.evaluate(record, now_ms).unwrap_or_else(unfit)
+    }
+
+    fn evaluate(&self, mut record: Value, now_ms: u64) -> Result<Routed, MappingError> {
         if let Err(reason) = self.select(&record) {
-            return Routed::Skip(reason);
+            return Ok(Routed::Skip(reason));
         }
-        let to = match self.migrate(&mut record).and_then(|()| self.destination(&record)) {
-            Ok(Ok(to)) => to,
-            Ok(Err(reason)) => return Routed::Skip(reason),
-            Err(error) => return Routed::DeadLetter { to: String::new(), reason: error.to_string() },
+        self.migrate(&mut record)?;
+
+        let scope = Scope { variables: &[(RECORD, &record)], home_networks: &[] };
+        if let Some(when) = &self.selection.when
+            && !when.holds(&scope)?
+        {
+            return Ok(Routed::Skip("`when` is false for the record"));
+        }
+
+        let to = match &self.selection.to {
+            Some(template) => template.text(&scope)?,
+            None => Some(String::new()),
         };
+        let Some(to) = to.filter(|to| !to.is_empty() || self.selection.has_default_destination) else {
+            return Ok(Routed::Skip("`to` gives no destination for the record"));
+        };
+
         if let Value::Object(fields) = &mut record {
             fields.insert("to".to_owned(), to.as_str().into());
         }
@@ -137,16 +154,17 @@ impl Route {
             Format::Template(envelope) => envelope.render(&record).map_err(|error| error.to_string()),
             Format::Qsl(qsl) => qsl.render(&record, now_ms),
         };
-        match body {
+        Ok(match body {
             Ok(body) => Routed::Deliver { to, body },
             Err(reason) => Routed::DeadLetter { to, reason },
-        }
+        })
     }
 
     fn select(&self, record: &Value) -> Result<(), &'static str> {
         if !self.has_topic(record.get("topic").and_then(Value::as_str).unwrap_or_default()) {
             return Err("the record's topic is not in `topics`");
         }
+
         let event_type = record.pointer("/event/type").and_then(Value::as_str);
         if let Some(patterns) = &self.selection.types {
             let event_type = event_type.ok_or("the record has no event, which `types` requires")?;
@@ -167,6 +185,7 @@ impl Route {
         else {
             return Ok(());
         };
+
         let event_type = event["type"].as_str().unwrap_or_default();
         let version = event["schema_version"].as_u64().and_then(|version| u32::try_from(version).ok());
         // A gateway whose store of persons is full encrypts an empty payload.
@@ -175,6 +194,7 @@ impl Route {
         if needs_none || transforms.targets().all(|(known, _)| known != event_type) {
             return Ok(());
         }
+
         let labels = event["labels"].as_object().into_iter().flatten();
         let labels = labels.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())));
         let old = Versioned {
@@ -184,6 +204,7 @@ impl Route {
         };
         let Versioned { version: new_version, data, labels } =
             transforms.migrate(event_type, old, *schema)?;
+
         event["transformed_from"] =
             json!({ "schema_version": version, "labels": event["labels"], "payload": event["payload"] });
         event["schema_version"] = new_version.into();
@@ -193,24 +214,6 @@ impl Route {
             event["data"] = data;
         }
         Ok(())
-    }
-
-    /// Returns the destination, or the reason to skip the record.
-    fn destination(&self, record: &Value) -> Result<Result<String, &'static str>, MappingError> {
-        let scope = Scope { variables: &[(RECORD, record)], home_networks: &[] };
-        if let Some(when) = &self.selection.when
-            && !when.holds(&scope)?
-        {
-            return Ok(Err("`when` is false for the record"));
-        }
-        let to = match &self.selection.to {
-            Some(template) => template.text(&scope)?,
-            None => Some(String::new()),
-        };
-        Ok(match to {
-            Some(to) if !to.is_empty() || self.selection.has_default_destination => Ok(to),
-            _ => Err("`to` gives no destination for the record"),
-        })
     }
 }
 

@@ -3,7 +3,6 @@
 //! Each sink has a thread, on which it renders, signs and syncs. The runtime's own threads only move bytes, so a sink
 //! with a long backlog cannot starve another.
 
-use std::fs::File;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -14,15 +13,14 @@ use cybermesh_proto::Kid;
 use cybermesh_proto::genesis::Role;
 use cybermesh_service::metrics::start_alone;
 use cybermesh_service::process::{VERSION, runtime, shutdown_signal};
-use cybermesh_service::{Failure, traces};
+use cybermesh_service::{Exit, Failure, traces};
 use prometheus::Registry;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use super::setup;
-use crate::setup::OpenKeys;
+use crate::setup::{self, OpenKeys};
 use crate::sinks::AnySink;
-use crate::{ReadAhead, SinkFiles, SinkMetrics, SinkSettings, Task, TaskOptions, Timing};
+use crate::{Format, ReadAhead, Route, SinkFiles, SinkMetrics, SinkSettings, Task, TaskOptions, Timing};
 
 /// The check of a signing key delays the start by at most 10 s.
 const KEY_CHECK_MAX: Duration = Duration::from_secs(10);
@@ -30,12 +28,7 @@ const KEY_CHECK_MAX: Duration = Duration::from_secs(10);
 const STACK_BYTES: usize = 8 * 1024 * 1024;
 
 /// A sink that is ready to run.
-struct Prepared {
-    name: String,
-    task: Task<ReadAhead<HeightSource>, AnySink>,
-    /// The lock on the position file, which lasts until the process ends.
-    lock: Option<File>,
-}
+type Prepared = Task<ReadAhead<HeightSource>, AnySink>;
 
 /// A forwarder with all its sinks.
 pub struct Forwarder<'a> {
@@ -71,33 +64,34 @@ impl Forwarder<'_> {
         let registry = Registry::new();
         traces::start(&[("service.name", "cybermesh-forward")], &registry)?;
         self.cluster = self.cluster.beginning_at(None);
+
         let mut prepared = Vec::new();
+        // The locks last until all sinks have ended.
+        let mut locks = Vec::new();
         for settings in sinks {
+            if !settings.system.stores_position() {
+                locks.push(SinkFiles::new(self.data, &settings.name).lock_position()?);
+            }
             prepared.push(self.prepare(settings, runtime, &registry)?);
             // Each sink starts at another node, which spreads the load.
             self.cluster.nodes.rotate_left(1);
         }
+
         let metrics = self.metrics.map(|address| start_alone(address, runtime, registry)).transpose()?;
         let signal = {
             let _context = runtime.enter();
             shutdown_signal(false)
         };
-        tracing::info!(
-            event = "forward_started",
-            version = VERSION,
-            sinks = sinks.len(),
-            metrics = metrics.as_deref()
-        );
-        let mut locks = Vec::new();
+        tracing::info!(event = "forward_started", version = VERSION, sinks = sinks.len(), metrics);
+
         std::thread::scope(|scope| {
             // The sender is dropped at the end of this closure, which stops the sinks.
             let (_running, running) = watch::channel(());
-            for Prepared { name, task, lock } in prepared {
-                locks.push(lock);
+            for task in prepared {
                 let mut running = running.clone();
                 let shutdown = async move { while running.changed().await.is_ok() {} };
                 std::thread::Builder::new()
-                    .name(format!("sink-{name}"))
+                    .name(format!("sink-{}", task.name()))
                     .stack_size(STACK_BYTES)
                     .spawn_scoped(scope, move || runtime.block_on(task.run(shutdown)))
                     .map_err(|error| Failure::file(Path::new("cannot start the thread of a sink"), &error))?;
@@ -115,54 +109,45 @@ impl Forwarder<'_> {
     ) -> Result<Prepared, Failure> {
         let SinkSettings { name, system, .. } = settings;
         let files = SinkFiles::new(self.data, name);
-        let mut lock = None;
-        if !system.stores_position() {
-            let remedy = "stop the other forwarder; only sinks for Redis and PostgreSQL may run twice";
-            let locked = files.try_lock("lock");
-            lock = Some(locked.map_err(|error| Failure::lock(&files.path("lock"), &error, remedy))?);
+        let route = setup::route(settings, self.open_keys)?;
+        if let Some(Route { format: Format::Qsl(qsl), .. }) = &route {
+            runtime.block_on(check_registration(&self.cluster, name, qsl.kid))?;
         }
-        let (route, kid) = setup::route(settings, self.open_keys)?;
-        if let Some(kid) = kid {
-            runtime.block_on(check_registration(&self.cluster, name, kid))?;
-        }
+
         let _context = runtime.enter();
         let sink = setup::sink(settings, &files, self.open_keys)?;
         let detail = if system.is_archive() { Detail::Items } else { Detail::Records };
         let source = HeightSource::new(name, &self.cluster, detail);
-        let metrics = SinkMetrics::register(registry, name).map_err(|error| {
-            Failure::usage(format!("cannot register the metrics of {name}: {error}"), "rename the sink")
-        })?;
+
         let options = TaskOptions {
             files,
             route,
             begin: settings.begin,
             accept_gap: self.accept_gap.contains(name),
             timing: Timing::RECORDS,
-            metrics,
+            metrics: SinkMetrics::new(registry, name),
         };
-        Ok(Prepared { name: name.clone(), task: Task::new(ReadAhead::new(source), sink, options), lock })
+        Ok(Task::new(ReadAhead::new(source), sink, options))
     }
 }
 
 /// Refuses a key with which consumers would reject every envelope. Without an answer from a node, the sink starts.
 async fn check_registration(cluster: &Cluster, sink: &str, kid: Kid) -> Result<(), Failure> {
     let ask = async { Ok::<_, Failure>(cluster.client().await?.row(RowName::Key(kid).key(), 0).await?) };
-    let answer = match tokio::time::timeout(KEY_CHECK_MAX, ask).await {
-        Ok(answer) => answer.map_err(|failure| failure.to_string()),
-        Err(_) => Err("no node answered in time".to_owned()),
-    };
-    let proven_row = match answer {
+    let late = |_| Err(Failure::new(Exit::Unhealthy, "no node answered in time"));
+    let proven_row = match tokio::time::timeout(KEY_CHECK_MAX, ask).await.unwrap_or_else(late) {
         Ok(proven_row) => proven_row,
         Err(error) => {
-            tracing::warn!(event = "signing_key_unchecked", sink, error = error.as_str());
+            tracing::warn!(event = "signing_key_unchecked", sink, %error);
             return Ok(());
         }
     };
+
     let row = proven_row.read::<KeyRow>()?;
     if row.is_some_and(|row| row.role == Role::Service && row.at(proven_row.decision.height).is_some()) {
         return Ok(());
     }
     let what =
         format!("sink {sink}: the signing key {kid} is not registered as a service key, or was revoked");
-    Err(Failure::usage(what, "register the key with `cybermesh gov propose register-key`"))
+    Err(Failure::usage(what, "register the key with `cybermesh key register`"))
 }

@@ -129,6 +129,7 @@ pub fn parse_settings(text: &str, folder: &Path) -> Result<Vec<SinkSettings>, St
     if !(1..=SINKS_MAX).contains(&file.sink.len()) {
         return Err(format!("the file needs 1 to {SINKS_MAX} tables [[sink]]"));
     }
+
     let mut names = BTreeSet::new();
     let mut sinks = Vec::new();
     for (number, table) in (1_usize..).zip(&file.sink) {
@@ -165,6 +166,7 @@ impl SinkTable {
             }
             summary.render(1)?;
         }
+
         Ok(SinkSettings {
             name: self.name.clone(),
             begin: self.begin,
@@ -186,6 +188,7 @@ impl SinkTable {
             key: path(&self.key),
             password_file: path(&self.password_file),
         };
+
         let addresses = [&self.redis, &self.postgres, &self.kafka, &self.http, &self.eventbridge];
         Ok(match addresses.map(Option::clone) {
             [Some(url), None, None, None, None] => System::Redis { url, access },
@@ -236,6 +239,7 @@ impl SinkTable {
             ("kafka_settings", self.kafka_settings.is_some(), &["kafka"]),
             ("endpoint", self.endpoint.is_some(), &["eventbridge"]),
         ];
+
         for (key, is_set, kinds) in keys {
             if is_set && !kinds.contains(&kind) {
                 return Err(format!("`{key}` does not apply to {kind}, only to {}", kinds.join(", ")));
@@ -253,6 +257,7 @@ impl SinkTable {
                 return Err(format!("`{key}` is empty; remove the key to send all records"));
             }
         }
+
         let known = Topic::ALL.map(|topic| outbound::name(topic as u16));
         if let Some(topic) = self.topics.iter().flatten().find(|topic| !known.contains(&topic.as_str())) {
             return Err(format!("the topic {topic} is not one of {}", known.join(", ")));
@@ -269,6 +274,7 @@ impl SinkTable {
                 topics.join(", ")
             ));
         }
+
         let has_default_destination = matches!(system, System::Http { .. } | System::Postgres { .. });
         if self.to.is_none() && !has_default_destination {
             return Err("`to` is missing; it names the stream, topic or event bus".into());
@@ -280,6 +286,7 @@ impl SinkTable {
         {
             return Err(format!("`schema` is {schema}, but no [[transform]] has `to = {schema}`"));
         }
+
         Ok(Selection {
             topics: self.topics.clone(),
             types: self.types.clone(),
@@ -296,6 +303,7 @@ impl SinkTable {
             Some(table) if self.signing_key.is_none() => return Ok(EnvelopeSetting::Inline(table.clone())),
             _ => "plain",
         };
+
         match (name, &self.signing_key) {
             (name @ ("qsl" | "dsmil"), _) if self.proof => Err(format!(
                 "the envelope {name} has no field for a proof; remove `proof`, or choose another envelope"

@@ -2,8 +2,7 @@
 
 use std::path::Path;
 
-use cybermesh_keys::{KeySet, ReaderKeys, Signer as _};
-use cybermesh_proto::Kid;
+use cybermesh_keys::{KeySet, ReaderKeys};
 use cybermesh_service::persons::PersonStore;
 use cybermesh_service::{Failure, files};
 
@@ -39,15 +38,12 @@ pub fn find<'a>(sinks: &'a [SinkSettings], name: &str) -> Result<&'a SinkSetting
     })
 }
 
-/// Returns the route of a sink, which the archive lacks, and the ID of its signing key.
-pub fn route(
-    settings: &SinkSettings,
-    open_keys: &dyn OpenKeys,
-) -> Result<(Option<Route>, Option<Kid>), Failure> {
+/// Returns the route of a sink, which the archive lacks.
+pub fn route(settings: &SinkSettings, open_keys: &dyn OpenKeys) -> Result<Option<Route>, Failure> {
     if settings.system.is_archive() {
-        return Ok((None, None));
+        return Ok(None);
     }
-    let mut kid = None;
+
     let format = match &settings.envelope {
         EnvelopeSetting::Named(name) => Envelope::named(name).map(Format::Template).ok_or_else(|| {
             format!(
@@ -64,17 +60,16 @@ pub fn route(
                 let path = file.display();
                 let what = format!("sink {}: the `signing_key` {path} does not exist", settings.name);
                 let remedy =
-                    format!("run `cybermesh keys create {path} --role forwarder`; see docs/guides/qsl.md");
+                    format!("run `cybermesh key create {path} --role forwarder`; see docs/guides/qsl.md");
                 return Err(Failure::not_found(what).with_remedy(remedy));
             }
-            let keys = open_keys.signing(file)?;
-            kid = Some(keys.key_list().kid());
-            Qsl::new(keys).map(Format::Qsl)
+            Qsl::new(open_keys.signing(file)?).map(Format::Qsl)
         }
     };
+
     let format = format.map_err(|why| invalid(settings, &why))?;
     let decryptor = decryptor(settings, open_keys)?;
-    Ok((Some(Route { selection: settings.selection.clone(), format, proof: settings.proof, decryptor }), kid))
+    Ok(Some(Route { selection: settings.selection.clone(), format, proof: settings.proof, decryptor }))
 }
 
 fn decryptor(settings: &SinkSettings, open_keys: &dyn OpenKeys) -> Result<Decryptor, Failure> {
@@ -95,6 +90,25 @@ pub fn sink(
         archive.decryptor = decryptor(settings, open_keys)?;
     }
     Ok(sink)
+}
+
+/// Opens the named sink of a configuration file with its route, in order to send single records.
+pub fn routed_sink(
+    config: &Path,
+    name: &str,
+    files: &SinkFiles,
+    open_keys: &dyn OpenKeys,
+) -> Result<(Route, AnySink), Failure> {
+    let sinks = settings(config)?;
+    let settings = find(&sinks, name)?;
+    let route = route(settings, open_keys)?.ok_or_else(|| refuse_archive(name))?;
+    Ok((route, sink(settings, files, open_keys)?))
+}
+
+/// Explains that an archive takes no single records.
+pub fn refuse_archive(name: &str) -> Failure {
+    let what = format!("the sink {name} is an archive, which takes only whole heights");
+    Failure::usage(what, "name another sink")
 }
 
 fn invalid(settings: &SinkSettings, why: &str) -> Failure {

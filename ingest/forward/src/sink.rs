@@ -10,14 +10,14 @@ use cybermesh_proto::{Digest, Height};
 
 /// The newest height that a sink has delivered completely.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Position {
+pub struct SinkPosition {
     /// The height.
     pub height: Height,
     /// The ID of that height's block, by which a position from another chain is recognised.
     pub block: Digest,
 }
 
-impl Position {
+impl SinkPosition {
     /// Returns the position after a decision's height.
     #[must_use]
     pub fn after(decision: &Decision) -> Self {
@@ -68,7 +68,7 @@ pub struct Record {
 #[derive(Clone, Copy, Debug)]
 pub struct Batch<'a> {
     /// The position that the sink reported or reached last. A sink whose stored position differs delivers nothing.
-    pub after: Option<Position>,
+    pub after: Option<SinkPosition>,
     /// Consecutive heights. The list is empty for dead letters and at [`Sink::due_at`], and the position then stays.
     pub heights: &'a [ProvenHeight],
     /// The records of these heights that have a destination, in order.
@@ -78,8 +78,8 @@ pub struct Batch<'a> {
 impl Batch<'_> {
     /// Returns the position after the batch, or `None` if the batch does not move the position.
     #[must_use]
-    pub fn end(&self) -> Option<Position> {
-        self.heights.last().map(|last| Position::after(&last.decision))
+    pub fn end(&self) -> Option<SinkPosition> {
+        self.heights.last().map(|last| SinkPosition::after(&last.decision))
     }
 }
 
@@ -103,6 +103,14 @@ pub enum SinkError {
     /// The system's data contradicts the chain. The sink stops.
     #[error("{0}")]
     Conflict(String),
+}
+
+/// The result of a call of a sink.
+pub type SinkResult<T = ()> = Result<T, SinkError>;
+
+/// Describes an outage.
+pub(crate) fn unavailable(reason: impl fmt::Display) -> SinkError {
+    SinkError::Unavailable(reason.to_string())
 }
 
 /// A record that a system has rejected.
@@ -136,7 +144,7 @@ pub(crate) struct Failures {
 
 impl Failures {
     /// Reports refusals first, because they need no trial. The next attempt finds the rejections again.
-    pub(crate) fn into_result(mut self) -> Result<(), SinkError> {
+    pub(crate) fn into_result(mut self) -> SinkResult {
         self.refused.sort();
         self.rejected.sort_by_key(|rejection| rejection.index);
         match (self.refused.is_empty(), self.rejected.is_empty()) {
@@ -150,10 +158,10 @@ impl Failures {
 /// A receiving system. A sink connects when it is first used, and again after an error.
 pub trait Sink: Send {
     /// Reads the stored position, or returns `None` before the first delivery.
-    fn position(&mut self) -> impl Future<Output = Result<Option<Position>, SinkError>> + Send;
+    fn position(&mut self) -> impl Future<Output = SinkResult<Option<SinkPosition>>> + Send;
 
     /// Delivers the records, and then or atomically with them stores the position [`Batch::end`].
-    fn deliver(&mut self, batch: Batch<'_>) -> impl Future<Output = Result<(), SinkError>> + Send;
+    fn deliver(&mut self, batch: Batch<'_>) -> impl Future<Output = SinkResult> + Send;
 
     /// Returns the time at which the sink needs a delivery even without a new height, to send its summary.
     fn due_at(&self) -> Option<Instant> {
@@ -162,5 +170,5 @@ pub trait Sink: Send {
 
     /// Asks whether the system accepts these records now, even if it has them already. The call changes no later
     /// delivery. A sink that may repeat records sends them, and any other sink stores nothing.
-    fn probe(&mut self, records: &[Record]) -> impl Future<Output = Result<(), SinkError>> + Send;
+    fn probe(&mut self, records: &[Record]) -> impl Future<Output = SinkResult> + Send;
 }

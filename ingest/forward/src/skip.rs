@@ -5,7 +5,7 @@
 
 use std::{fs, io};
 
-use cybermesh_service::files::{PRIVATE, replace_with_mode};
+use cybermesh_service::files::{PRIVATE, optional, replace_with_mode};
 
 use crate::files::SinkFiles;
 use crate::sink::RecordId;
@@ -24,9 +24,6 @@ pub fn skip_records(files: &SinkFiles, ids: &[RecordId]) -> io::Result<()> {
 
 /// Returns the listed IDs. A missing file has none.
 pub(crate) fn skipped_records(files: &SinkFiles) -> io::Result<Vec<RecordId>> {
-    match fs::read_to_string(files.path("skip")) {
-        Ok(text) => text.lines().map(|line| line.parse().map_err(io::Error::other)).collect(),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(error),
-    }
+    let text = optional(fs::read_to_string(files.path("skip")))?.unwrap_or_default();
+    text.lines().map(|line| line.parse().map_err(io::Error::other)).collect()
 }

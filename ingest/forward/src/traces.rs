@@ -20,11 +20,13 @@ pub(crate) fn begin_spans(
 ) -> Vec<Span> {
     let start_us = now_us();
     let mut spans = Vec::new();
+
     for ProvenHeight { decision, leaves, commit, .. } in heights {
         // The records of a bridge carry the node's span `record`, which is the same from every bridge.
         if commit.is_some() || start_us.saturating_sub(decision.time_us.get()) > AGE_US_MAX {
             continue;
         }
+
         for ((index, leaf), trace) in (0..).zip(leaves).zip(sampler.sample_records(decision, leaves.iter())) {
             let Some(trace) = trace else { continue };
             let id = RecordId { height: decision.height, index };

@@ -84,7 +84,7 @@ impl Chain for Nodes {
         let Self { submitter, encryptor } = self;
         Box::pin(async move {
             let mut state = submitter.state().await;
-            let keys = encryptor.wait(&mut state, names, async || submitter.state().await).await;
+            let keys = encryptor.wait(&mut state, names, submitter).await;
             let state = Rc::new(state);
             let shared = Rc::clone(&state);
             Conditions {

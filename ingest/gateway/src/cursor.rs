@@ -21,9 +21,9 @@ const PREFIX: &str = "cybermesh-gateway/1";
 /// 0 and the offset after a Kafka record.
 /// The default, `0-0`, precedes all records.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub(crate) struct Position(pub(crate) u64, pub(crate) u64);
+pub(crate) struct Location(pub(crate) u64, pub(crate) u64);
 
-impl Position {
+impl Location {
     /// Parses a position such as `1790000000000-3`.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (major, minor) = text.split_once('-')?;
@@ -31,7 +31,7 @@ impl Position {
     }
 }
 
-impl fmt::Display for Position {
+impl fmt::Display for Location {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}-{}", self.0, self.1)
     }
@@ -72,7 +72,7 @@ impl fmt::Display for Checkpoint {
 }
 
 /// A record's position, and the index of one of its events.
-pub(crate) type Slot = (Position, usize);
+pub(crate) type Slot = (Location, usize);
 
 /// The sequence number of an event that may have been sent.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -92,7 +92,7 @@ fn id_prefix(id: ItemId) -> u128 {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Cursor {
     /// The last record that is finished: its events are final, or it is filtered or a dead letter.
-    pub(crate) after: Position,
+    pub(crate) after: Location,
     /// The key, the mapping, and the lowest sequence number that was never reserved.
     pub(crate) checkpoint: Checkpoint,
     reserved: BTreeMap<Slot, Reservation>,
@@ -100,7 +100,7 @@ pub(crate) struct Cursor {
 
 impl Cursor {
     /// Creates the cursor of a source without a stored one.
-    pub(crate) const fn new(after: Position, origin: Origin) -> Self {
+    pub(crate) const fn new(after: Location, origin: Origin) -> Self {
         Self { after, checkpoint: Checkpoint { origin, next_seq: 1 }, reserved: BTreeMap::new() }
     }
 
@@ -108,6 +108,7 @@ impl Cursor {
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let mut lines = text.lines();
         let (after, checkpoint) = lines.next()?.split_once(' ')?;
+
         let mut reserved = BTreeMap::new();
         for line in lines {
             let words: Vec<_> = line.split(' ').collect();
@@ -117,9 +118,9 @@ impl Cursor {
                 event: u128::from_str_radix(event, 16).ok()?,
                 read_at_ms: time.parse().ok()?,
             };
-            reserved.insert((Position::parse(position)?, index.parse().ok()?), reservation);
+            reserved.insert((Location::parse(position)?, index.parse().ok()?), reservation);
         }
-        Some(Self { after: Position::parse(after)?, checkpoint: Checkpoint::parse(checkpoint)?, reserved })
+        Some(Self { after: Location::parse(after)?, checkpoint: Checkpoint::parse(checkpoint)?, reserved })
     }
 
     /// Continues at the same record with another mapping or key. Another key has streams of its own.
@@ -132,7 +133,7 @@ impl Cursor {
     }
 
     /// Returns the last record with a reserved number, or `None` if no batch is open.
-    pub(crate) fn open_until(&self) -> Option<Position> {
+    pub(crate) fn open_until(&self) -> Option<Location> {
         self.reserved.keys().next_back().map(|(position, _)| *position)
     }
 
@@ -142,7 +143,7 @@ impl Cursor {
     }
 
     /// Returns the time at which a record with a reserved number was first read.
-    pub(crate) fn read_at_ms(&self, position: Position) -> Option<u64> {
+    pub(crate) fn read_at_ms(&self, position: Location) -> Option<u64> {
         let (_, reservation) = self.reserved.range((position, 0)..=(position, usize::MAX)).next()?;
         Some(reservation.read_at_ms)
     }
@@ -160,14 +161,14 @@ impl Cursor {
         let producer = self.checkpoint.origin.producer;
         if let Some(reservation) = self.reserved.get(&slot) {
             let event =
-                conditions.keys.number(fields.clone(), (producer, stream, reservation.seq), |_| Ok(()))?;
+                conditions.keys.number(fields.clone(), producer, stream, reservation.seq, |_| Ok(()))?;
             if id_prefix(event.id) == reservation.event {
                 return Ok(Some(event));
             }
         }
 
         let seq = self.checkpoint.next_seq;
-        let event = conditions.keys.number(fields.clone(), (producer, stream, seq), &conditions.check)?;
+        let event = conditions.keys.number(fields.clone(), producer, stream, seq, &conditions.check)?;
         if drops(&event, self.reserved.len() as u64) {
             return Ok(None);
         }
@@ -183,7 +184,7 @@ impl Cursor {
     }
 
     /// Finishes all records up to `last`.
-    pub(crate) fn advance(&mut self, last: Position) {
+    pub(crate) fn advance(&mut self, last: Location) {
         self.after = last;
         self.reserved = self.reserved.split_off(&(last, usize::MAX));
     }

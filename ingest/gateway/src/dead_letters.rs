@@ -22,7 +22,7 @@ use cybermesh_service::{Failure, files};
 
 use crate::mapping::Mapping;
 use crate::settings::Settings;
-use crate::source::{STREAMS_MAX, Transport};
+use crate::source::{DirectSource, STREAMS_MAX, Source, Transport};
 
 /// A dead letter keeps 64 KiB of its record, the size of the largest event.
 const RECORD_BYTES_MAX: usize = 64 * 1024;
@@ -52,41 +52,26 @@ impl DeadLetters {
     /// Returns the dead letters of all logs, Redis streams and topics. `folder` contains the settings.
     #[must_use]
     pub fn all(settings: &Settings, folder: &Path, default_key: &Path) -> Vec<Self> {
-        let mut sources = Vec::new();
-        for source in &settings.sources {
-            sources.push((&source.topic, source.number, &source.mapping, &source.key, None));
-        }
-        for source in &settings.direct {
-            let state = match &source.transport {
-                Transport::File { state, .. } | Transport::Journal { state, .. } => state.as_ref(),
-                Transport::Redis { .. } => None,
-                Transport::Http { .. } => continue,
-            };
-            sources.push((&source.name, source.stream / STREAMS_MAX, &source.mapping, &source.key, state));
-        }
-
-        let mut all = Vec::new();
-        for (name, number, mapping, key, state) in sources {
+        let of_source = |name: &str, number: u32, mapping, key: &Option<PathBuf>, state: Option<&Path>| {
             let key_file = key.as_ref().map_or_else(|| default_key.to_owned(), |key| folder.join(key));
             let path = match (&settings.dead_letters, state) {
                 (Some(chosen), _) => folder.join(chosen).join(format!("source.{number}.dead")),
                 (None, Some(state)) => folder.join(state).with_added_extension("dead"),
                 (None, None) => key_file.with_added_extension(format!("{number}.dead")),
             };
-            all.push(Self { key: key.clone(), ..Self::new(path, name, mapping) });
+            Self { key: key.clone(), ..Self::new(path, name, mapping) }
+        };
+
+        let mut all = Vec::new();
+        for Source { topic, number, mapping, key, .. } in &settings.sources {
+            all.push(of_source(topic, *number, mapping, key, None));
+        }
+        for DirectSource { name, stream, mapping, key, state, transport, .. } in &settings.direct {
+            if !matches!(transport, Transport::Http { .. }) {
+                all.push(of_source(name, *stream / STREAMS_MAX, mapping, key, state.as_deref()));
+            }
         }
         all
-    }
-
-    /// Returns the dead letters of the source with this name or topic.
-    pub(crate) fn of(
-        settings: &Settings,
-        folder: &Path,
-        default_key: &Path,
-        source: &str,
-    ) -> Result<Self, Failure> {
-        let found = Self::all(settings, folder, default_key).into_iter().find(|dead| dead.source == source);
-        found.ok_or_else(|| Failure::usage("a source has no file for dead letters", "report this as a bug"))
     }
 
     /// Fails unless the folder is writable, so that the start reports it, and not the first bad record.
@@ -119,9 +104,7 @@ impl DeadLetters {
             let value = record.value.as_deref().unwrap_or_default();
             let value = value.get(..RECORD_BYTES_MAX).unwrap_or(value);
             match str::from_utf8(value) {
-                Ok(text) if !value.iter().copied().any(has_long_escape) => {
-                    text.clone_into(&mut letter.record);
-                }
+                Ok(text) if !value.iter().copied().any(has_long_escape) => letter.record = text.into(),
                 _ => letter.binary = STANDARD.encode(value),
             }
             if record.memory_size().saturating_sub(size_of::<Record>()) <= RECORD_BYTES_MAX {

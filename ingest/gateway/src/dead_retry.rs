@@ -22,11 +22,11 @@ use cybermesh_service::Failure;
 use cybermesh_service::dead_file::{DeadFile, DeadLetter, Input, Stage};
 use cybermesh_service::process::blocking;
 use futures::future::join_all;
-use tokio::time::{MissedTickBehavior, interval};
 
 use crate::dead_letters::{DeadLetters, is_requested, set_refusal};
+use crate::delivery::ticker;
 use crate::encryption::names;
-use crate::keys::Keys;
+use crate::keys::Gateway;
 use crate::mapping::{Fields, Mapping};
 
 /// The stream of a key's retries, which is the first beyond the streams of all sources.
@@ -38,9 +38,9 @@ const BATCH_EVENTS: usize = 8192;
 /// The chain knows the users of a stream's last 65,536 numbers. A retry relies on half of them.
 const KNOWN_SEQS: u64 = 32_768;
 
-/// Serves the requests for these sources, without end.
-pub(crate) async fn serve(sources: Vec<DeadLetters>, keys: &Keys) {
-    serve_keys(sources, async |dead, file| retry_batch(dead, file, keys).await).await;
+/// Serves the requests for all sources, without end.
+pub(crate) async fn serve(gateway: &Gateway<'_>) {
+    serve_keys(gateway.dead_letters.clone(), async |dead, file| retry_batch(dead, file, gateway).await).await;
 }
 
 /// No key waits for another, because a revoked key waits without end.
@@ -60,8 +60,8 @@ async fn serve_key(
 ) {
     // The first pass continues the retries that a crash has interrupted.
     let mut due: Vec<_> = sources.iter().map(|dead| dead.path.exists()).collect();
-    let mut ticks = interval(POLL_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    let mut ticks = ticker(POLL_INTERVAL);
 
     loop {
         ticks.tick().await;
@@ -72,7 +72,7 @@ async fn serve_key(
                 match retry(dead, &file).await {
                     Ok(count) => *is_due = count > 0,
                     Err(error) => {
-                        tracing::warn!(event = "gateway_retry", source = dead.source.as_str(), %error)
+                        tracing::warn!(event = "gateway_retry", source = dead.source, %error)
                     }
                 }
             }
@@ -81,9 +81,9 @@ async fn serve_key(
 }
 
 /// Retries the first requested dead letters, and returns their number.
-async fn retry_batch(dead: &DeadLetters, file: &DeadFile, keys: &Keys) -> Result<usize, Failure> {
+async fn retry_batch(dead: &DeadLetters, file: &DeadFile, gateway: &Gateway<'_>) -> Result<usize, Failure> {
     let _lock = file.lock_for_retry()?;
-    let key = keys.of(&dead.key)?;
+    let key = gateway.key(&dead.key)?;
     let kid = key.signer.kid();
     let reader = file.clone();
     let (mut batch, mapped) = next_batch(blocking(move || reader.read()).await??, &dead.mapping, kid);
@@ -94,14 +94,14 @@ async fn retry_batch(dead: &DeadLetters, file: &DeadFile, keys: &Keys) -> Result
     let submitter = Submitter::new(Arc::clone(&key.signer), &dead.source, RETRY_STREAM);
     let mut state = submitter.state().await;
     let persons = names(mapped.iter().flatten().map(|(_, fields)| fields));
-    let encryptor = keys.encryptor(key, &dead.source, dead.mapping.reader());
-    let batch_keys = encryptor.wait(&mut state, persons, async || submitter.state().await).await;
+    let encryptor = gateway.encryptor(key, &dead.source, dead.mapping.reader());
+    let batch_keys = encryptor.wait(&mut state, persons, &submitter).await;
 
     let mut last_seq = events(&batch).map(|event| event.seq).fold(state.stream.top, u64::max);
     for (retry, mapped) in batch.iter_mut().zip(mapped) {
         for (index, fields) in mapped {
-            let place = (kid, RETRY_STREAM, last_seq.saturating_add(1));
-            match batch_keys.number(fields, place, |event| state.check(event)) {
+            let next_seq = last_seq.saturating_add(1);
+            match batch_keys.number(fields, kid, RETRY_STREAM, next_seq, |event| state.check(event)) {
                 Ok(event) => {
                     last_seq = event.seq;
                     retry.add(index, event);
@@ -294,7 +294,7 @@ mod tests {
         for ((index, fields), seq) in retry.prepare(mapping, kid()).into_iter().zip(first_seq..) {
             retry.add(
                 index,
-                BatchKeys::default().number(fields, (kid(), RETRY_STREAM, seq), |_| Ok(())).unwrap(),
+                BatchKeys::default().number(fields, kid(), RETRY_STREAM, seq, |_| Ok(())).unwrap(),
             );
         }
         retry

@@ -19,10 +19,10 @@ use cybermesh_service::time::now_ms;
 use futures::future::LocalBoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _};
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{Interval, MissedTickBehavior, interval, timeout};
 
 use crate::chain::{Chain, Conditions};
-use crate::cursor::{Cursor, Position, Slot};
+use crate::cursor::{Cursor, Location, Slot};
 use crate::dead_letters::DeadLetters;
 use crate::encryption::names;
 use crate::mapping::Mapping;
@@ -39,7 +39,7 @@ pub(crate) trait Feed {
     type Error: From<Failure>;
 
     /// Returns the records after `newest`, the last unfinished one, or else after the cursor. The call does not wait for records.
-    async fn read(&mut self, cursor: &mut Cursor, newest: Option<Position>)
+    async fn read(&mut self, cursor: &mut Cursor, newest: Option<Location>)
     -> Result<Vec<Item>, Self::Error>;
 
     /// Skips the numbers that the next batch must not use. Returns `false` if the earlier batches must finish first.
@@ -84,12 +84,8 @@ impl Delivery {
     /// Creates a delivery for the source to which the dead letters belong.
     #[must_use]
     pub fn new(dead_letters: DeadLetters, chain: Box<dyn Chain>) -> Self {
-        Self {
-            source: dead_letters.source.clone(),
-            mapping: dead_letters.mapping.clone(),
-            chain,
-            dead_letters,
-        }
+        let DeadLetters { source, mapping, .. } = dead_letters.clone();
+        Self { source, mapping, chain, dead_letters }
     }
 
     /// Runs until the feed has no further record, and all records are finished. An error leaves the window useless.
@@ -185,20 +181,25 @@ impl Delivery {
     ) -> Result<(), F::Error> {
         let mut letters = Vec::new();
         for item in &finished.items {
-            if let Some(refusal) = &item.refusal {
-                let mut letter =
-                    self.dead_letters.letter(feed.place(item), &item.record, refusal, &item.decided);
-                if item.is_partial {
-                    letter.set_stage(Stage::Incomplete);
-                }
-                letters.push(letter);
+            let Some(refusal) = &item.refusal else { continue };
+            let mut letter = self.dead_letters.letter(feed.place(item), &item.record, refusal, &item.decided);
+            if item.is_partial {
+                letter.set_stage(Stage::Incomplete);
             }
+            letters.push(letter);
         }
 
         self.dead_letters.append(&letters)?;
         feed.finish(cursor, finished).await?;
         Ok(self.dead_letters.confirm(&letters)?)
     }
+}
+
+/// Returns a timer that does not make up for missed ticks.
+pub(crate) fn ticker(period: Duration) -> Interval {
+    let mut ticks = interval(period);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticks
 }
 
 /// The end of a source's thread. Dropping the future stops the thread.

@@ -67,6 +67,7 @@ impl Parser {
             let note = format!("the record has {} bytes; the limit is {RECORD_BYTES_MAX}", bytes.len());
             return Err(Refusal::new(Code::EventTooLarge, note));
         };
+
         let mut attributes = if self.reads_headers { attributes(record) } else { Map::new() };
         let is_data = attributes.contains_key("specversion");
         let is_json = is_data || self.patterns.is_empty() || text.starts_with('{');
@@ -79,6 +80,7 @@ impl Parser {
         } else {
             self.groups(&text).map(Value::Object)
         };
+
         let Some(mut value) = value else { return Ok(None) };
         // Patterns have seen the whole line, so an attacker cannot move its own words to the line's end.
         if is_data || text.len() > STRING_END_BYTES {
@@ -98,6 +100,7 @@ impl Parser {
             other => self
                 .groups(&String::from_utf8_lossy(&serde_json::from_value::<Vec<u8>>(other.clone()).ok()?))?,
         };
+
         let members = value.as_object_mut()?;
         for name in self.patterns.iter().flat_map(Regex::capture_names).flatten() {
             members.remove(name);
@@ -142,6 +145,7 @@ fn json(text: &mut Cow<'_, str>, members: Option<&BTreeSet<String>>) -> Result<V
             return Ok(value);
         }
     }
+
     let error = match serde_json::from_str(text) {
         Ok(value) => return Ok(value),
         Err(error) => error,
@@ -181,6 +185,7 @@ fn repaired(text: &str) -> String {
     let mut depth = 0_usize;
     let mut in_string = false;
     let mut rest = text.chars();
+
     while let Some(character) = rest.next() {
         let length = result.len();
         let was_too_deep = depth > DEPTH_MAX;
@@ -197,6 +202,7 @@ fn repaired(text: &str) -> String {
             ']' | '}' if !in_string => depth = depth.saturating_sub(1),
             _ => {}
         }
+
         if was_too_deep || depth > DEPTH_MAX {
             result.replace_range(length.., if was_too_deep { "" } else { "null" });
         }

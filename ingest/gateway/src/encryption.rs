@@ -11,18 +11,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use cybermesh_client::submitter::StreamState;
+use cybermesh_client::submitter::{StreamState, Submitter};
 use cybermesh_client::{Backoff, KeySigner, UnsignedEvent, unknown_reader};
 use cybermesh_keys::{PersonSecret, Randomness, encrypt_payload};
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::reader::Reader;
 use cybermesh_proto::{Code, Kid, Refusal};
 use cybermesh_service::Failure;
-use cybermesh_service::metrics::added;
 use cybermesh_service::persons::PersonStore;
 use cybermesh_service::process::blocking;
 use cybermesh_service::time::now_ms;
-use prometheus::{IntCounterVec, IntGaugeVec, Opts, Registry};
+use prometheus::Registry;
 
 use crate::mapping::Fields;
 
@@ -59,23 +58,26 @@ impl BatchKeys {
     pub fn number(
         &self,
         fields: Fields,
-        (producer, stream, seq): (Kid, u32, u64),
+        producer: Kid,
+        stream: u32,
+        seq: u64,
         check: impl FnOnce(&UnsignedEvent) -> Result<(), Refusal>,
     ) -> Result<UnsignedEvent, Refusal> {
         let missing = || Refusal::new(Code::ReaderNoKey, "the batch has no key for this event");
         let person = fields.name().map(|name| self.persons.get(name).ok_or_else(missing)).transpose()?;
         let pseudonym = person.map(|(secret, _)| secret.pseudonym());
-        let is_secret = fields.is_secret;
-        let read_at_ms = fields.read_at_ms;
+        let Fields { is_secret, read_at_ms, .. } = fields;
         let mut event = fields.into_event(pseudonym.as_deref())?;
+
         if is_secret {
             let (reader, signer) = self.reader.as_ref().ok_or_else(missing)?;
-            (event.producer, event.stream, event.seq) = (producer.0.as_bytes().to_vec(), stream, seq);
+            event = Event { producer: producer.0.as_bytes().to_vec(), stream, seq, ..event };
             let stored = person.filter(|(_, is_stored)| *is_stored).map(|(secret, _)| secret);
             if person.is_some() && stored.is_none() {
                 event.payload.clear();
                 event.content_type.clear();
             }
+
             // A writer chooses the time of a Kafka record or Redis entry. It must neither get its record refused, nor
             // select a distant key.
             let plausible =
@@ -85,6 +87,7 @@ impl BatchKeys {
             let near = near(reader, time_ms);
             encrypt_payload(&mut event, &near, time_ms, stored, Randomness::DerivedFrom(&signer.keys))?;
         }
+
         let numbered = UnsignedEvent::new(event, producer, stream, seq);
         numbered.and_then(|event| check(&event).map(|()| event)).map_err(|refusal| match pseudonym {
             Some(pseudonym) => Refusal::new(refusal.code, format!("{} (person {pseudonym})", refusal.note)),
@@ -107,28 +110,25 @@ pub(crate) fn names<'a>(events: impl Iterator<Item = &'a Fields>) -> Vec<String>
     events.filter_map(Fields::name).collect::<BTreeSet<_>>().into_iter().map(str::to_owned).collect()
 }
 
+cybermesh_metrics::metrics! {
+    struct Metrics("cybermesh_gateway_") {
+        waiting: IntGaugeVec = "waiting" by ["source", "needs"], "1 while a source waits for what it needs.";
+        unstored: IntCounterVec = "unstored_total" by ["source"], "Names that the full store has not taken.";
+    }
+}
+
 /// The store and the metrics, which all sources share.
 pub(crate) struct Shared {
     tenant: String,
     store: Option<PersonStore>,
     /// The day, and its key for the pseudonyms of the persons that a full store lacks. The key is never written.
     daily: Mutex<Option<(u64, PersonSecret)>>,
-    waiting: IntGaugeVec,
-    unstored: IntCounterVec,
+    metrics: Metrics,
 }
 
 impl Shared {
-    pub(crate) fn new(
-        tenant: &str,
-        store: Option<PersonStore>,
-        registry: &Registry,
-    ) -> prometheus::Result<Self> {
-        let waiting = Opts::new("cybermesh_gateway_waiting", "1 while a source waits for what it needs.");
-        let unstored =
-            Opts::new("cybermesh_gateway_unstored_total", "Names that the full store has not taken.");
-        let waiting = added(registry, IntGaugeVec::new(waiting, &["source", "needs"])?)?;
-        let unstored = added(registry, IntCounterVec::new(unstored, &["source"])?)?;
-        Ok(Self { tenant: tenant.to_owned(), store, daily: Mutex::default(), waiting, unstored })
+    pub(crate) fn new(tenant: &str, store: Option<PersonStore>, registry: &Registry) -> Self {
+        Self { tenant: tenant.to_owned(), store, daily: Mutex::default(), metrics: Metrics::new(registry) }
     }
 
     fn daily_key(&self, day: u64) -> Result<PersonSecret, Failure> {
@@ -162,6 +162,7 @@ impl Encryptor {
         let reader = self.report("reader_key", usable(readers, name, now_ms))?;
         let mut keys =
             BatchKeys { reader: Some((reader, Arc::clone(&self.signer))), now_ms, ..BatchKeys::default() };
+
         if let Some(store) = self.shared.store.as_ref().filter(|_| !names.is_empty()) {
             let secrets = self.report("person_store", store.secrets(&self.shared.tenant, names))?;
             for (name, secret) in names.iter().zip(secrets) {
@@ -175,16 +176,17 @@ impl Encryptor {
         Ok(keys)
     }
 
-    /// Waits without end for the keys of a batch, and meanwhile replaces `state` with newer ones from `refresh`.
+    /// Waits without end for the keys of a batch, and meanwhile replaces `state` with newer ones from the nodes.
     pub(crate) async fn wait(
         &self,
         state: &mut StreamState,
         names: Vec<String>,
-        mut refresh: impl AsyncFnMut() -> StreamState,
+        nodes: &Submitter,
     ) -> BatchKeys {
         if self.reader.is_none() {
             return BatchKeys::default();
         }
+
         let mut backoff = Backoff::default();
         loop {
             let encryptor = self.clone();
@@ -194,14 +196,14 @@ impl Encryptor {
                 return keys;
             }
             backoff.wait().await;
-            *state = refresh().await;
+            *state = nodes.state().await;
         }
     }
 
     /// Returns a secret that no store keeps. Invented names must not stall detection, nor hide each other.
     fn unstored(&self, name: &str, now_ms: u64) -> Result<PersonSecret, Failure> {
         let source = self.source.as_str();
-        let count = self.shared.unstored.with_label_values(&[&self.source]);
+        let count = self.shared.metrics.unstored.with_label_values(&[&self.source]);
         if count.get() == 0 {
             let note =
                 "the store of persons is full, so events of new names have no payload; raise persons_max";
@@ -214,7 +216,7 @@ impl Encryptor {
     /// Shows a wait in the metric, and logs its beginning and its end.
     fn report<T>(&self, needs: &str, result: Result<T, Failure>) -> Result<T, Failure> {
         let source = self.source.as_str();
-        let waiting = self.shared.waiting.with_label_values(&[source, needs]);
+        let waiting = self.shared.metrics.waiting.with_label_values(&[source, needs]);
         match (&result, waiting.get()) {
             (Err(error), 0) => {
                 tracing::warn!(event = "gateway_not_ready", source, needs, %error, remedy = error.next_step());

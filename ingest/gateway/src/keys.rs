@@ -1,4 +1,4 @@
-//! The signing keys of the sources, each with the chain's `deny` rules and readers for it.
+//! The signing keys of the sources, each with the chain's `deny` rules and readers, and the [`Gateway`] that holds them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,9 +14,11 @@ use cybermesh_service::persons::{PersonSettings, PersonStore};
 use cybermesh_service::time::now_ms;
 use prometheus::Registry;
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval};
 
 use crate::Settings;
+use crate::chain::Nodes;
+use crate::dead_letters::DeadLetters;
+use crate::delivery::{Delivery, ticker};
 use crate::encryption::{Encryptor, Shared};
 
 /// Sockets learn of a changed policy within 5 s. The other sources read the policies for each batch.
@@ -68,13 +70,9 @@ impl Key {
 
     /// Asks the nodes for the rules. Without an answer, the known rules stay.
     pub(crate) async fn read_deny_clauses(&self) {
+        let known_ms = || self.proven.borrow().as_ref().map_or(0, |known| known.decided_at_ms);
         match first_recent_state(&self.signer, 0).await {
-            Ok(state)
-                if self
-                    .proven
-                    .borrow()
-                    .as_ref()
-                    .is_some_and(|known| known.decided_at_ms > state.decided_at_ms) => {}
+            Ok(state) if state.decided_at_ms < known_ms() => {}
             Ok(state) => drop(self.proven.send_replace(Some(Arc::new(state)))),
             Err(error) => tracing::debug!(event = "gateway_policies_unread", error),
         }
@@ -82,8 +80,7 @@ impl Key {
 
     /// Keeps the rules up to date, without end.
     pub(crate) async fn follow_deny_clauses(&self) {
-        let mut ticks = interval(REFRESH_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = ticker(REFRESH_INTERVAL);
         loop {
             ticks.tick().await;
             self.read_deny_clauses().await;
@@ -91,47 +88,58 @@ impl Key {
     }
 }
 
-/// The open keys, by the setting `key` of their sources, and what the sources share for encryption.
-pub(crate) struct Keys(BTreeMap<Option<PathBuf>, Arc<Key>>, Arc<Shared>);
+/// The parts that all sources of a running gateway share.
+pub(crate) struct Gateway<'a> {
+    pub(crate) settings: &'a Settings,
+    /// The open keys, by the setting `key` of their sources.
+    pub(crate) keys: BTreeMap<Option<PathBuf>, Arc<Key>>,
+    /// The partitions of a source share its dead letters.
+    pub(crate) dead_letters: Vec<DeadLetters>,
+    shared: Arc<Shared>,
+}
 
-impl Keys {
+impl<'a> Gateway<'a> {
     /// Opens each key file once, and the store if a source has `person`.
-    pub(crate) fn open(settings: &Settings, start: &Start<'_>, registry: &Registry) -> Result<Self, Failure> {
+    pub(crate) fn open(settings: &'a Settings, start: &Start, registry: &Registry) -> Result<Self, Failure> {
         let mut keys = BTreeMap::new();
-        let of_topics = settings.sources.iter().map(|source| &source.key);
-        for setting in settings.single_stream_keys().chain(of_topics).collect::<BTreeSet<_>>() {
+        for setting in BTreeSet::from_iter(settings.reported.iter().map(|source| &source.key)) {
             let file =
                 setting.as_ref().map_or_else(|| start.key_file.to_owned(), |file| start.folder.join(file));
             let readers = settings.readers.iter().cloned().collect();
             let signer = Arc::new(KeySigner { readers, ..(start.open_key)(&file)? });
             keys.insert(setting.clone(), Arc::new(Key { file, signer, proven: watch::Sender::new(None) }));
         }
+
         let store = match &settings.persons {
             _ if !settings.has_persons => None,
             Some(table) => Some(PersonStore::open(&table.0, start.folder)?),
             None => Some(PersonStore::open(&PersonSettings::default(), &start.key_file.with_file_name(""))?),
         };
-        let shared = Shared::new(&settings.tenant, store, registry).map_err(|error| {
-            Failure::usage(format!("cannot register the metrics: {error}"), "report this as a bug")
-        })?;
-        Ok(Self(keys, Arc::new(shared)))
+        let shared = Arc::new(Shared::new(&settings.tenant, store, registry));
+        let dead_letters = DeadLetters::all(settings, start.folder, start.key_file);
+        Ok(Self { settings, keys, dead_letters, shared })
     }
 
     /// Returns the encryptor of a source with this key, name and `encrypt_for`.
     pub(crate) fn encryptor(&self, key: &Key, source: &str, reader: Option<&str>) -> Encryptor {
         let signer = Arc::clone(&key.signer);
-        let shared = Arc::clone(&self.1);
+        let shared = Arc::clone(&self.shared);
         Encryptor { source: source.to_owned(), reader: reader.map(str::to_owned), signer, shared }
     }
 
     /// Returns the key of a source with this setting.
-    pub(crate) fn of(&self, setting: &Option<PathBuf>) -> Result<&Arc<Key>, Failure> {
-        self.0.get(setting).ok_or_else(|| Failure::usage("a source has no open key", "report this as a bug"))
+    pub(crate) fn key(&self, setting: &Option<PathBuf>) -> Result<&Arc<Key>, Failure> {
+        self.keys.get(setting).ok_or_else(unknown_source)
     }
 
-    /// Returns the keys of the sources with these settings, each once.
-    pub(crate) fn among<'s>(&self, settings: impl Iterator<Item = &'s Option<PathBuf>>) -> Vec<&Key> {
-        let settings: BTreeSet<_> = settings.collect();
-        settings.into_iter().filter_map(|setting| self.0.get(setting)).map(Arc::as_ref).collect()
+    /// Returns the delivery for one stream of the log, Redis stream or topic with this name.
+    pub(crate) fn delivery(&self, source: &str, stream: u32) -> Result<Delivery, Failure> {
+        let dead = self.dead_letters.iter().find(|dead| dead.source == source).ok_or_else(unknown_source)?;
+        let encryptor = self.encryptor(self.key(&dead.key)?, source, dead.mapping.reader());
+        Ok(Delivery::new(dead.clone(), Nodes::of_stream(encryptor, stream)))
     }
+}
+
+fn unknown_source() -> Failure {
+    Failure::usage("a source has no open key, or no file for dead letters", "report this as a bug")
 }

@@ -9,6 +9,18 @@
 //! **Guarantees**: rereading a record gives the same event, and no two records share a sequence number. Each
 //! partition has its own stream, and the next sequence number is committed together with the offset
 //! (ADR 0064), so both guarantees survive a crash. A log or a Redis stream keeps the same in its cursor.
+//!
+//! # Code map
+//!
+//! | files | topic |
+//! |---|---|
+//! | `settings`, `source`, `rules` | the configuration file, the kinds of sources, and the presets |
+//! | `serve`, `keys`, `sources/direct` | the start of all sources |
+//! | `sources/` | one module for each kind of input |
+//! | `document`, `mapping`, `times`, `person`, `encryption` | from a record to an event |
+//! | `delivery`, `window`, `cursor`, `chain` | from events to the chain, exactly once |
+//! | `dead_letters`, `dead_retry` | refused records |
+//! | `tally`, `reporter`, `survey` | counts, reports, and `cybermesh gateway check` |
 
 // Most numbers in this crate come from a broker, and an overflow would end the process.
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
@@ -34,15 +46,17 @@ mod tally;
 mod times;
 mod window;
 
+use cybermesh_service::{Failure, files};
+
 pub use chain::{Chain, Conditions};
 pub use dead_letters::DeadLetters;
 pub use delivery::Delivery;
 pub use encryption::BatchKeys;
 pub use keys::Start;
-pub use mapping::{Fields, Filter, Mapped, Mapping, RECORD_EVENTS_MAX};
+pub use mapping::{Fields, Mapped, Mapping, RECORD_EVENTS_MAX};
 pub use rules::{PRESETS, Preset};
 pub use serve::serve;
-pub use settings::{RedisAccess, ServerTls, Settings, ShortOptions};
+pub use settings::{ServerTls, Settings, ShortOptions};
 pub use source::{DirectSource, RedisUrl, STREAMS_MAX, SocketSource, Source, StartAt, Transport};
 pub use sources::kafka::{GatewayError, Member};
 pub use survey::{Skipped, Survey};
@@ -50,3 +64,12 @@ pub use tally::{Counts, Tally};
 
 /// The remedy for an invalid file. The remedy of the code applies to a node's settings.
 pub const CONFIG_REMEDY: &str = "correct the file of --config; docs/reference/gateway.md lists its keys";
+/// The configuration file has at most 1 MiB, enough for thousands of templates.
+const CONFIG_BYTES_MAX: usize = 1024 * 1024;
+
+/// Reads a gateway's configuration file.
+pub fn read_config(file: &std::path::Path) -> Result<Settings, Failure> {
+    let text = files::read(file, CONFIG_BYTES_MAX)?;
+    let invalid = Failure::usage(format!("{} is invalid", file.display()), CONFIG_REMEDY);
+    Settings::parse(&String::from_utf8_lossy(&text)).map_err(|why| Failure { because: Some(why), ..invalid })
+}

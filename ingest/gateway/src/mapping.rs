@@ -56,10 +56,10 @@ pub(crate) struct Site {
 /// The result of a record that is not refused.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Mapped {
-    /// The record gives at least one event.
-    Events(Vec<Event>),
-    /// The record gives no event, and uses no sequence number.
-    Filtered(Filter),
+    /// The record gives at least one event, and may name a person.
+    Events(Vec<Event>, Option<String>),
+    /// The record gives no event for this reason, and uses no sequence number.
+    Filtered(&'static str),
 }
 
 /// An event without its number. Only [`BatchKeys::number`](crate::BatchKeys::number) makes an event of it.
@@ -82,10 +82,6 @@ struct PersonalRecord {
 }
 
 impl Fields {
-    pub(crate) const fn new(event: Event, is_secret: bool, read_at_ms: u64) -> Self {
-        Self { event, is_secret, read_at_ms, person: None }
-    }
-
     /// Returns the canonical name of the event's person.
     pub(crate) fn name(&self) -> Option<&str> {
         self.person.as_ref().map(|(personal, _)| personal.name.as_str())
@@ -93,32 +89,11 @@ impl Fields {
 
     pub(crate) fn into_event(self, pseudonym: Option<&str>) -> Result<Event, Refusal> {
         let Some((personal, index)) = self.person else { return Ok(self.event) };
-        let event = match personal.mapping.map(&personal.record, pseudonym)?.0 {
-            Mapped::Events(events) => events.into_iter().nth(index),
+        let event = match personal.mapping.map(&personal.record, pseudonym)? {
+            Mapped::Events(events, _) => events.into_iter().nth(index),
             Mapped::Filtered(_) => None,
         };
         event.ok_or_else(|| invalid(Field::EntityValue, "depends on the letters of the pseudonym"))
-    }
-}
-
-/// The reason why a record gives no event.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Filter {
-    /// No pattern matches the line.
-    Patterns,
-    /// `when` does not hold.
-    When,
-    /// `each` has no item, or `entity_value` has no value.
-    NoSubject,
-}
-
-impl fmt::Display for Filter {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(match self {
-            Self::Patterns => "no pattern matches",
-            Self::When => "not a record that the preset or `when` selects",
-            Self::NoSubject => "the record has no subject",
-        })
     }
 }
 
@@ -136,6 +111,7 @@ pub struct Mapping {
 impl Mapping {
     pub(crate) fn new(site: Arc<Site>, rules: Rules, source: &str) -> Result<Self, String> {
         rules.check()?;
+
         let Site { network, tenant, home_networks, zone, transforms, event_bytes } = &*site;
         // The zone counts with its transitions, because its name has other ones on another machine.
         let places = format!("{home_networks:?} {zone:?}");
@@ -179,43 +155,40 @@ impl Mapping {
     /// Maps a record of the running source: counts it, and warns if its time is implausible. A filtered record gives
     /// no event.
     pub fn events(&self, record: &Record) -> Result<Vec<Fields>, Refusal> {
-        let (mapped, name) = self.map(record, None).inspect_err(|_| self.tally.count(None))?;
-        let events = if let Mapped::Events(events) = mapped { events } else { Vec::new() };
+        let mapped = self.map(record, None).inspect_err(|_| self.tally.count(None))?;
+        let Mapped::Events(events, name) = mapped else {
+            self.tally.count(Some(0));
+            return Ok(Vec::new());
+        };
         self.tally.count(Some(events.len()));
         if let Some(first) = events.first() {
             self.tally.check_clock(first.created_at_ms, record.time_ms);
         }
+
         let personal =
             name.map(|name| Arc::new(PersonalRecord { name, record: record.clone(), mapping: self.clone() }));
-        let fields = events.into_iter().enumerate().map(|(index, event)| Fields {
-            person: personal.clone().map(|personal| (personal, index)),
-            ..Fields::new(event, self.reader().is_some(), record.time_ms)
+        let fields = events.into_iter().enumerate().map(|(index, event)| {
+            let person = personal.clone().map(|personal| (personal, index));
+            Fields { event, is_secret: self.reader().is_some(), read_at_ms: record.time_ms, person }
         });
         Ok(fields.collect())
     }
 
-    /// Maps a record without counting it. Producer, stream and sequence number are left unset, the payload is not
-    /// encrypted, and a person's pseudonym is an example.
-    pub fn explain(&self, record: &Record) -> Result<Mapped, Refusal> {
-        Ok(self.map(record, None)?.0)
-    }
-
-    /// Maps a record with this pseudonym, or with an example. Also returns the name of the record's person.
-    pub(crate) fn map(
-        &self,
-        record: &Record,
-        pseudonym: Option<&str>,
-    ) -> Result<(Mapped, Option<String>), Refusal> {
+    /// Maps a record without counting it, with this pseudonym or an example. Producer, stream and sequence number are
+    /// left unset, and the payload is not encrypted.
+    pub fn map(&self, record: &Record, pseudonym: Option<&str>) -> Result<Mapped, Refusal> {
         let Some(document) = self.parser.parse(record)? else {
-            return Ok((Mapped::Filtered(Filter::Patterns), None));
+            return Ok(Mapped::Filtered("no pattern matches"));
         };
+
         let home_networks = self.site.home_networks.as_slice();
         let scope = Scope { variables: &[("record", &document.value)], home_networks };
         if let Some(when) = &self.rules.when
             && !when.holds(&scope).map_err(|error| failed("when", &error))?
         {
-            return Ok((Mapped::Filtered(Filter::When), None));
+            return Ok(Mapped::Filtered("not a record that the preset or `when` selects"));
         }
+
         let items = match self.rules.each.as_ref().map(|each| each.value(&scope)) {
             None => vec![Value::Null],
             Some(Ok(None)) => Vec::new(),
@@ -223,13 +196,14 @@ impl Mapping {
             Some(Ok(Some(_))) => return Err(invalid("each", "is not a list")),
             Some(Err(error)) => return Err(failed("each", &error)),
         };
+
         let name = self.person.name(&document.value);
+        let example = |name: &str| PersonSecret::from_bytes([0; 32]).derive(name).pseudonym();
         let replaced = name.as_ref().map(|name| match pseudonym {
             Some(pseudonym) => self.person.replaced(&document.value, pseudonym),
-            None => self
-                .person
-                .replaced(&document.value, &PersonSecret::from_bytes([0; 32]).derive(name).pseudonym()),
+            None => self.person.replaced(&document.value, &example(name)),
         });
+
         let mut events = Vec::new();
         for item in items.iter().take(RECORD_EVENTS_MAX) {
             let scope = Scope { variables: &[("record", &document.value), ("item", item)], home_networks };
@@ -242,11 +216,12 @@ impl Mapping {
             self.add_content(&mut event, &texts, &document, replaced.as_ref())?;
             events.push(event);
         }
+
         if events.is_empty() {
-            return Ok((Mapped::Filtered(Filter::NoSubject), name));
+            return Ok(Mapped::Filtered("the record has no subject"));
         }
         self.person.check(&document.value).map_err(|why| invalid("`person`", &why))?;
-        Ok((Mapped::Events(events), name))
+        Ok(Mapped::Events(events, name))
     }
 
     /// Returns the event of one item, unless the item has no subject. In `texts`, the record has the pseudonym.
@@ -255,6 +230,7 @@ impl Mapping {
         if subject.is_empty() {
             return Ok(None);
         }
+
         let mut trace = Trace {
             correlation_id: cleaned(self.text(Field::CorrelationId, texts)?),
             traceparent: cleaned(self.text(Field::Traceparent, texts)?),
@@ -268,7 +244,9 @@ impl Mapping {
         if trace.traceparent.len() != TRACEPARENT_BYTES || parse_traceparent(&trace.traceparent).is_none() {
             trace.traceparent.clear();
         }
+
         let resource = self.text(Field::Resource, texts)?;
+        let is_urn = resource.strip_prefix("urn:").is_some_and(|rest| !rest.is_empty());
         let event = Event {
             r#type: self.text(Field::Type, scope)?,
             schema_version: self.number(Field::SchemaVersion, scope)?.unwrap_or(1),
@@ -277,11 +255,7 @@ impl Mapping {
             created_at_ms: self.created_at_ms(scope, record.time_ms)?,
             entity_kind: self.text(Field::EntityKind, texts)?,
             entity_value: escaped(&subject),
-            resource: if matches!(resource.split_once(':'), Some(("urn", rest)) if !rest.is_empty()) {
-                cleaned(resource)
-            } else {
-                String::new()
-            },
+            resource: if is_urn { cleaned(resource) } else { String::new() },
             severity_id: self.number(Field::SeverityId, scope)?.unwrap_or(0),
             confidence_bp: self.number(Field::ConfidenceBp, scope)?.unwrap_or(0),
             trace: (trace != Trace::default()).then_some(trace),
@@ -308,6 +282,7 @@ impl Mapping {
             let value = template.text(scope).map_err(|error| failed(format!("the label {name}"), &error))?;
             labels.extend(value.map(|value| (name.clone(), value)));
         }
+
         let mut content_type = if document.is_json { "application/json" } else { "text/plain" };
         let migrated;
         let mut payload = document.text.as_bytes();
@@ -317,25 +292,26 @@ impl Mapping {
                 let data = data.cloned().unwrap_or_default();
                 let labels = labels.clone();
                 let old = Versioned { version: event.schema_version, data, labels };
+                let new = self.site.transforms.migrate(&event.r#type, old, schema);
                 // The error quotes the type and the version, which may come from the record.
-                self.site.transforms.migrate(&event.r#type, old, schema).map_err(|error| {
-                    match self.reader() {
-                        Some(_) => invalid(
-                            "schema",
-                            "failed; `cybermesh gateway check` without `encrypt_for` says why",
-                        ),
-                        None => failed("schema", &error),
-                    }
+                let hidden = "failed; `cybermesh gateway check` without `encrypt_for` says why";
+                new.map_err(|error| match self.reader() {
+                    Some(_) => invalid("schema", hidden),
+                    None => failed("schema", &error),
                 })
             };
+
             let mut new = migrate(&document.value)?;
             if let Some(replaced) = replaced {
                 new.labels = migrate(replaced)?.labels;
             }
             migrated = new.data.to_string();
-            (event.schema_version, labels) = (new.version, new.labels);
-            (content_type, payload) = ("application/json", migrated.as_bytes());
+            event.schema_version = new.version;
+            labels = new.labels;
+            content_type = "application/json";
+            payload = migrated.as_bytes();
         }
+
         let room = if self.rules.payload == Some(false) {
             0
         } else {
@@ -343,8 +319,10 @@ impl Mapping {
             self.site.event_bytes.saturating_sub(HEADER_BYTES_MAX).saturating_sub(overhead)
         };
         if let Some((start, [_, ..])) = payload.split_at_checked(room) {
-            (content_type, payload) = ("application/octet-stream", start);
+            content_type = "application/octet-stream";
+            payload = start;
         }
+
         event.labels = fitted(labels);
         event.content_type = if payload.is_empty() { "" } else { content_type }.into();
         event.content_sha256 = sha256(&[payload]).as_bytes().to_vec();

@@ -146,6 +146,7 @@ fn parse(path: &str, is_of_preset: bool) -> Result<PersonPath, String> {
     if steps.is_empty() || !step.replace_all(steps, "").is_empty() {
         return Err(format!("`person` has {path}, which is no plain path such as ${{record.user}}"));
     }
+
     let steps = Vec::from_iter(step.captures_iter(steps).map(|found| found.extract::<2>().1));
     Ok(PersonPath {
         text: path.to_owned(),

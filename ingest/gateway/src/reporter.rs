@@ -16,13 +16,11 @@ use cybermesh_proto::message::source_event;
 use cybermesh_proto::wire::Blob;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::Failure;
-use cybermesh_service::metrics::added;
 use cybermesh_service::process::{blocking, host_name};
 use cybermesh_service::time::now_ms;
-use prometheus::{GaugeVec, IntCounterVec, Opts, Registry};
-use tokio::time::{MissedTickBehavior, interval};
 
-use crate::keys::Keys;
+use crate::delivery::ticker;
+use crate::keys::Gateway;
 use crate::settings::Settings;
 use crate::source::Reported;
 use crate::tally::Counts;
@@ -41,15 +39,16 @@ pub(crate) struct Reporter<'a> {
 
 impl<'a> Reporter<'a> {
     /// Returns a reporter for each source.
-    pub(crate) fn all(settings: &'a Settings, keys: &'a Keys) -> Result<Vec<Self>, Failure> {
+    pub(crate) fn all(gateway: &'a Gateway<'_>) -> Result<Vec<Self>, Failure> {
         let host = host_name().map_err(|what| Failure::usage(what, "mount /proc"))?;
         let host =
             host.replace(|letter: char| !letter.is_ascii_alphanumeric() && !"._".contains(letter), "-");
 
+        let settings = gateway.settings;
         let mut reporters = Vec::new();
         for source in &settings.reported {
             let name = format!("{host}/{}", source.name);
-            reporters.push(Self { settings, source, signer: &keys.of(&source.key)?.signer, name });
+            reporters.push(Self { settings, source, signer: &gateway.key(&source.key)?.signer, name });
         }
         Ok(reporters)
     }
@@ -60,8 +59,8 @@ impl<'a> Reporter<'a> {
         let mut parameters = Parameters::default();
         let mut schedule = Schedule::<bool>::default();
         let mut has_reported = false;
-        let mut ticks = interval(TICK);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+        let mut ticks = ticker(TICK);
         loop {
             ticks.tick().await;
             let is_behind = self.source.tally.unread_age_ms() > parameters.max_age_ms;
@@ -131,33 +130,29 @@ fn unapplied(refusal: Refusal) -> Failure {
     Failure::refused("the source's report is not applied", refusal)
 }
 
-/// Registers the metrics of the sources, and returns the task that updates them.
-pub(crate) fn update_metrics(
-    sources: Vec<Reported>,
-    registry: &Registry,
-) -> prometheus::Result<impl Future<Output = ()> + use<>> {
-    let records =
-        Opts::new("cybermesh_gateway_records_total", "Records read, filtered, refused and dropped.");
-    let records = added(registry, IntCounterVec::new(records, &["source", "kind"])?)?;
-    let age = Opts::new("cybermesh_gateway_unread_age_seconds", "The age of the oldest unread record.");
-    let age = added(registry, GaugeVec::new(age, &["source"])?)?;
+cybermesh_metrics::metrics! {
+    pub(crate) struct Metrics("cybermesh_gateway_") {
+        records: IntCounterVec = "records_total" by ["source", "kind"],
+            "Records read, filtered, refused and dropped.";
+        age: GaugeVec = "unread_age_seconds" by ["source"], "The age of the oldest unread record.";
+    }
+}
 
-    Ok(async move {
-        let mut ticks = interval(TICK);
-        loop {
-            ticks.tick().await;
-            for Reported { tally, .. } in &sources {
-                let Counts { read, filtered, refused, dropped, .. } = tally.counts();
-                let counts =
-                    [("read", read), ("filtered", filtered), ("refused", refused), ("dropped", dropped)];
-                for (kind, count) in counts {
-                    let counter = records.with_label_values(&[tally.source.as_str(), kind]);
-                    counter.inc_by(count.saturating_sub(counter.get()));
-                }
-                age.with_label_values(&[&tally.source]).set(tally.unread_age_ms() as f64 / 1000.0);
+/// Copies the tallies of the sources to their metrics, without end.
+pub(crate) async fn update_metrics(sources: Vec<Reported>, Metrics { records, age }: Metrics) {
+    let mut ticks = ticker(TICK);
+    loop {
+        ticks.tick().await;
+        for Reported { tally, .. } in &sources {
+            let Counts { read, filtered, refused, dropped, .. } = tally.counts();
+            let counts = [("read", read), ("filtered", filtered), ("refused", refused), ("dropped", dropped)];
+            for (kind, count) in counts {
+                let counter = records.with_label_values(&[tally.source.as_str(), kind]);
+                counter.inc_by(count.saturating_sub(counter.get()));
             }
+            age.with_label_values(&[&tally.source]).set(tally.unread_age_ms() as f64 / 1000.0);
         }
-    })
+    }
 }
 
 #[cfg(test)]

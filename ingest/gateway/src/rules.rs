@@ -155,12 +155,14 @@ impl Rules {
         if self.person.is_some() && (self.encrypt_for.is_none() || self.person_paths().is_empty()) {
             return Err("`person` needs `encrypt_for`, and a path unless its preset has one".into());
         }
+
         if self.labels.len() > LABELS_MAX {
             return Err(format!("an event has at most {LABELS_MAX} labels"));
         }
         if let Some(name) = self.labels.keys().find(|name| !is_label_name(name)) {
             return Err(format!("the label {name} needs a name of a-z, 0-9 and _ that begins with a letter"));
         }
+
         for expression in self.when.iter().chain(&self.each) {
             expression.check(&["record"]).map_err(|error| error.to_string())?;
         }

@@ -14,14 +14,12 @@ use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio::time::{interval, timeout};
 
-use crate::chain::Nodes;
 use crate::dead_letters::DeadLetters;
-use crate::delivery::Delivery;
-use crate::keys::{Keys, Start};
-use crate::reporter::{Reporter, update_metrics};
+use crate::keys::{Gateway, Start};
+use crate::reporter::{Metrics, Reporter, update_metrics};
 use crate::sources::direct;
 use crate::sources::kafka::{GatewayError, Member};
-use crate::{Settings, Source, dead_retry};
+use crate::{Settings, dead_retry};
 
 /// Delay between a failure and the next session.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -30,34 +28,24 @@ const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// A source logs its counts every 10 s, if they have changed.
 const COUNTS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The state that all sessions in the consumer group share.
-struct Service<'a> {
-    settings: &'a Settings,
-    connection: Connection,
-    /// The partitions of a source share its dead letters.
-    dead_letters: Vec<DeadLetters>,
-    ready: IntGauge,
-}
-
 /// Runs all sources until a shutdown signal arrives. `connection` is needed for the Kafka sources.
 pub fn serve(settings: &Settings, connection: Option<Connection>, start: &Start<'_>) -> Result<(), Failure> {
     let registry = Registry::new();
-    let keys = Keys::open(settings, start, &registry)?;
+    let gateway = Gateway::open(settings, start, &registry)?;
     traces::start(&[("service.name", "cybermesh-gateway")], &registry)?;
     let runtime = runtime()?;
-    let ready = readiness(&registry, "gateway")?;
+
+    let ready = readiness(&registry, "gateway");
     ready.set(connection.is_none().into());
     if let Some(address) = start.metrics {
-        runtime.spawn(update_metrics(settings.reported.clone(), &registry).map_err(|error| {
-            Failure::usage(format!("cannot register the metrics: {error}"), "report this as a bug")
-        })?);
+        runtime.spawn(update_metrics(settings.reported.clone(), Metrics::new(&registry)));
         let address = start_alone(address, &runtime, registry)?;
         tracing::info!(event = "gateway_metrics", address);
     }
-    let dead_letters = DeadLetters::all(settings, start.folder, start.key_file);
-    dead_letters.iter().try_for_each(DeadLetters::check_folder)?;
-    let kafka = connection.map(|connection| Service { settings, connection, dead_letters, ready });
-    let ended = run_sources(settings, &keys, start, &runtime, kafka);
+
+    gateway.dead_letters.iter().try_for_each(DeadLetters::check_folder)?;
+    let ended = run_sources(&gateway, start, &runtime, connection, &ready);
+
     traces::flush();
     log_counts(settings);
     match &ended {
@@ -69,34 +57,38 @@ pub fn serve(settings: &Settings, connection: Option<Connection>, start: &Start<
 
 /// Runs the Kafka sources on a thread, and the other sources on the runtime. The end of one part stops the other.
 fn run_sources(
-    settings: &Settings,
-    keys: &Keys,
-    start: &Start<'_>,
+    gateway: &Gateway,
+    start: &Start,
     runtime: &Runtime,
-    kafka: Option<Service<'_>>,
+    kafka: Option<Connection>,
+    ready: &IntGauge,
 ) -> Result<(), Failure> {
+    let settings = gateway.settings;
     let signal = {
         let _context = runtime.enter();
         shutdown_signal(false)
     };
-    let of_topics = settings.sources.iter().map(|source| &source.key);
-    for key in keys.among(settings.single_stream_keys().chain(of_topics)) {
+
+    for key in gateway.keys.values() {
         key.signer.check_registration(&settings.network, &settings.tenant)?;
     }
     tracing::info!(event = "gateway_started", version = VERSION);
 
-    let following = keys.among(settings.sockets.iter().map(|source| &source.key));
-    let first_reads = join_all(following.iter().map(|key| key.read_deny_clauses()));
+    let mut following = gateway.keys.clone();
+    following.retain(|key, _| settings.sockets.iter().any(|socket| socket.key == *key));
+    let first_reads = join_all(following.values().map(|key| key.read_deny_clauses()));
     if runtime.block_on(async { timeout(FIRST_READ_TIMEOUT, first_reads).await }).is_err() {
         tracing::warn!(event = "gateway_unchecked", error = "no node has proven the policies in time");
     }
-    let reporters = Reporter::all(settings, keys)?;
+
+    let reporters = Reporter::all(gateway)?;
     let upkeep = futures::future::join4(
         join_all(reporters.iter().map(Reporter::run)),
-        join_all(following.iter().map(|key| key.follow_deny_clauses())),
+        join_all(following.values().map(|key| key.follow_deny_clauses())),
         keep_logging_counts(settings),
-        dead_retry::serve(DeadLetters::all(settings, start.folder, start.key_file), keys),
+        dead_retry::serve(gateway),
     );
+
     let (shutdown_tx, shutdown) = sync_channel::<()>(1);
     let (running, kafka_ended) = oneshot::channel::<()>();
     let has_kafka = kafka.is_some();
@@ -107,12 +99,13 @@ fn run_sources(
             _ = upkeep => {}
         }
     };
+
     std::thread::scope(|scope| {
         let member = scope.spawn(move || {
             let _running = running;
-            kafka.map_or(Ok(()), |service| service.run(keys, &shutdown))
+            kafka.map_or(Ok(()), |connection| run_topics(gateway, &connection, ready, &shutdown))
         });
-        let ended = runtime.block_on(direct::run(settings, keys, start, stop));
+        let ended = runtime.block_on(direct::run(gateway, start, stop));
         drop(shutdown_tx);
         ended.and(member.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     })
@@ -133,39 +126,33 @@ fn log_counts(settings: &Settings) {
     }
 }
 
-impl Service<'_> {
-    fn run(&self, keys: &Keys, shutdown: &Receiver<()>) -> Result<(), Failure> {
-        loop {
-            match self.run_session(keys, shutdown) {
-                Ok(()) => break,
-                Err(GatewayError::Fatal(failure)) => return Err(failure),
-                Err(error) => tracing::warn!(event = "gateway_retry", %error),
-            }
-            self.ready.set(0);
-            if shutdown.recv_timeout(RETRY_DELAY) != Err(RecvTimeoutError::Timeout) {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    /// Runs one session in the consumer group, until shutdown or an error.
-    fn run_session(&self, keys: &Keys, shutdown: &Receiver<()>) -> Result<(), GatewayError> {
-        let mut member = Member::join(&self.connection, self.settings, |source, stream| {
-            self.delivery(keys, source, stream)
+/// Runs one session in the consumer group after the other, until shutdown or a fatal error.
+fn run_topics(
+    gateway: &Gateway,
+    connection: &Connection,
+    ready: &IntGauge,
+    shutdown: &Receiver<()>,
+) -> Result<(), Failure> {
+    let session = || -> Result<(), GatewayError> {
+        let mut member = Member::join(connection, gateway.settings, |source, stream| {
+            gateway.delivery(&source.topic, stream)
         })?;
         while shutdown.try_recv() == Err(TryRecvError::Empty) {
             member = member.poll()?;
-            self.ready.set(member.is_reading().into());
+            ready.set(member.is_reading().into());
         }
         member.leave()
-    }
+    };
 
-    fn delivery(&self, keys: &Keys, source: &Source, stream: u32) -> Result<Delivery, Failure> {
-        let Some(dead_letters) = self.dead_letters.iter().find(|dead| dead.source == source.topic) else {
-            return Err(Failure::usage("a topic has no file for dead letters", "report this as a bug"));
-        };
-        let encryptor = keys.encryptor(keys.of(&source.key)?, &source.topic, source.mapping.reader());
-        Ok(Delivery::new(dead_letters.clone(), Nodes::of_stream(encryptor, stream)))
+    loop {
+        match session() {
+            Ok(()) => return Ok(()),
+            Err(GatewayError::Fatal(failure)) => return Err(failure),
+            Err(error) => tracing::warn!(event = "gateway_retry", %error),
+        }
+        ready.set(0);
+        if shutdown.recv_timeout(RETRY_DELAY) != Err(RecvTimeoutError::Timeout) {
+            return Ok(());
+        }
     }
 }

@@ -10,6 +10,7 @@ use cybermesh_proto::event_type::is_type_pattern;
 use cybermesh_proto::limits::EVENT_BYTES_MAX;
 use cybermesh_proto::scope::is_short_name;
 use cybermesh_proto::{Code, Refusal};
+use cybermesh_service::credentials::Access;
 use cybermesh_service::toml_error;
 use ipnet::IpNet;
 use serde::Deserialize;
@@ -32,7 +33,7 @@ const SSHD_MATCHES: [&str; 4] =
     ["SYSLOG_IDENTIFIER=sshd", "SYSLOG_IDENTIFIER=sshd-session", "SYSLOG_IDENTIFIER=sshd-auth", "_UID=0"];
 
 /// The configuration of a gateway. Paths are as the file spells them.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Settings {
     /// The consumer group, which divides the partitions between gateways. The keys in Redis contain this name.
     pub group: String,
@@ -50,7 +51,7 @@ pub struct Settings {
     pub sockets: Vec<SocketSource>,
     pub(crate) reported: Vec<Reported>,
     /// The files with which the gateway authenticates to Redis.
-    pub redis_access: RedisAccess,
+    pub redis_access: Access,
     /// The address of the HTTP sources. The address is set exactly if such a source exists.
     pub listen: Option<SocketAddr>,
     /// The TLS files of that address.
@@ -77,20 +78,6 @@ pub struct ShortOptions<'a> {
     pub pseudonyms: bool,
 }
 
-/// The files with which the gateway authenticates to Redis.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct RedisAccess {
-    /// The CA certificates (PEM) that replace the roots of the operating system.
-    pub ca: Option<PathBuf>,
-    /// The client certificate (PEM).
-    pub certificate: Option<PathBuf>,
-    /// The private key of the client certificate (PEM).
-    pub key: Option<PathBuf>,
-    /// The file with the password on its first line.
-    pub password_file: Option<PathBuf>,
-}
-
 /// The PEM files of the HTTP listener.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -115,7 +102,7 @@ struct File {
     event_bytes: Option<usize>,
     redis: Option<RedisUrl>,
     #[serde(default)]
-    redis_access: RedisAccess,
+    redis_access: Access,
     listen: Option<SocketAddr>,
     tls: Option<ServerTls>,
     encrypt_for: Option<String>,
@@ -187,61 +174,57 @@ impl SourceTable {
         if self.number >= NUMBER_MAX {
             return Err("`number` must be below 2^20".into());
         }
+
         let is_http = self.http.is_some();
         let is_socket = self.socket.is_some();
+        let listens = is_http || is_socket;
         let is_log = self.file.is_some() || self.journal.is_some();
         let selects = self.patterns.is_some() || self.when.is_some() || self.each.is_some();
-        let fills = self.schema.is_some()
+        let maps = selects
+            || self.preset.is_some()
+            || self.schema.is_some()
             || self.payload.is_some()
             || self.widen_ipv6.is_some()
             || self.person.is_some()
             || !self.event.is_empty()
             || !self.labels.is_empty();
+
         if self.encrypt_for.as_deref().is_some_and(|reader| !is_short_name(reader)) {
             return Err("`encrypt_for` must be the name of a reader, such as soc".into());
         }
+
         let misplaced = [
-            (
-                self.begin.is_some() && (is_http || is_socket),
-                "`begin` does not apply to an HTTP path or a socket",
-            ),
-            (
-                self.counter.is_some() && !is_http && !is_socket,
-                "`counter` applies only to an HTTP path or a socket",
-            ),
+            (self.begin.is_some() && listens, "`begin` does not apply to an HTTP path or a socket"),
+            (self.counter.is_some() && !listens, "`counter` applies only to an HTTP path or a socket"),
             (self.state.is_some() && !is_log, "`state` applies only to a file or the journal"),
             (self.consumer_group.is_some() && self.redis.is_none(), "`consumer_group` applies only to Redis"),
             (self.token_file.is_some() && !is_http, "`token_file` applies only to an HTTP path"),
             (self.watcher.is_some() && !is_http, "`watcher` applies only to an HTTP path"),
-            (
-                (self.preset.is_some() || selects || fills) && is_socket,
-                "a socket takes event files, so it has no mapping",
-            ),
+            (maps && is_socket, "a socket takes event files, so it has no mapping"),
             (self.types.is_some() && !is_socket, "`types` applies only to a socket"),
             (self.group_access.is_some() && !is_socket, "`group_access` applies only to a socket"),
         ];
-        misplaced
-            .into_iter()
-            .find(|(is_misplaced, _)| *is_misplaced)
-            .map_or(Ok(()), |(_, why)| Err(why.into()))
+        let first = misplaced.into_iter().find(|(is_misplaced, _)| *is_misplaced);
+        first.map_or(Ok(()), |(_, why)| Err(why.into()))
     }
 
     fn transport(self, name: &str, url: Option<&RedisUrl>) -> Result<Transport, String> {
-        let Self { state, consumer_group, counter, token_file, .. } = self;
-        let begin = self.begin.unwrap_or_default();
+        let Self { consumer_group, counter, token_file, .. } = self;
         if self.file.is_some() {
-            return Ok(Transport::File { begin, state });
+            return Ok(Transport::File);
         }
         if let Some(matches) = self.journal {
-            return Ok(Transport::Journal { matches, begin, state });
+            return Ok(Transport::Journal(matches));
         }
+
         if self.redis.is_some() {
             let url = url.ok_or("the top of the file needs `redis`, the server's URL")?;
             if !url.0.starts_with("redis://") && !url.0.starts_with("rediss://") {
                 return Err("`redis` at the top of the file must begin with redis:// or rediss://".into());
             }
-            return Ok(Transport::Redis { url: url.clone(), begin, consumer_group });
+            return Ok(Transport::Redis { url: url.clone(), consumer_group });
         }
+
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._".contains(&byte);
         if !name.starts_with('/') || !name.bytes().all(is_plain) {
             return Err("a path begins with / and has only letters, digits and / - . _".into());
@@ -274,6 +257,7 @@ impl Settings {
             encrypt_for: options.encrypt_for.map(str::to_owned),
             ..File::default()
         };
+
         for &(name, place) in sources {
             let preset = Preset::named(name).map_err(invalid)?;
             let number = preset.number;
@@ -282,18 +266,18 @@ impl Settings {
             table.person = person.filter(|_| options.pseudonyms);
             match (name, place) {
                 ("crowdsec", _) => {
-                    file.listen = Some(place.parse().map_err(|_| {
-                        invalid(format!(
-                            "{place} is not IP:PORT; `gateway check` takes a file after the address"
-                        ))
-                    })?);
-                    (table.http, table.watcher) = (Some("/crowdsec".to_owned()), Some(true));
+                    let why =
+                        format!("{place} is not IP:PORT; `gateway check` takes a file after the address");
+                    file.listen = Some(place.parse().map_err(|_| invalid(why))?);
+                    table.http = Some("/crowdsec".to_owned());
+                    table.watcher = Some(true);
                 }
                 ("sshd", "journal") => table.journal = Some(SSHD_MATCHES.map(str::to_owned).into()),
                 _ => table.file = Some(place.to_owned()),
             }
             file.source.push(table);
         }
+
         if options.pseudonyms && file.source.iter().all(|table| table.person.is_none()) {
             return Err(invalid("--pseudonyms needs a preset with user names: sshd, wazuh or falco".into()));
         }
@@ -304,38 +288,34 @@ impl Settings {
         if file.source.is_empty() {
             return Err("the file needs at least one [[source]]".into());
         }
+
+        let home_networks = file.home_networks.iter().map(|text| home_network(text));
         let site = Arc::new(Site {
             network: file.network.clone(),
             tenant: file.tenant.clone(),
-            home_networks: file
-                .home_networks
-                .iter()
-                .map(|text| home_network(text))
-                .collect::<Result<_, _>>()?,
+            home_networks: home_networks.collect::<Result<_, _>>()?,
             zone: find_zone(file.time_zone.as_deref())?,
             transforms: file.transform,
             event_bytes: file.event_bytes.unwrap_or(EVENT_BYTES_MAX).min(EVENT_BYTES_MAX),
         });
+
         let mut settings = Self {
             group: file.group.unwrap_or_else(|| "cybermesh-gateway".to_owned()),
             network: file.network,
             tenant: file.tenant,
-            sources: Vec::new(),
-            direct: Vec::new(),
-            sockets: Vec::new(),
-            reported: Vec::new(),
             redis_access: file.redis_access,
             listen: file.listen,
             tls: file.tls,
             dead_letters: file.dead_letters,
-            readers: BTreeSet::new(),
             presets: file.source.iter().map(|table| (table.preset.clone(), table.key.clone())).collect(),
             has_persons: file.source.iter().any(|table| table.person.is_some()),
             persons: file.persons,
+            ..Self::default()
         };
         if settings.persons.is_some() && !settings.has_persons {
             return Err("[persons] needs a source with `person`".into());
         }
+
         let mut names = BTreeSet::new();
         let mut numbers = BTreeMap::new();
         for mut table in file.source {
@@ -348,6 +328,7 @@ impl Settings {
             if let Some(other) = numbers.insert(table.number, name.clone()) {
                 return Err(format!("the sources {other} and {name} have the same number"));
             }
+
             let device = table.event.get(&Field::DeviceId).map(Template::to_string);
             let device_id = device.filter(|text| !text.contains("${")).unwrap_or_default();
             let report_name = table.report_name();
@@ -356,14 +337,13 @@ impl Settings {
             let tally = added.map_err(|why| format!("source {name}: {why}"))?;
             settings.reported.push(Reported { name: report_name, device_id, key, tally });
         }
+
         settings.check_transports()?;
         Ok(settings)
     }
 
-    /// Returns the source that reads `topic`.
-    #[must_use]
-    pub fn source(&self, topic: &str) -> Option<&Source> {
-        self.sources.iter().find(|source| source.topic == topic)
+    pub(crate) fn topics(&self) -> Vec<&str> {
+        self.sources.iter().map(|source| source.topic.as_str()).collect()
     }
 
     /// Returns the setting `key` of each source that takes one stream, which is each source but the Kafka topics.
@@ -383,29 +363,28 @@ impl Settings {
         let key = table.key.take();
         let encrypt_for = table.encrypt_for.take();
         let stream = number.saturating_mul(STREAMS_MAX);
+
         if table.socket.is_some() {
             let types = table.types.unwrap_or_else(|| vec!["*".to_owned()]);
             if types.is_empty() || !types.iter().all(|pattern| is_type_pattern(pattern)) {
                 return Err("`types` must list patterns such as Entity.Action.v1, Entity.* or *".into());
             }
-            let group_access = table.group_access.unwrap_or(false);
-            let counter = table.counter;
             let tally = Arc::new(Tally::new(&name));
             self.sockets.push(SocketSource {
                 path: name.into(),
                 stream,
                 types,
                 encrypt_for,
-                group_access,
-                counter,
+                group_access: table.group_access.unwrap_or(false),
+                counter: table.counter,
                 key,
                 tally: Arc::clone(&tally),
             });
             return Ok(tally);
         }
+
         let mut rules = Rules {
             patterns: table.patterns.take(),
-            cloudevents: None,
             when: table.when.take(),
             each: table.each.take(),
             schema: table.schema,
@@ -413,9 +392,9 @@ impl Settings {
             widen_ipv6: table.widen_ipv6,
             encrypt_for,
             person: table.person.take(),
-            preset_paths: Vec::new(),
             event: std::mem::take(&mut table.event),
             labels: std::mem::take(&mut table.labels),
+            ..Rules::default()
         };
         if let Some(preset) = &table.preset {
             rules = rules.over(Preset::named(preset)?)?;
@@ -423,42 +402,48 @@ impl Settings {
         if table.file.is_some() && table.preset.as_deref() == Some("fail2ban") {
             rules.name_this_host()?;
         }
+
         let mapping = Mapping::new(Arc::clone(site), rules, &name)?;
         let tally = Arc::clone(mapping.tally());
+        let begin = table.begin.unwrap_or_default();
         if table.topic.is_some() {
             check_topic(&name)?;
-            let begin = table.begin.unwrap_or_default();
             self.sources.push(Source { topic: name, number, begin, mapping, key });
         } else {
             let has_preset = table.preset.is_some();
+            let state = table.state.take();
             let transport = table.transport(&name, url)?;
-            self.direct.push(DirectSource { name, stream, transport, has_preset, mapping, key });
+            self.direct.push(DirectSource {
+                name,
+                stream,
+                transport,
+                begin,
+                state,
+                has_preset,
+                mapping,
+                key,
+            });
         }
         Ok(tally)
     }
 
     fn check_transports(&self) -> Result<(), String> {
-        let http = self.direct.iter().find(|source| matches!(source.transport, Transport::Http { .. }));
-        if let (Some(source), None) = (http, self.listen) {
-            return Err(format!(
-                "source {} needs `listen = \"IP:PORT\"` at the top of the file",
-                source.name
-            ));
+        let admits_all = self.tls.as_ref().is_some_and(|tls| tls.client_ca.is_none());
+        let mut has_http = false;
+        for DirectSource { name, transport, .. } in &self.direct {
+            let Transport::Http { token_file, watcher, .. } = transport else { continue };
+            has_http = true;
+            if self.listen.is_none() {
+                return Err(format!("source {name} needs `listen = \"IP:PORT\"` at the top of the file"));
+            }
+            if admits_all && token_file.is_none() && !watcher {
+                return Err(format!("source {name} needs a `token_file`, because `tls` has no `client_ca`"));
+            }
         }
-        if http.is_none() && (self.listen.is_some() || self.tls.is_some()) {
+        if !has_http && (self.listen.is_some() || self.tls.is_some()) {
             return Err("`listen` and `tls` need a source with `http`".into());
         }
-        let is_open = |source: &&DirectSource| {
-            matches!(source.transport, Transport::Http { token_file: None, watcher: false, .. })
-        };
-        if let (Some(source), Some(ServerTls { client_ca: None, .. })) =
-            (self.direct.iter().find(is_open), &self.tls)
-        {
-            return Err(format!(
-                "source {} needs a `token_file`, because `tls` has no `client_ca`",
-                source.name
-            ));
-        }
+
         if self.redis_access.certificate.is_some() != self.redis_access.key.is_some() {
             return Err("`redis_access` needs both `certificate` and `key`, or neither".into());
         }

@@ -1,7 +1,7 @@
 //! The kinds of sources, as the validated settings describe them.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde::Deserialize;
@@ -67,24 +67,15 @@ pub struct DirectSource {
     pub stream: u32,
     /// The way by which the records arrive.
     pub transport: Transport,
+    /// The starting point for a log or a Redis stream without a stored position.
+    pub(crate) begin: StartAt,
+    /// The file with a log's position, if it does not lie beside the key file.
+    pub(crate) state: Option<PathBuf>,
     pub(crate) has_preset: bool,
     /// The mapping from records to events.
     pub mapping: Mapping,
     /// The source's own key file.
     pub key: Option<PathBuf>,
-}
-
-impl DirectSource {
-    /// Returns the state file of a log: the configured one, or else one beside the source's key file.
-    pub(crate) fn state_file(&self, folder: &Path, default_key: &Path) -> PathBuf {
-        if let Transport::File { state: Some(path), .. } | Transport::Journal { state: Some(path), .. } =
-            &self.transport
-        {
-            return folder.join(path);
-        }
-        let key = self.key.as_ref().map_or_else(|| default_key.to_owned(), |key| folder.join(key));
-        key.with_added_extension(format!("{}.state", self.stream))
-    }
 }
 
 /// A Unix socket whose clients get their events back, numbered and signed, and deliver them themselves.
@@ -111,27 +102,13 @@ pub struct SocketSource {
 #[derive(Clone, Debug)]
 pub enum Transport {
     /// The gateway follows the log file that the source's name gives.
-    File {
-        /// The starting point for a source without a state file.
-        begin: StartAt,
-        /// The file with the position, if it does not lie beside the key file.
-        state: Option<PathBuf>,
-    },
-    /// The gateway follows systemd's journal.
-    Journal {
-        /// The matches for `journalctl`.
-        matches: Vec<String>,
-        /// The starting point for a source without a state file.
-        begin: StartAt,
-        /// The file with the position, if it does not lie beside the key file.
-        state: Option<PathBuf>,
-    },
+    File,
+    /// The gateway follows systemd's journal, with these matches for `journalctl`.
+    Journal(Vec<String>),
     /// The gateway reads a Redis stream.
     Redis {
         /// The server.
         url: RedisUrl,
-        /// The starting point for a stream without a cursor.
-        begin: StartAt,
         /// The consumer group through which the source reads.
         consumer_group: Option<String>,
     },

@@ -16,7 +16,7 @@ use cybermesh_proto::{Code, Digest, Kid, Refusal};
 use cybermesh_service::Failure;
 use serde_json::Value;
 
-use crate::cursor::Position;
+use crate::cursor::Location;
 use crate::document::RECORD_BYTES_MAX;
 use crate::mapping::{Mapped, Mapping, cleaned};
 use crate::sources::log::Line;
@@ -100,31 +100,34 @@ impl<'a> Survey<'a> {
             self.logs.pop();
             return Ok(None);
         };
+
         log.number = log.number.saturating_add(1);
         if value.is_empty() {
             return Ok(None);
         }
         self.records = self.records.saturating_add(1);
+
         let record = Record { value: Some(value), time_ms: now_ms, ..Record::default() };
-        let mapped = log.mapping.map(&record, None).and_then(|(mapped, name)| Ok((checked(mapped)?, name)));
-        let (reasons, reason) = match mapped {
+        let (reasons, reason) = match log.mapping.map(&record, None).and_then(checked) {
             Err(refusal) => (&mut self.refused, refusal.note.into_owned()),
-            Ok((Mapped::Filtered(filter), _)) => (&mut self.filtered, filter.to_string()),
-            Ok((Mapped::Events(events), name)) => {
+            Ok(Mapped::Filtered(reason)) => (&mut self.filtered, reason.to_owned()),
+            Ok(Mapped::Events(events, name)) => {
                 for mut event in events {
                     for field in name.iter().flat_map(|name| fields_with(name, &event)) {
                         let count = self.named.entry(field).or_default();
                         *count = count.saturating_add(1);
                     }
                     self.first.get_or_insert_with(|| event.clone());
-                    (event.payload, event.content_sha256) =
-                        (Vec::new().into(), sha256(&[]).as_bytes().to_vec());
-                    (log.time_ms, self.events) = (event.created_at_ms, self.events.saturating_add(1));
+                    event.payload = Vec::new().into();
+                    event.content_sha256 = sha256(&[]).as_bytes().to_vec();
+                    log.time_ms = event.created_at_ms;
+                    self.events = self.events.saturating_add(1);
                     self.window.insert((log.time_ms, self.events), event);
                 }
                 return Ok(None);
             }
         };
+
         // Numbers and details differ between records, and would make the reasons unbounded.
         let general = reason.chars().take_while(|next| *next != ':').filter(|next| !next.is_ascii_digit());
         let skipped = reasons.entry(general.collect()).or_insert_with(|| Skipped {
@@ -153,14 +156,12 @@ fn fields_with(name: &str, event: &Event) -> Vec<String> {
 
 /// Refuses the events that the gateway would not sign, or whose subject the chain would reject.
 fn checked(mapped: Mapped) -> Result<Mapped, Refusal> {
-    let Mapped::Events(events) = &mapped else { return Ok(mapped) };
+    let Mapped::Events(events, _) = &mapped else { return Ok(mapped) };
     for event in events {
         UnsignedEvent::new(event.clone(), Kid(Digest::ZERO), 0, 1)?;
-        if Subject::parse(&event.entity_kind, &event.entity_value).is_none() {
-            let note = format!(
-                "entity_value does not fit entity_kind: {} {}",
-                event.entity_kind, event.entity_value
-            );
+        let Event { entity_kind, entity_value, .. } = event;
+        if Subject::parse(entity_kind, entity_value).is_none() {
+            let note = format!("entity_value does not fit entity_kind: {entity_kind} {entity_value}");
             return Err(Refusal::new(Code::EventSubject, note));
         }
     }
@@ -177,9 +178,10 @@ fn records(mut input: Box<dyn Read>) -> io::Result<Records> {
         Ok(_) => return Ok(Box::new(std::iter::once(Ok(head.trim_ascii().to_vec())))),
         Err(_) => {}
     }
+
     let mut input = BufReader::new(Cursor::new(head).chain(input).chain(&b"\n"[..]));
     // One byte beyond the limit makes the mapping refuse an overlong line.
     let mut line =
-        move || Line::read(&mut input, Position(0, 0), (RECORD_BYTES_MAX as u64).saturating_add(1));
+        move || Line::read(&mut input, Location(0, 0), (RECORD_BYTES_MAX as u64).saturating_add(1));
     Ok(Box::new(std::iter::from_fn(move || line().map(|line| line.map(|line| line.text)).transpose())))
 }

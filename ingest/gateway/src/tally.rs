@@ -105,6 +105,7 @@ impl Tally {
             return false;
         }
         state.warned_at = Some(Instant::now());
+
         let side = if created_at_ms > arrived_at_ms { "after" } else { "before" };
         let note = format!(
             "a record is dated {}, {} {side} its arrival, so it may block nothing; unless the source is catching up, \
@@ -125,6 +126,7 @@ impl Tally {
         {
             tracing::warn!(event = "gateway_person_unseen", source = self.source.as_str(), note);
         }
+
         if state.logged != state.counts {
             state.logged = state.counts;
             let Counts { events, filtered, refused, dropped, .. } = state.counts;

@@ -31,6 +31,7 @@ pub(crate) fn parse_time(text: &str, zone: &TimeZone, read_at_ms: u64) -> Option
     if let Ok(number) = text.parse::<f64>() {
         return from_number(number);
     }
+
     let read_at_ms = i64::try_from(read_at_ms).ok()?;
     let (first, rest) = text.split_once(['-', '/', ' '])?;
     let (second, rest) = rest.trim_start().split_once(['-', '/', ' '])?;
@@ -84,11 +85,13 @@ fn on_date((year, month, day): (i32, u8, u8), text: &str, zone: &TimeZone, near_
     let second = parts.next()??;
     let ms: i64 = fraction.chars().chain(['0'; 3]).take(3).collect::<String>().parse().ok()?;
     let in_ms = |seconds: i64| seconds.checked_mul(1000)?.checked_add(ms);
+
     // Go writes the zone's name after the offset.
     if let Some(offset) = suffix.split_whitespace().next() {
         let wall = UtcDateTime::new(year, month, day, hour, minute, second, 0).ok()?;
         return in_ms(wall.unix_time().checked_sub(offset_seconds(offset)?.into())?);
     }
+
     let found = DateTime::find(year, month, day, hour, minute, second, 0, zone.as_ref()).ok()?;
     let times = [found.earliest()?, found.latest()?].into_iter().filter_map(|time| in_ms(time.unix_time()));
     times.min_by_key(|time_ms| time_ms.abs_diff(near_ms))

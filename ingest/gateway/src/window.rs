@@ -11,15 +11,16 @@ use cybermesh_kafka::source::Record;
 use cybermesh_proto::Refusal;
 
 use crate::chain::Conditions;
-use crate::cursor::{Cursor, Position, Slot};
+use crate::cursor::{Cursor, Location, Slot};
 use crate::mapping::{Fields, Mapping};
 
 /// A source stops reading at 8 MiB of unfinished records. Filtered records would otherwise pile up behind a slow batch.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// A record on its way through the window.
+#[derive(Default)]
 pub(crate) struct Item {
-    pub(crate) position: Position,
+    pub(crate) position: Location,
     pub(crate) record: Record,
     /// The time since which the record may have waited in its source.
     pub(crate) arrived_ms: u64,
@@ -34,17 +35,8 @@ pub(crate) struct Item {
 }
 
 impl Item {
-    pub(crate) const fn new(position: Position, record: Record) -> Self {
-        let arrived_ms = record.time_ms;
-        Self {
-            position,
-            record,
-            arrived_ms,
-            mapped: None,
-            refusal: None,
-            decided: Vec::new(),
-            is_partial: false,
-        }
+    pub(crate) fn new(position: Location, record: Record) -> Self {
+        Self { position, arrived_ms: record.time_ms, record, ..Self::default() }
     }
 
     pub(crate) fn events(&self) -> &[Fields] {
@@ -86,7 +78,7 @@ pub(crate) struct Window {
     waiting: VecDeque<Item>,
     /// The last record that another process has left open. No later record gets a number before that one is finished, or
     /// two processes would replace each other's cursors instead of finishing.
-    inherited: Option<Position>,
+    inherited: Option<Location>,
     bytes: usize,
 }
 
@@ -106,7 +98,7 @@ impl Window {
     }
 
     /// Returns the position of the newest record, or `None` if all records are finished.
-    pub(crate) fn newest(&self) -> Option<Position> {
+    pub(crate) fn newest(&self) -> Option<Location> {
         let newest = self.waiting.back().or_else(|| self.batches.back()?.items.last())?;
         Some(newest.position)
     }
@@ -204,6 +196,7 @@ impl Window {
         let Some(batch) = self.batches.iter_mut().find(|batch| batch.slots.first() == Some(&first)) else {
             return true;
         };
+
         batch.is_final = !fates.contains(&Fate::NumberTaken);
         for (slot, fate) in batch.slots.iter().zip(fates) {
             let index = batch.items.partition_point(|item| item.position < slot.0);

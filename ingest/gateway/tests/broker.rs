@@ -11,7 +11,7 @@ use cybermesh_client::UnsignedEvent;
 use cybermesh_client::submitter::Fate;
 use cybermesh_gateway::{Chain, Conditions, DeadLetters, Delivery, Member, Settings, Source, StartAt};
 use cybermesh_kafka::source::Record;
-use cybermesh_kafka::{Connection, Reader, Sender, TopicSpec, ensure_topics};
+use cybermesh_kafka::{Connection, Reader, Sender, TopicSpec, review_topics};
 use cybermesh_proto::{Code, Digest, ItemId, Kid};
 use cybermesh_service::Failure;
 use cybermesh_service::dead_file::DeadFile;
@@ -140,7 +140,9 @@ impl Fixture {
             exact_partitions: true,
             retain_forever: false,
         }];
-        let problems = futures::executor::block_on(ensure_topics(&self.connection, &specs)).unwrap();
+        let problems =
+            futures::executor::block_on(review_topics(&self.connection, &specs, &mut Default::default()))
+                .unwrap();
         assert!(problems.is_empty(), "{problems:?}");
     }
 

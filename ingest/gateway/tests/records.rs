@@ -1,7 +1,7 @@
 //! Tests the mapping of ordinary records: filters, patterns, several subjects, templates and transforms.
 
 use cybermesh_client::UnsignedEvent;
-use cybermesh_gateway::{BatchKeys, Filter, Mapped, Mapping, Settings};
+use cybermesh_gateway::{BatchKeys, Mapped, Mapping, Settings};
 use cybermesh_kafka::source::Record;
 use cybermesh_proto::event::BareEvent;
 use cybermesh_proto::hash::sha256;
@@ -28,7 +28,7 @@ pub(crate) fn record(value: impl Into<Vec<u8>>) -> Record {
 /// Maps a record, and validates its events as a node does.
 pub(crate) fn events(mapping: &Mapping, record: &Record) -> Result<Vec<Event>, Refusal> {
     let validated = |fields| {
-        BareEvent::decode(BatchKeys::default().number(fields, (Kid(Digest::ZERO), 0, 1), |_| Ok(()))?.bytes)
+        BareEvent::decode(BatchKeys::default().number(fields, Kid(Digest::ZERO), 0, 1, |_| Ok(()))?.bytes)
             .map(|bare| bare.event().clone())
     };
     mapping.events(record)?.into_iter().map(validated).collect()
@@ -91,10 +91,12 @@ fn filtered_record_names_its_filter() {
         "patterns = ['^(?<what>\\w+)(?: (?<who>\\w+))?$']\nwhen = 'record.what == \"failed\"'\n{EVENT}"
     );
     let mapping = parse("", &source).unwrap();
-    for (line, filter) in
-        [("- -", Filter::Patterns), ("accepted bob", Filter::When), ("failed", Filter::NoSubject)]
-    {
-        assert_eq!(mapping.explain(&record(line)), Ok(Mapped::Filtered(filter)), "{line}");
+    for (line, filter) in [
+        ("- -", "no pattern matches"),
+        ("accepted bob", "not a record that the preset or `when` selects"),
+        ("failed", "the record has no subject"),
+    ] {
+        assert_eq!(mapping.map(&record(line), None), Ok(Mapped::Filtered(filter)), "{line}");
     }
     let event = only_event(&mapping, "failed bob\r\n");
     assert_eq!((event.entity_value.as_str(), event.content_type.as_str()), ("bob", "text/plain"));

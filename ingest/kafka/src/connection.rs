@@ -22,6 +22,8 @@ const PARTITION_FETCH_BYTES: &str = "131072";
 /// The delay before the client rechecks a full prefetch queue. librdkafka's default is a full second.
 const QUEUE_BACKOFF_MS: &str = "5";
 
+pub(crate) type Admin = AdminClient<DefaultClientContext>;
+
 /// The settings for connecting to the brokers.
 #[derive(Clone, Debug, Default)]
 pub struct Connection {
@@ -47,7 +49,7 @@ impl Connection {
     }
 
     /// Returns an admin client, and the options for its requests.
-    pub(crate) fn admin(&self) -> Result<(AdminClient<DefaultClientContext>, AdminOptions), KafkaError> {
+    pub(crate) fn admin(&self) -> Result<(Admin, AdminOptions), KafkaError> {
         let timeout = Some(REQUEST_TIMEOUT);
         Ok((self.client().create()?, AdminOptions::new().request_timeout(timeout).operation_timeout(timeout)))
     }
@@ -69,7 +71,7 @@ impl Connection {
     }
 
     /// Returns the configuration of an idempotent producer.
-    pub fn producer(&self) -> ClientConfig {
+    pub(crate) fn producer(&self) -> ClientConfig {
         let mut config = self.client();
         config
             .set("acks", "all")

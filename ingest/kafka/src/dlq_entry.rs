@@ -32,11 +32,11 @@ pub struct DlqEntry {
     /// The events of a refused bundle, or the rejected event. The list is empty if the original bytes do not decode.
     pub events: Vec<SignedEvent>,
     /// The refused record or rejected event.
-    pub source: Source,
+    pub original: Original,
 }
 
 /// The original input behind a dead letter.
-pub enum Source {
+pub enum Original {
     /// A record that was refused before it reached a block.
     Record {
         /// The partition that the record came from.
@@ -56,6 +56,8 @@ pub enum Source {
         id: String,
         /// The record's place in its source, or its destination in a sink.
         place: String,
+        /// The step that a gateway's dead letter has reached.
+        stage: Option<dead_file::Stage>,
         /// The record, or its start.
         content: Vec<u8>,
     },
@@ -73,11 +75,15 @@ impl DlqEntry {
             if topic_partition.topic.strip_suffix(".dlq") != Some(dead_letter.topic.as_str()) {
                 return None;
             }
+
             let events =
                 decode_bundle(&dead_letter.record).map(|bundle| bundle.events().to_vec()).unwrap_or_default();
             let origin = TopicPartition { topic: dead_letter.topic, partition: dead_letter.partition };
-            let source =
-                Source::Record { origin, record: dead_letter.record, full_length: dead_letter.original_len };
+            let original = Original::Record {
+                origin,
+                record: dead_letter.record,
+                full_length: dead_letter.original_len,
+            };
             return Some(Self {
                 queue,
                 name,
@@ -85,9 +91,10 @@ impl DlqEntry {
                 code: dead_letter.code,
                 note: dead_letter.note,
                 events,
-                source,
+                original,
             });
         }
+
         let leaf = record_from_bytes(&record.value?).ok()?.leaf?;
         let dead_letter = DeadLetter::decode(leaf.value.as_slice()).ok()?;
         let code = Outcome(dead_letter.outcome.try_into().ok()?);
@@ -96,8 +103,8 @@ impl DlqEntry {
             if dead_letter.message.is_empty() { code.meaning().to_owned() } else { dead_letter.message };
         let code = code.to_string();
         let time_ms = dead_letter.decided_at_ms;
-        let source = Source::Rejected(dead_letter.original);
-        Some(Self { queue, name, time_ms, code, note, events, source })
+        let original = Original::Rejected(dead_letter.original);
+        Some(Self { queue, name, time_ms, code, note, events, original })
     }
 
     /// Converts a dead letter of a file.
@@ -105,7 +112,9 @@ impl DlqEntry {
         let queue = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let name = format!("{queue}/{}", letter.id);
         let content = letter.content();
-        let source = Source::File { path: path.to_owned(), id: letter.id, place: letter.place, content };
+        let stage = letter.stage();
+        let original =
+            Original::File { path: path.to_owned(), id: letter.id, place: letter.place, stage, content };
         Self {
             queue,
             name,
@@ -113,13 +122,13 @@ impl DlqEntry {
             code: letter.code,
             note: letter.reason,
             events: Vec::new(),
-            source,
+            original,
         }
     }
 
     /// Returns whether the sequence numbers are used or skipped, so that only redrives can apply the events.
     pub fn needs_redrive(&self) -> bool {
-        matches!(self.source, Source::Rejected(_)) || self.code == Code::EventSeqUsed.name()
+        matches!(self.original, Original::Rejected(_)) || self.code == Code::EventSeqUsed.name()
     }
 
     /// Returns the IDs of the events.
@@ -129,9 +138,9 @@ impl DlqEntry {
 
     /// Returns the original bytes.
     pub fn content(&self) -> &[u8] {
-        match &self.source {
-            Source::Record { record, .. } => record.value.as_deref().unwrap_or_default(),
-            Source::Rejected(content) | Source::File { content, .. } => content,
+        match &self.original {
+            Original::Record { record, .. } => record.value.as_deref().unwrap_or_default(),
+            Original::Rejected(content) | Original::File { content, .. } => content,
         }
     }
 }

@@ -11,7 +11,7 @@ use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer, ConsumerContext};
 use rdkafka::types::RDKafkaRespErr;
 use rdkafka::{ClientContext, Offset, TopicPartitionList};
 
-use crate::reader::{Reader, kafka_offset, kafka_partition};
+use crate::reader::{Reader, kafka_offset, kafka_partition, list, list_at};
 use crate::{Connection, KafkaError, REQUEST_TIMEOUT, TopicPartition, text};
 
 /// The group removes a silent member after 6 s, the least that brokers allow by default. The others learn of it within 1 s.
@@ -93,10 +93,7 @@ impl Group {
 
     /// Reads only these partitions from now on, each from its offset. The member keeps its other partitions.
     pub fn read_from(&self, offsets: &BTreeMap<TopicPartition, u64>) -> Result<(), KafkaError> {
-        let mut list = TopicPartitionList::new();
-        for (tp, offset) in offsets {
-            list.add_partition_offset(&tp.topic, kafka_partition(tp.partition), kafka_offset(*offset))?;
-        }
+        let list = list_at(offsets)?;
         // A pause outlasts an assignment, and resuming afterwards would continue at the old offset.
         self.consumer.unassign()?;
         self.consumer.resume(&list)?;
@@ -108,15 +105,12 @@ impl Group {
         &self,
         partitions: impl IntoIterator<Item = &'a TopicPartition>,
     ) -> Result<BTreeMap<TopicPartition, Committed>, KafkaError> {
-        let mut list = TopicPartitionList::new();
-        for tp in partitions {
-            list.add_partition(&tp.topic, kafka_partition(tp.partition));
-        }
-
+        let list = list(partitions);
         let mut places = BTreeMap::new();
         if list.count() == 0 {
             return Ok(places);
         }
+
         for entry in self.consumer.committed_offsets(list, REQUEST_TIMEOUT)?.elements() {
             entry.error()?;
             if let Some(tp) = text::partition_of(&entry)

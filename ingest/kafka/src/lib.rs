@@ -1,4 +1,4 @@
-//! Blocking wrappers around librdkafka.
+//! Blocking wrappers around librdkafka, and the formats of source topics ([`source`]) and dead letters ([`dlq_entry`]).
 //!
 //! The code depends on these properties of the client:
 //! - A consumer must keep polling while a partition is paused. Pausing discards the prefetched records.
@@ -27,7 +27,7 @@ pub use producer::Sender;
 pub use reader::{Polled, Reader};
 pub use scan::{purge, read_at, scan};
 pub use text::is_decoding_broker_text;
-pub use topics::{TopicSpec, ensure_topics, missing_topics, review_topics};
+pub use topics::{TopicSpec, missing_topics, review_topics};
 
 use std::time::Duration;
 

@@ -23,6 +23,7 @@ const MISSING_TOPIC_MS: &str = "5000";
 type Report = (usize, Result<Option<u64>, KafkaError>);
 
 /// Collects the delivery result of each record.
+#[derive(Default)]
 struct DeliveryReports(Mutex<Vec<Report>>);
 
 impl ClientContext for DeliveryReports {}
@@ -47,8 +48,7 @@ pub struct Sender {
 impl Sender {
     /// Creates a sender that can write to any topic.
     pub fn new(connection: &Connection) -> Result<Self, KafkaError> {
-        let reports = DeliveryReports(Mutex::default());
-        Ok(Self { producer: connection.producer().create_with_context(reports)? })
+        Ok(Self { producer: connection.producer().create_with_context(DeliveryReports::default())? })
     }
 
     /// Creates a sender for [`Self::deliver`], after a probe that tells why the brokers cannot be used. The sender
@@ -58,7 +58,7 @@ impl Sender {
         let mut config = connection.producer();
         config.set("delivery.timeout.ms", REQUEST_TIMEOUT.as_millis().to_string());
         config.set("topic.metadata.propagation.max.ms", MISSING_TOPIC_MS);
-        Ok(Self { producer: config.create_with_context(DeliveryReports(Mutex::default()))? })
+        Ok(Self { producer: config.create_with_context(DeliveryReports::default())? })
     }
 
     /// Writes each record to its topic, waits for the broker, and returns one result for each record. Drop the sender
@@ -83,6 +83,19 @@ impl Sender {
         self.enqueue(message(topic, record, number))
     }
 
+    /// Creates a sender for a benchmark, which reports only failed records and so needs no polling while it sends.
+    pub fn for_load(connection: &Connection, topic: &str) -> Result<Self, KafkaError> {
+        let mut config = connection.producer();
+        // Kafka's clients gather a batch for 5 ms by default.
+        config.set("linger.ms", "5").set("delivery.report.only.error", "true");
+        // An idempotent client busy-waits for a slow broker. One request at a time keeps the order, too.
+        config.set("enable.idempotence", "false").set("max.in.flight", "1");
+
+        let sender = Self { producer: config.create_with_context(DeliveryReports::default())? };
+        sender.producer.client().fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;
+        Ok(sender)
+    }
+
     /// Creates a sender that never skips a record. The sender retries without a time limit, and refuses all
     /// records after a permanent failure.
     pub fn gapless(connection: &Connection) -> Result<Self, KafkaError> {
@@ -90,7 +103,7 @@ impl Sender {
         config.set("enable.gapless.guarantee", "true").set("delivery.timeout.ms", "0");
         // Hashes and signatures do not shrink.
         config.set("compression.type", "none");
-        Ok(Self { producer: config.create_with_context(DeliveryReports(Mutex::default()))? })
+        Ok(Self { producer: config.create_with_context(DeliveryReports::default())? })
     }
 
     /// Writes each record to its partition, in order, and waits for the broker. Returns the offset after the last record, if

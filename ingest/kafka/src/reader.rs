@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use rdkafka::TopicPartitionList;
 use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext, DefaultConsumerContext};
-use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
+use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode as Code};
 use rdkafka::message::{BorrowedMessage, Message as _};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionListElem};
 
@@ -23,7 +23,7 @@ pub enum Polled {
     Record(TopicPartition, Record),
     /// The offset of a partition is outside its log. The client does not report which partition is affected.
     OutOfRange,
-    /// An assigned topic was deleted.
+    /// An assigned topic was deleted. A later topic of the same name has a different log.
     TopicDeleted,
     /// No record arrived in time.
     Empty,
@@ -62,9 +62,7 @@ impl<C: ConsumerContext> Reader<C> {
         let (low, high) = match fetch() {
             // The client caches that a topic was missing or had no leader. Fetching the metadata refreshes
             // that cache.
-            Err(Error::MetadataFetch(
-                RDKafkaErrorCode::UnknownPartition | RDKafkaErrorCode::NotLeaderForPartition,
-            )) => {
+            Err(Error::MetadataFetch(Code::UnknownPartition | Code::NotLeaderForPartition)) => {
                 self.partitions(&tp.topic)?;
                 fetch()?
             }
@@ -75,8 +73,8 @@ impl<C: ConsumerContext> Reader<C> {
 
     /// Returns the first offset with a timestamp of at least `time_ms`, or the log's end if all records are
     /// older.
-    pub fn offset_for_time(&self, tp: &TopicPartition, time_ms: u64) -> Result<u64, KafkaError> {
-        let found = self.consumer.offsets_for_times(list_at(tp, time_ms)?, REQUEST_TIMEOUT)?;
+    pub(crate) fn offset_for_time(&self, tp: &TopicPartition, time_ms: u64) -> Result<u64, KafkaError> {
+        let found = self.consumer.offsets_for_times(list_at([(tp, &time_ms)])?, REQUEST_TIMEOUT)?;
         let first = found.elements().first().and_then(|entry| entry.offset().to_raw()?.try_into().ok());
         first.map_or_else(|| Ok(self.watermarks(tp)?.1), Ok)
     }
@@ -101,22 +99,16 @@ impl<C: ConsumerContext> Reader<C> {
 
     /// Starts reading a partition at `offset`, replacing any earlier assignment of the partition.
     pub fn assign(&self, tp: &TopicPartition, offset: u64) -> Result<(), KafkaError> {
-        self.unassign(tp)?;
-        Ok(self.consumer.incremental_assign(&list_at(tp, offset)?)?)
-    }
-
-    /// Stops reading a partition, if it is assigned. The client also drops its leader information, which would be wrong for a
-    /// recreated topic.
-    pub fn unassign(&self, tp: &TopicPartition) -> Result<(), KafkaError> {
+        // The client also drops its leader information, which would be wrong for a recreated topic.
         if self.consumer.assignment()?.find_partition(&tp.topic, kafka_partition(tp.partition)).is_some() {
-            self.consumer.incremental_unassign(&list(tp))?;
+            self.consumer.incremental_unassign(&list([tp]))?;
         }
-        Ok(())
+        Ok(self.consumer.incremental_assign(&list_at([(tp, &offset)])?)?)
     }
 
     /// Pauses or resumes fetching from a partition.
     pub fn pause(&self, tp: &TopicPartition, pause: bool) -> Result<(), KafkaError> {
-        let list = list(tp);
+        let list = list([tp]);
         Ok(if pause { self.consumer.pause(&list) } else { self.consumer.resume(&list) }?)
     }
 
@@ -127,12 +119,12 @@ impl<C: ConsumerContext> Reader<C> {
             match self.consumer.poll(truncate_to_ms(wait.saturating_sub(started.elapsed()))) {
                 None => return Ok(Polled::Empty),
                 Some(Ok(message)) => return Ok(record(&message)),
-                Some(Err(Error::MessageConsumption(code))) if is_out_of_range(code) => {
+                Some(Err(Error::MessageConsumption(Code::AutoOffsetReset | Code::OffsetOutOfRange))) => {
                     return Ok(Polled::OutOfRange);
                 }
-                Some(Err(Error::MessageConsumption(code))) if is_topic_deleted(code) => {
-                    return Ok(Polled::TopicDeleted);
-                }
+                Some(Err(Error::MessageConsumption(
+                    Code::UnknownTopicOrPartition | Code::UnknownTopic | Code::UnknownPartition,
+                ))) => return Ok(Polled::TopicDeleted),
                 Some(Err(error @ Error::MessageConsumptionFatal(_))) => return Err(error.into()),
                 // The client reconnects automatically. After a long outage thousands of errors precede the
                 // next record, so this loop drains them.
@@ -149,12 +141,8 @@ impl<C: ConsumerContext> Reader<C> {
 
         *last_warning = Some(Instant::now());
         let remedy = match error.rdkafka_error_code() {
-            Some(RDKafkaErrorCode::GroupAuthorizationFailed) => {
-                Some("grant this principal Read on its group")
-            }
-            Some(RDKafkaErrorCode::TopicAuthorizationFailed) => {
-                Some("grant this principal Read on its topics")
-            }
+            Some(Code::GroupAuthorizationFailed) => Some("grant this principal Read on its group"),
+            Some(Code::TopicAuthorizationFailed) => Some("grant this principal Read on its topics"),
             _ => None,
         };
         tracing::warn!(event = "kafka_read", %error, remedy);
@@ -163,17 +151,12 @@ impl<C: ConsumerContext> Reader<C> {
     /// Returns the next offset of each partition, counting transaction markers as read. Partitions that have
     /// not been read yet are omitted.
     pub fn positions(&self) -> Result<BTreeMap<TopicPartition, u64>, KafkaError> {
-        Ok(offsets_in(&self.consumer.position()?))
+        let with_offset = |entry: TopicPartitionListElem<'_>| {
+            let offset = entry.offset().to_raw()?.try_into().ok()?;
+            Some((text::partition_of(&entry)?, offset))
+        };
+        Ok(self.consumer.position()?.elements().into_iter().filter_map(with_offset).collect())
     }
-}
-
-/// Returns the entries of a list that have an offset.
-fn offsets_in(list: &TopicPartitionList) -> BTreeMap<TopicPartition, u64> {
-    let with_offset = |entry: TopicPartitionListElem<'_>| {
-        let offset = entry.offset().to_raw()?.try_into().ok()?;
-        Some((text::partition_of(&entry)?, offset))
-    };
-    list.elements().into_iter().filter_map(with_offset).collect()
 }
 
 /// Rounds down to whole milliseconds, because the client would busy-wait for the remainder.
@@ -181,26 +164,21 @@ fn truncate_to_ms(wait: Duration) -> Duration {
     wait.saturating_sub(Duration::from_nanos((wait.subsec_nanos() % 1_000_000).into()))
 }
 
-/// Returns whether the code reports an offset that the partition does not have.
-const fn is_out_of_range(code: RDKafkaErrorCode) -> bool {
-    matches!(code, RDKafkaErrorCode::AutoOffsetReset | RDKafkaErrorCode::OffsetOutOfRange)
-}
-
-/// Returns whether the code reports a deleted topic. A later topic of the same name has a different log.
-const fn is_topic_deleted(code: RDKafkaErrorCode) -> bool {
-    use RDKafkaErrorCode as Is;
-    matches!(code, Is::UnknownTopicOrPartition | Is::UnknownTopic | Is::UnknownPartition)
-}
-
-fn list(tp: &TopicPartition) -> TopicPartitionList {
+pub(crate) fn list<'a>(partitions: impl IntoIterator<Item = &'a TopicPartition>) -> TopicPartitionList {
     let mut list = TopicPartitionList::new();
-    list.add_partition(&tp.topic, kafka_partition(tp.partition));
+    for tp in partitions {
+        list.add_partition(&tp.topic, kafka_partition(tp.partition));
+    }
     list
 }
 
-fn list_at(tp: &TopicPartition, offset: u64) -> Result<TopicPartitionList, Error> {
+pub(crate) fn list_at<'a>(
+    offsets: impl IntoIterator<Item = (&'a TopicPartition, &'a u64)>,
+) -> Result<TopicPartitionList, Error> {
     let mut list = TopicPartitionList::new();
-    list.add_partition_offset(&tp.topic, kafka_partition(tp.partition), kafka_offset(offset))?;
+    for (tp, offset) in offsets {
+        list.add_partition_offset(&tp.topic, kafka_partition(tp.partition), kafka_offset(*offset))?;
+    }
     Ok(list)
 }
 

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use rdkafka::TopicPartitionList;
 use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
 
-use crate::reader::{kafka_offset, kafka_partition};
+use crate::reader::list_at;
 use crate::source::Record;
 use crate::{Connection, KafkaError, Polled, REQUEST_TIMEOUT, Reader, TopicPartition};
 
@@ -30,6 +29,7 @@ pub fn scan(
             open.insert(tp, high);
         }
     }
+
     let mut last_record = Instant::now();
     let mut last_check = Instant::now();
     while !open.is_empty() {
@@ -45,6 +45,7 @@ pub fn scan(
                 on_record(&tp, record);
             }
         }
+
         if last_check.elapsed() < POLL_TIMEOUT {
             continue;
         }
@@ -70,6 +71,7 @@ pub fn read_at(
     if !(low..high).contains(&offset) {
         return Ok(None);
     }
+
     reader.assign(tp, offset)?;
     let started = Instant::now();
     while started.elapsed() < REQUEST_TIMEOUT {
@@ -82,21 +84,22 @@ pub fn read_at(
 
 /// Deletes the records older than `before_ms`, and returns the number of deleted offsets.
 pub async fn purge(connection: &Connection, topics: &[String], before_ms: u64) -> Result<u64, KafkaError> {
-    let mut list = TopicPartitionList::new();
+    let mut offsets = BTreeMap::new();
     let mut count = 0;
     {
         let reader = Reader::new(connection, GROUP, true)?;
         for (tp, low, high) in watermarks(&reader, topics)? {
             let below = reader.offset_for_time(&tp, before_ms)?.min(high);
             if low < below {
-                list.add_partition_offset(&tp.topic, kafka_partition(tp.partition), kafka_offset(below))?;
+                offsets.insert(tp, below);
                 count = below.saturating_sub(low).saturating_add(count);
             }
         }
     }
+
     if count > 0 {
         let (admin, options) = connection.admin()?;
-        let deleted = admin.delete_records(&list, &options).await?;
+        let deleted = admin.delete_records(&list_at(&offsets)?, &options).await?;
         deleted.elements().iter().try_for_each(|entry| entry.error())?;
     }
     Ok(count)

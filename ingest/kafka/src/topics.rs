@@ -4,12 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use cybermesh_model::chain::SOURCES;
-use rdkafka::admin::{
-    AdminClient, AdminOptions, ConfigResource, NewTopic, ResourceSpecifier, TopicReplication,
-};
-use rdkafka::client::DefaultClientContext;
+use rdkafka::admin::{AdminOptions, ConfigResource, NewTopic, ResourceSpecifier, TopicReplication};
 use rdkafka::error::RDKafkaErrorCode;
 
+use crate::connection::Admin;
 use crate::{Connection, KafkaError, REQUEST_TIMEOUT, text};
 
 /// The value -1 selects the broker's default replication factor.
@@ -28,19 +26,14 @@ pub struct TopicSpec {
     pub retain_forever: bool,
 }
 
-/// Creates missing topics if the ACLs allow it, and checks all topics. Returns one message for each problem
-/// that an operator has to fix.
-pub async fn ensure_topics(connection: &Connection, specs: &[TopicSpec]) -> Result<Vec<String>, KafkaError> {
-    review_topics(connection, specs, &mut BTreeSet::new()).await
-}
-
 /// Returns the names of the topics that do not exist.
 pub fn missing_topics(connection: &Connection, specs: &[TopicSpec]) -> Result<Vec<String>, KafkaError> {
     let found = partitions(&connection.admin()?.0)?;
     Ok(specs.iter().map(|spec| spec.name.clone()).filter(|name| !found.contains_key(name)).collect())
 }
 
-/// Repeats [`ensure_topics`]. `warned` remembers the warnings, so that each is logged once.
+/// Creates missing topics if the ACLs allow it, and checks all topics. Returns one message for each problem that an
+/// operator has to fix. `warned` remembers the warnings, so that each is logged once.
 pub async fn review_topics(
     connection: &Connection,
     specs: &[TopicSpec],
@@ -63,12 +56,14 @@ pub async fn review_topics(
     if !problems.is_empty() {
         return Ok(problems);
     }
+
     let mut found = partitions(&admin)?;
     // The broker confirms the creation before the topic is available.
     let started = Instant::now();
     while started.elapsed() < REQUEST_TIMEOUT && !specs.iter().all(|spec| found.contains_key(&spec.name)) {
         found = partitions(&admin)?;
     }
+
     for spec in specs {
         match found.get(&spec.name).map(|served| served.partitions) {
             None => problems.push(format!("topic {} is not available yet", spec.name)),
@@ -103,9 +98,7 @@ struct TopicLayout {
 
 /// Lists all available topics. A request for a single topic could make the broker auto-create it with default
 /// settings.
-fn partitions(
-    admin: &AdminClient<DefaultClientContext>,
-) -> Result<BTreeMap<String, TopicLayout>, KafkaError> {
+fn partitions(admin: &Admin) -> Result<BTreeMap<String, TopicLayout>, KafkaError> {
     let found = admin.inner().fetch_metadata(None, REQUEST_TIMEOUT)?;
     let served = found.topics().iter().filter_map(|topic| {
         let replicas = topic.partitions().iter().map(|partition| partition.replicas().len()).min()?;
@@ -126,7 +119,7 @@ fn single_copy(replicas: Option<usize>, in_sync: Option<&str>) -> Option<&'stati
 
 /// Returns one message for each topic setting that can lose acknowledged records.
 async fn unsafe_settings(
-    admin: &AdminClient<DefaultClientContext>,
+    admin: &Admin,
     specs: &[TopicSpec],
     served: &BTreeMap<String, TopicLayout>,
     options: &AdminOptions,
@@ -135,6 +128,7 @@ async fn unsafe_settings(
     let resources: Vec<_> = specs.iter().map(|spec| ResourceSpecifier::Topic(&spec.name)).collect();
     let described = admin.describe_configs(&resources, options).await?;
     let mut problems = Vec::new();
+
     for (spec, described) in specs.iter().zip(described) {
         let mut is_new = |warning: &str| warned.insert(format!("{} {warning}", spec.name));
         match described {
@@ -169,6 +163,7 @@ fn check_settings(spec: &TopicSpec, resource: &ConfigResource) -> Vec<String> {
     let compact = value("cleanup.policy").contains("compact");
     let unclean = value("unclean.leader.election.enable") == "true";
     let expires = spec.retain_forever && [value("retention.ms"), value("retention.bytes")] != ["-1"; 2];
+
     let line = |setting: &str, loss: &str| format!("topic {topic} has {setting}, which loses {loss}");
     let mut problems = Vec::new();
     // A bridge that a record has ended reads the same record again, and so does each bridge that takes over.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use cybermesh_kafka::source::Record;
 use cybermesh_kafka::{
-    Committed, Connection, Reader, Sender, TopicPartition, TopicSpec, ensure_topics, purge, read_at, scan,
+    Committed, Connection, Reader, Sender, TopicPartition, TopicSpec, purge, read_at, review_topics, scan,
 };
 use cybermesh_support::{TIMEOUT, until};
 use rdkafka::ClientConfig;
@@ -58,8 +58,9 @@ fn missing_topics_are_created_and_unsafe_settings_are_reported() {
         exact_partitions: true,
         retain_forever: false,
     };
-    let check =
-        |specs: &[TopicSpec]| futures::executor::block_on(ensure_topics(&connection(), specs)).unwrap();
+    let check = |specs: &[TopicSpec]| {
+        futures::executor::block_on(review_topics(&connection(), specs, &mut Default::default())).unwrap()
+    };
     assert_eq!(check(&[spec("missing", 3)]), <[String; 0]>::default());
     let reader = Reader::new(&connection(), "check", false).unwrap();
     assert_eq!(reader.partitions("missing").unwrap(), [0, 1, 2]);

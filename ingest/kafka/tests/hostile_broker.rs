@@ -2,7 +2,7 @@
 //! broker's responses.
 
 use cybermesh_kafka::{
-    Connection, EmbeddedBroker, Group, Reader, Sender, TopicPartition, TopicSpec, ensure_topics,
+    Connection, EmbeddedBroker, Group, Reader, Sender, TopicPartition, TopicSpec, review_topics,
 };
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
@@ -50,7 +50,9 @@ fn a_topic_name_that_is_not_utf8_is_skipped_and_other_topics_are_served() {
     let broker = broker(&[spec(TOPIC, 2), spec("mangled", 1)]);
     let connection = altered(&broker, b"mangled", b"\xffangled");
     // The embedded broker cannot describe settings: this error comes after all topics were listed.
-    let error = futures::executor::block_on(ensure_topics(&connection, &[spec(TOPIC, 2)])).unwrap_err();
+    let error =
+        futures::executor::block_on(review_topics(&connection, &[spec(TOPIC, 2)], &mut Default::default()))
+            .unwrap_err();
     assert!(error.to_string().contains("Admin operation"), "{error}");
     let reader = Reader::new(&connection, "cybermesh-1", false).unwrap();
     assert!(reader.partitions("mangled").unwrap().is_empty());

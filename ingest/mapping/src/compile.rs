@@ -53,6 +53,7 @@ pub(crate) fn compile(cel: &str, variables: &mut BTreeSet<String>) -> Result<Nod
     if cel.len() > TEXT_BYTES_MAX || tokens.count() > TOKENS_MAX {
         return Err(format!("it has more than {TEXT_BYTES_MAX} bytes or {TOKENS_MAX} tokens; shorten it"));
     }
+
     let parse = || {
         let parser = Parser::new().max_recursion_depth(NESTING_MAX).error_recovery_limit(4);
         let root = parser.enable_optional_syntax(true).parse(cel).map_err(|failure| {
@@ -65,6 +66,7 @@ pub(crate) fn compile(cel: &str, variables: &mut BTreeSet<String>) -> Result<Nod
         })?;
         Lowering { variables, item: None }.node(&root)
     };
+
     let compiled = std::thread::scope(|scope| {
         std::thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, parse).ok()?.join().ok()
     });
@@ -132,6 +134,7 @@ impl Lowering<'_> {
         let name = prefix + &called.func_name;
         let operands = target.into_iter().chain(&called.args).map(|operand| self.boxed(operand));
         let mut operands = operands.collect::<Result<Vec<_>, _>>()?.into_iter();
+
         let node = match (name.as_str(), operands.next(), operands.next(), operands.next()) {
             // No variable has the empty name.
             ("optional.none", None, ..) => Some(Node::Variable(String::new())),
@@ -145,6 +148,7 @@ impl Lowering<'_> {
             (name, Some(left), Some(right), None) => binary(name, left, right),
             _ => None,
         };
+
         node.ok_or_else(|| {
             let count = called.args.len();
             format!("no function `{name}` takes {count} arguments; docs/reference/expressions.md lists the functions")
@@ -156,12 +160,14 @@ impl Lowering<'_> {
         if self.item.is_some() {
             return Err("a loop cannot stand inside a loop".into());
         }
+
         let range = self.boxed(&found.iter_range)?;
         let mut body = Lowering { variables: self.variables, item: Some(&found.iter_var) };
         let (keep, step) = match operation(&found.loop_step) {
             Some((op::CONDITIONAL, [keep, step, _])) => (body.boxed(keep)?, step),
             _ => (constant(true), &found.loop_step),
         };
+
         match operation(step) {
             Some((name @ (op::LOGICAL_OR | op::LOGICAL_AND), [_, test])) => {
                 Ok(Node::Quantifier { decisive: name == op::LOGICAL_OR, range, test: body.boxed(test)? })

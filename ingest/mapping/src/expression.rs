@@ -17,7 +17,7 @@ const RESULT_MAX: usize = 64 << 10;
 
 /// A compiled expression of CEL.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-#[serde(try_from = "String", into = "String")]
+#[serde(try_from = "String")]
 pub struct Expression(Template);
 
 /// A constant, `${expression}`, which keeps its JSON type, or text with expressions in it.
@@ -67,6 +67,7 @@ impl Template {
             template.push(&inside[..end])?;
             rest = &inside[end + 1..];
         }
+
         if !rest.is_empty() {
             template.parts.push(Node::Constant(rest.into()));
         }
@@ -182,12 +183,6 @@ impl TryFrom<String> for Expression {
 
     fn try_from(cel: String) -> Result<Self, MappingError> {
         Self::parse(&cel)
-    }
-}
-
-impl From<Expression> for String {
-    fn from(expression: Expression) -> Self {
-        expression.to_string()
     }
 }
 

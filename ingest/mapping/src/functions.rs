@@ -92,6 +92,7 @@ impl Unary {
     pub(crate) fn apply(self, value: &Value, home: &[IpNet], budget: &mut Budget) -> Result<Value, Fault> {
         budget.spend(0, value.as_str().map_or(0, str::len))?;
         let unfit = |wanted: &str| Fault::Failed(format!("a value cannot be read as {wanted}"));
+
         Ok(match (self, value) {
             (Self::Not, _) => (!truth(value)?).into(),
             (Self::Size, Value::Array(entries)) => entries.len().into(),
@@ -133,6 +134,7 @@ impl Binary {
         if let (Self::In, Value::Object(members)) = (self, right) {
             return Ok(members.get(&*text(left)?).is_some_and(|member| !member.is_null()).into());
         }
+
         budget.read(right)?;
         Ok(match (self, left, right) {
             (Self::Equal, ..) => equal(left, right).into(),

@@ -97,6 +97,7 @@ impl Transform {
                 None => event.labels.remove(name),
             };
         }
+
         if let Some(payload) = &self.payload {
             let missing = || self.failure(&format!("the event lacks a value that `{payload}` needs"));
             event.data = payload.value(&scope)?.ok_or_else(missing)?;

@@ -13,10 +13,10 @@ use cybermesh_proto::{
     BatchId, BatchSeq, BlockId, Epoch, Height, ItemId, Refusal, TimeUs, ValidatorIndex, View,
 };
 
+use crate::block::ItemOutcome;
 use crate::checked::{BatchDraft, CheckedBatch, CheckedItem};
 use crate::disk::DiskSpace;
 use crate::own::{Admission, DroppedItem};
-use crate::pool::ItemOutcome;
 use crate::quota::PoolSettings;
 
 /// The state that a starting node reads from its stores.
@@ -181,7 +181,7 @@ pub enum Effect {
     /// Read an undecided batch of this node from disk and push it again.
     Resend(BatchId),
     /// Request a missing batch.
-    Request(BatchId, Source),
+    Request(BatchId, Provider),
     /// Send a peer the batch of the preceding [`Effect::Write`].
     Serve(BatchId, Peer),
 
@@ -201,7 +201,7 @@ pub enum Effect {
 
 /// The recipient of a request for a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Source {
+pub enum Provider {
     /// The peer that delivered the block.
     Peer(Peer),
     /// A validator of the current epoch.

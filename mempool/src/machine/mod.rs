@@ -24,13 +24,13 @@ use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{BatchId, BatchSeq, BlockId, Epoch, Height, ItemId, Refusal, TimeUs, ValidatorIndex};
 
-use crate::block::BlockParams;
+use crate::block::{BlockParams, ItemOutcome};
 use crate::checked::{CheckedBatch, CheckedItem, Lane};
 use crate::disk::DiskSpace;
 use crate::own::later;
-use crate::pool::{ItemOutcome, Pool, PoolLoad};
+use crate::pool::{Pool, PoolLoad};
 use crate::quota::{UnorderedBatches, micros};
-pub use io::{BatchData, BlockSummary, Effect, Input, Source, Start};
+pub use io::{BatchData, BlockSummary, Effect, Input, Provider, Start};
 use pipeline::{Pending, Pushes};
 
 /// The machine looks for overdue requests and resends every 100 ms.
@@ -157,22 +157,26 @@ impl BatchMachine {
             recovering: true,
             effects: Vec::new(),
         };
+
         for committee in &start.committees {
             machine.on_epoch_started(committee);
         }
+
+        let mut own_highest = BatchSeq::ZERO;
         for block in &start.applied {
             machine.on_applied(block, &[]);
             for batch in &block.batches {
                 if machine.is_own(block.epoch, batch.author) {
-                    machine.last_number = machine.last_number.max(batch.batch_seq);
+                    own_highest = own_highest.max(batch.batch_seq);
                 }
             }
         }
+
         machine.pool.certified(start.certified);
         machine.pool.add_final_items(&start.final_items);
         for header in &start.unordered {
             if machine.is_own(header.epoch, header.author) {
-                machine.last_number = machine.last_number.max(header.batch_seq);
+                own_highest = own_highest.max(header.batch_seq);
                 machine.own_unordered.insert(header);
             } else {
                 let highest = machine.stored_numbers.entry((header.epoch, header.author)).or_default();
@@ -181,9 +185,9 @@ impl BatchMachine {
             }
             machine.reload(header.id());
         }
-        if planted(Fault::BatchNumberNotRecovered) {
-            machine.last_number = BatchSeq::ZERO;
-        }
+
+        machine.last_number =
+            if planted(Fault::BatchNumberNotRecovered) { BatchSeq::ZERO } else { own_highest };
         let effects = std::mem::take(&mut machine.effects);
         (machine, effects)
     }
@@ -315,6 +319,7 @@ impl BatchMachine {
             // `on_signed` continues the poll.
             return;
         }
+
         if self.now >= self.next_tick {
             self.next_tick = later(self.now, TICK_US);
             self.accused.clear();
@@ -324,11 +329,13 @@ impl BatchMachine {
             }
             self.effects.extend(self.pool.due_resends(self.now).into_iter().map(Effect::Resend));
         }
+
         self.effects.extend(self.pool.take_dropped().into_iter().map(Effect::Dropped));
         let is_urgent = self.pool.is_urgent();
         if std::mem::replace(&mut self.urgent_announced, is_urgent) != is_urgent {
             self.effects.push(Effect::Urgent(is_urgent));
         }
+
         let has_payload = self.pool.has_payload(&self.pool.next_block());
         let has_new_batch = std::mem::take(&mut self.has_new_batch);
         if has_payload != self.payload_announced || (has_payload && has_new_batch) {

@@ -8,9 +8,12 @@ fn batch_of_an_author_without_a_link_is_requested_at_once() {
     let batch = node.batch(1, START_US, 1000);
     node.run(Input::Unlinked([batch.reference().author].into_iter().collect()));
     let fetch = Input::Fetch(node.block(1001, &[&batch]), Some(Peer(2)));
-    assert_eq!(requests(&node.run(fetch)), [Source::Peer(Peer(2))]);
+    assert_eq!(requests(&node.run(fetch)), [Provider::Peer(Peer(2))]);
     let retries = requests(&node.wait(300));
-    assert!(matches!(retries[..], [Source::Validator { index, .. }] if index.as_usize() == 2), "{retries:?}");
+    assert!(
+        matches!(retries[..], [Provider::Validator { index, .. }] if index.as_usize() == 2),
+        "{retries:?}"
+    );
 }
 
 #[test]

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use cybermesh_client::{Client, ClientError};
+use cybermesh_client::ClientError;
 use cybermesh_proto::event_type::AGENT_ENFORCED;
 use cybermesh_proto::message::{Enforcement, agent_event};
 use cybermesh_proto::{Code, Outcome, Refusal};
@@ -12,7 +12,7 @@ use prost::Message as _;
 use tokio::time::timeout;
 
 use crate::link::silent;
-use crate::membership::{Member, own_error};
+use crate::membership::{Member, Membership};
 use crate::ticket::TicketNode;
 
 /// The connection and the submission get 3 s on top of the wait for the receipt.
@@ -35,23 +35,22 @@ impl Acknowledgement {
         match timeout(within, self.outcome(member)).await.unwrap_or(Ok(None))? {
             Some(outcome) if outcome == Code::AgentApplied => Ok(()),
             Some(outcome) => {
-                let refusal = outcome.refusal("the acknowledgement");
-                Err(ClientError::Refused { node: self.node.name.clone(), refusal })
+                Err(ClientError::refused(&self.node.name, outcome.refusal("the acknowledgement")))
             }
             None => Err(silent(&self.node, "the acknowledgement got no receipt in time")),
         }
     }
 
     async fn outcome(&self, member: &Member) -> Result<Option<Outcome>, ClientError> {
-        let path = &member.membership.path;
-        let ticket = &member.membership.ticket;
+        let Membership { path, ticket, .. } = &member.membership;
         let payload = self.enforcement.to_message(ticket.genesis).encode_to_vec();
         let event =
             agent_event(AGENT_ENFORCED, &ticket.network, member.key.kid(), path, self.signed_ms, payload);
         let item = member.key.sign_event(&event);
-        let item = item.map_err(|failure| own_error(Refusal::new(Code::AgentKey, failure.to_string())))?;
-        let channels = member.log_in(&self.node.name)?;
-        let mut client = Client::connect(&channels, &self.node.endpoint(), ticket.genesis).await?;
+        let item =
+            item.map_err(|failure| ClientError::unsent(Refusal::new(Code::AgentKey, failure.to_string())))?;
+
+        let mut client = member.connect(&self.node).await?;
         let id = client.submit(&item).await?;
         let proven = client.item(id, u32::try_from(self.wait_ms).unwrap_or(u32::MAX)).await?;
         Ok(proven.map(|proven| proven.verified.outcome))

@@ -9,27 +9,31 @@ use crate::outputs::OutputArgs;
 /// The options of a running agent.
 #[derive(clap::Args)]
 pub struct RunArgs {
-    /// Folder with the agent's key and its proven rules. The default is /var/lib/cybermesh-agent.
+    /// The agent's folder.
+    ///
+    /// It has the agent's key and its proven rules. The default is /var/lib/cybermesh-agent.
     // The option is global, so `--home` may stand before or after a `HostCommand`.
     #[arg(long, global = true, value_name = "DIR", env = "CYBERMESH_AGENT_HOME")]
     pub home: Option<PathBuf>,
-    /// Enrol with the ticket in this file, unless the home is enrolled in that chain already.
+    /// Enrol with the ticket in this file.
+    ///
+    /// A home that is enrolled in that chain already stays as it is.
     #[arg(long, value_name = "FILE")]
     pub join: Option<PathBuf>,
     /// Name of the agent below the ticket's scope. The default is the host's name.
-    #[arg(long, requires = "join")]
+    #[arg(long, requires = "join", hide_short_help = true)]
     pub name: Option<String>,
     /// Attribute of the agent's record, such as `mesh_ip=10.1.0.7` (repeatable).
-    #[arg(long = "attribute", value_name = "KEY=VALUE", value_parser = attribute, requires = "join")]
+    #[arg(long = "attribute", value_name = "KEY=VALUE", value_parser = attribute, requires = "join", hide_short_help = true)]
     pub attributes: Vec<(String, String)>,
     /// Serve Prometheus metrics on this address, such as `127.0.0.1:7480`.
-    #[arg(long, value_name = "ADDRESS")]
+    #[arg(long, value_name = "ADDRESS", hide_short_help = true)]
     pub metrics: Option<SocketAddr>,
     /// The outputs.
     #[command(flatten)]
     pub outputs: OutputArgs,
     /// Log level: `error`, `warn`, `info` or `debug`.
-    #[arg(long, default_value = "info", value_name = "LEVEL")]
+    #[arg(long, default_value = "info", value_name = "LEVEL", hide_short_help = true)]
     pub log: String,
 }
 

@@ -157,6 +157,7 @@ pub fn flatten<'a>(
             None => others.push(rule),
         }
     }
+
     let ranges = Vec::new();
     let result = Flattened::default();
     let mut flattener = Flattener { path, now_ms, paused_until_ms, switches, ranges, result };
@@ -189,6 +190,7 @@ impl<'a> Flattener<'a> {
                 }
                 _ => {}
             }
+
             let listed = rules.clone().filter(|rule| rule.is_listed_allow());
             let ends_ms = switches.chain(listed).chain(winner).map(|rule| rule.expires_ms);
             at_ms = ends_ms.filter(|end_ms| *end_ms > at_ms).min()?;
@@ -244,6 +246,7 @@ impl<'a> Flattener<'a> {
             first = net.bits;
             open.push((net, claim));
         }
+
         while let Some(last) = open.last().map(|(top, _)| top.last()) {
             self.add_range(first, last, &open);
             let Some(next) = last.checked_add(1) else { break };
@@ -259,6 +262,7 @@ impl<'a> Flattener<'a> {
             Claim::Rule(rule) => Some(*rule),
             Claim::Never(_) | Claim::Ipv4 => None,
         });
+
         let Some((interval, rule)) = self.next_block(rules) else { return };
         for (net, claim) in of_family {
             if let Claim::Never(what) = claim {
@@ -268,6 +272,7 @@ impl<'a> Flattener<'a> {
                 return;
             }
         }
+
         match self.ranges.last_mut() {
             // Unrelated neighbours stay apart, so that a list shows the subjects of their rules.
             Some(range) if range.last + 1 == first && range.interval == interval && first > widest.bits => {
@@ -307,6 +312,7 @@ fn blocks(mut ranges: Vec<Range>, limit: usize) -> (Vec<Block>, bool) {
         });
         blocks = split(&ranges);
     }
+
     let is_truncated = blocks.len() > limit;
     blocks.truncate(limit);
     blocks.shrink_to_fit();

@@ -74,19 +74,17 @@ pub(crate) struct Enforcer {
 impl Enforcer {
     pub(crate) fn new(parts: Parts, node: usize) -> Self {
         let started = Instant::now();
-        let schedule = Schedule::default();
-        let sending = JoinSet::new();
         Self {
             parts,
             in_force: None,
             failure_log: FailureLog::default(),
             checked: started,
             started,
-            schedule,
+            schedule: Schedule::default(),
             node,
             signed_ms: 0,
             unwritten: None,
-            sending,
+            sending: JoinSet::new(),
         }
     }
 
@@ -119,6 +117,7 @@ impl Enforcer {
         if proven.as_ref().is_some_and(|set| self.store(set)) {
             tokio::task::yield_now().await;
         }
+
         let paused_until_ms = self.parts.home.paused_until_ms(now_ms());
         let set = match (&proven, &self.in_force) {
             (Some(set), _) | (None, Some(InForce { set, .. })) => set.clone(),
@@ -131,6 +130,7 @@ impl Enforcer {
         } else if let Some(in_force) = &mut self.in_force {
             in_force.set = set;
         }
+
         // The stored height may be lower than one that an earlier run has acknowledged.
         let is_due = proven.is_some() && self.is_acknowledgement_due();
         let written = if is_due { self.written() } else { None };
@@ -163,12 +163,12 @@ impl Enforcer {
             let failures = applied.failures.len();
             tracing::info!(event = "agent_enforces", height, rules, failures);
         }
+
         if before.map_or(0, |before| before.paused_until_ms) != paused_until_ms {
-            tracing::warn!(
-                event = if paused_until_ms == 0 { "agent_resumed" } else { "agent_paused" },
-                paused_until_ms
-            );
+            let event = if paused_until_ms == 0 { "agent_resumed" } else { "agent_paused" };
+            tracing::warn!(event, paused_until_ms);
         }
+
         let exceptions = set.rules.iter().filter(|rule| !rule.action.blocks()).count();
         let exceptions = u32::try_from(exceptions).unwrap_or(u32::MAX);
         let switches = set.rules.iter().filter(|rule| rule.action == RuleAction::Suspend);
@@ -177,7 +177,7 @@ impl Enforcer {
     }
 
     async fn repair(&mut self) {
-        if self.parts.outputs.needs_repair().await
+        if self.parts.outputs.needs_repair()
             && let Some(in_force) = &self.in_force
         {
             self.apply(in_force.set.clone(), in_force.paused_until_ms).await;
@@ -218,11 +218,11 @@ impl Enforcer {
     /// Acknowledges the heights of `written`, with the failures that the outputs have now.
     fn acknowledge(&mut self, written: &Enforcement) {
         let member = self.parts.member.clone();
-        let node = member.membership.ticket.nodes.get(self.node).cloned();
-        let (Some(in_force), Some(node)) = (&self.in_force, node) else { return };
+        let Some(in_force) = &self.in_force else { return };
         self.signed_ms = now_ms().max(self.signed_ms.saturating_add(1));
+
         let acknowledgement = Acknowledgement {
-            node,
+            node: member.membership.ticket.nodes[self.node].clone(),
             enforcement: Enforcement {
                 height: written.height,
                 changed_height: written.changed_height,
@@ -233,6 +233,7 @@ impl Enforcer {
             signed_ms: self.signed_ms,
             wait_ms: self.parts.followed.borrow().periods.receipt_wait_ms(),
         };
+
         self.sending.spawn(async move {
             let result = acknowledgement.send(&member).await;
             (acknowledgement, result)
@@ -248,6 +249,7 @@ impl Enforcer {
             self.parts.status.send_modify(|status| status.acknowledged = Some((height, now_ms())));
             return self.schedule.applied(sent.enforcement, self.uptime_ms());
         };
+
         let (code, cause) = describe(&error);
         // A restarted agent does not know how recent its last acknowledgement is.
         if code == Code::AgentTooOften.name() {
@@ -255,6 +257,7 @@ impl Enforcer {
         } else {
             tracing::warn!(event = "agent_not_acknowledged", node = %sent.node.name, code, cause);
         }
+
         outcomes.with_label_values(&[code]).inc();
         self.schedule.failed(self.uptime_ms());
         // No refusal has a proof, so each failure moves on to the next node.
@@ -279,6 +282,7 @@ impl Enforcer {
             metrics.failures.set(status.failed.into());
             metrics.paused.set((in_force.paused_until_ms != 0).into());
         }
+
         if *sender.borrow() != status {
             sender.send_replace(status);
         }
@@ -304,21 +308,23 @@ impl InForce {
         let Enforcement { height, changed_height, outputs, failed, failures, .. } = self.enforcement();
         // The height of the status is the floor of the next start, so it never falls.
         if height >= status.height && height != Height::ZERO {
-            (status.height, status.changed_height, status.proof_ms) =
-                (height, changed_height, self.set.time_ms);
+            status.height = height;
+            status.changed_height = changed_height;
+            status.proof_ms = self.set.time_ms;
         }
-        (status.rules, status.paused_until_ms) = (self.set.rules.len(), self.paused_until_ms);
+        status.rules = self.set.rules.len();
+        status.paused_until_ms = self.paused_until_ms;
         status.kill_switches.clone_from(&self.kill_switches);
         status.has_broken_output = self.applied.has_broken_output();
         status.outputs = outputs.iter().map(Text::to_string).collect();
-        (status.failed, status.failures) = (failed, failures.iter().map(describe_failure).collect());
+        status.failed = failed;
+        status.failures = failures.iter().map(describe_failure).collect();
     }
 }
 
 /// Describes a failure in one line.
-pub(crate) fn describe_failure(
-    EnforcementFailure { output, kind, value, reason }: &EnforcementFailure,
-) -> String {
+pub(crate) fn describe_failure(failure: &EnforcementFailure) -> String {
+    let EnforcementFailure { output, kind, value, reason } = failure;
     if kind.as_str().is_empty() {
         format!("{output}: {reason}")
     } else {
@@ -346,7 +352,7 @@ mod tests {
         let parts = Parts {
             member: Member::join(&home, &ticket(1), Some("a"), &[]).unwrap(),
             outputs: Outputs::start(&args.outputs, home.path(), &[], &registry).await.unwrap(),
-            metrics: Metrics::register(&registry).unwrap(),
+            metrics: Metrics::new(&registry),
             status: watch::Sender::new(Status::default()),
             home,
             followed,

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use tokio::time::{Instant, timeout};
 
 use crate::home::Home;
-use crate::membership::{Member, Membership, own_error};
+use crate::membership::{Member, Membership};
 use crate::ticket::{Ticket, TicketNode};
 
 /// A node gets 15 s to decide an enrolment. The next node then finds it decided, or submits it again.
@@ -47,12 +47,6 @@ impl Refusals {
         Self(vec![None; nodes])
     }
 
-    fn note(&mut self, node: usize, refusal: Option<Refusal>) {
-        if let Some(slot) = self.0.get_mut(node) {
-            *slot = refusal;
-        }
-    }
-
     /// Fails if a quorum of the nodes has refused the enrolment with one code.
     pub(crate) fn check(&self, path: &str) -> Result<(), Failure> {
         let quorum = self.0.len() - self.0.len().saturating_sub(1) / 3;
@@ -64,13 +58,10 @@ impl Refusals {
     }
 
     /// Sends the enrolment to the node with this index, and notes the answer.
-    pub(crate) async fn ask(
-        &mut self,
-        membership: &Membership,
-        (index, node): (usize, &TicketNode),
-    ) -> Result<(), ClientError> {
-        self.note(index, None);
-        let unreachable = |cause: String| ClientError::Unreachable { node: node.name.clone(), cause };
+    pub(crate) async fn ask(&mut self, membership: &Membership, index: usize) -> Result<(), ClientError> {
+        let node = &membership.ticket.nodes[index];
+        self.0[index] = None;
+        let unreachable = |cause: String| ClientError::unreachable(&node.name, cause);
         let answer = timeout(ANSWER_TIMEOUT, post(membership, node)).await;
         let (status, body) =
             answer.map_err(|_| unreachable("the enrolment got no answer in time".into()))??;
@@ -79,9 +70,9 @@ impl Refusals {
         }
         let refusal = refusal_in(&body).ok_or_else(|| unreachable(format!("the enrolment got {status}")))?;
         if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS {
-            self.note(index, Some(refusal.clone()));
+            self.0[index] = Some(refusal.clone());
         }
-        Err(ClientError::Refused { node: node.name.clone(), refusal })
+        Err(ClientError::refused(&node.name, refusal))
     }
 }
 
@@ -108,12 +99,12 @@ async fn post(membership: &Membership, node: &TicketNode) -> Result<(StatusCode,
     let request = Request::post(format!("/v1/domains/{tenant}/nodes"))
         .header(header::CONTENT_TYPE, "application/json")
         .body(Body::from(body))
-        .map_err(|error| own_error(Refusal::new(Code::ApiArgument, error.to_string())))?;
-    let channels = membership.ticket.channels().map_err(own_error)?;
+        .map_err(|error| ClientError::unsent(Refusal::new(Code::ApiArgument, error.to_string())))?;
+    let channels = membership.ticket.channels().map_err(ClientError::unsent)?;
     let (head, body) = channels.request(&node.name, &node.http, request).await?.into_parts();
     match to_bytes(Body::new(body), ANSWER_BYTES_MAX).await {
         Ok(body) => Ok((head.status, body.into())),
-        Err(error) => Err(ClientError::Unreachable { node: node.name.clone(), cause: error.to_string() }),
+        Err(error) => Err(ClientError::unreachable(&node.name, error.to_string())),
     }
 }
 
@@ -134,7 +125,7 @@ pub async fn enrol(
     let mut refusals = Refusals::new(ticket.info.nodes.len());
     let mut backoff = Backoff::default();
     let deadline = Instant::now() + ENROL_TIMEOUT;
-    for node in ticket.info.nodes.iter().enumerate().cycle() {
+    for node in (0..ticket.info.nodes.len()).cycle() {
         let Err(error) = refusals.ask(&member.membership, node).await else { break };
         refusals.check(&member.membership.path)?;
         if Instant::now() >= deadline {
@@ -154,7 +145,7 @@ mod tests {
     fn agent_gives_up_only_when_a_quorum_names_one_code() {
         let mut refusals = Refusals::new(4);
         let mut refuse = |node, code| {
-            refusals.note(node, Some(Refusal::new(code, "")));
+            refusals.0[node] = Some(Refusal::new(code, ""));
             refusals.check("acme/a").err().and_then(|failure| failure.refusal_code())
         };
         assert_eq!(refuse(0, Code::TicketUsedUp), None);

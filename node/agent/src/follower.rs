@@ -142,12 +142,14 @@ impl Follower {
             Some(_) => return Err(self.missing(position)),
             None => Update::open(held, &page, &round.state_root)?,
         };
+
         let more = page.more;
         if let Err(refusal) = update.add(held, page) {
             // The held rows may be the cause, for example after a damaged file.
             self.wants_all |= !update.full;
             return Err(refusal);
         }
+
         if more {
             round.open = Some(update);
         } else {
@@ -208,6 +210,7 @@ impl Follower {
             }
             held.apply(update);
         }
+
         let rows = || self.subtrees.iter().flat_map(|subtree| subtree.rows.values());
         if rules_changed {
             self.set.rules = rows().filter_map(Row::rule).collect();
@@ -215,21 +218,25 @@ impl Follower {
         if peers_changed {
             self.set.peers = rows().filter_map(Row::peer).collect();
         }
+
         if rules_changed || self.set.height == Height::ZERO {
             self.set.changed_height = round.height;
         }
-        (self.set.height, self.set.time_ms) = (round.height, round.time_ms);
-        (self.floor, self.wants_all) = (round.height, false);
+        self.set.height = round.height;
+        self.set.time_ms = round.time_ms;
+        self.floor = round.height;
+        self.wants_all = false;
         self.set.clone()
     }
 }
 
 impl Row {
     fn decode(id: &[u8], value: &[u8]) -> Result<Self, Refusal> {
-        Ok(match Space::of(id) {
-            Some(Space::Peers) => Self::Peer(Arc::new(decode_canonical(value)?)),
-            _ => Self::Rule(Arc::new(decode_canonical(value)?)),
-        })
+        let row = match Space::of(id) {
+            Some(Space::Peers) => decode_canonical::<Peer>(value).map(Arc::new).map(Self::Peer),
+            _ => decode_canonical::<RuleRow>(value).map(Arc::new).map(Self::Rule),
+        };
+        row.map_err(|_| Refusal::new(Code::StateProofRoot, UNREADABLE))
     }
 
     fn bytes_max(id: &[u8]) -> usize {
@@ -260,6 +267,7 @@ impl Subtree {
                 add(key, encode_canonical(&**peer), Row::Peer(Arc::clone(peer)));
             }
         }
+
         let scope = scope_of(&id).filter(|_| Space::of(&id) == Some(Space::Rules));
         for rule in set.rules.iter().filter(|rule| Some(rule.scope.as_str()) == scope) {
             add(rule.key(), encode_canonical(&**rule), Row::Rule(Arc::clone(rule)));
@@ -278,7 +286,8 @@ impl Subtree {
                 None => self.rows.remove(&hash),
             };
         }
-        (self.id, self.tree) = (update.id, update.tree);
+        self.id = update.id;
+        self.tree = update.tree;
     }
 }
 
@@ -291,6 +300,7 @@ impl Update {
             let note = format!("the entry of the subtree {name} does not lead to the decision's state root");
             return Err(Refusal::new(Code::StateProofRoot, note));
         }
+
         let proven = entry.rows();
         // Changes of another subtree than the held one apply to no rows.
         let (tree, allowance) = if page.full || held.id != page.subtree {
@@ -310,6 +320,7 @@ impl Update {
         if self.received > self.allowance || (page.more && count == 0) {
             return Err(self.false_rows());
         }
+
         // Among changes, a later row replaces an earlier row with the same key. All rows name each key once.
         let mut rows = BTreeMap::new();
         for pb::StateRow { key, value } in page.rows {
@@ -320,11 +331,13 @@ impl Update {
                 return Err(self.false_rows());
             }
         }
+
         let mut writes = Writes::with_capacity(rows.len());
         for (key, value) in rows {
             if !key.starts_with(&self.id) {
                 return Err(self.false_rows());
             }
+
             let hash = key_hash(&key);
             let leaf = value.as_deref().map(value_hash);
             let earlier = self.tree.value_hash(&self.id, &hash);
@@ -334,18 +347,17 @@ impl Update {
             if leaf == earlier {
                 continue;
             }
+
             let row = match &value {
                 None => None,
                 // A second download of all rows shares the rows that the agent has.
                 Some(_) if leaf == held.tree.value_hash(&self.id, &hash) => held.rows.get(&hash).cloned(),
-                Some(value) => Some(
-                    Row::decode(&self.id, value)
-                        .map_err(|_| Refusal::new(Code::StateProofRoot, UNREADABLE))?,
-                ),
+                Some(value) => Some(Row::decode(&self.id, value)?),
             };
             self.changes.insert(hash, row);
             writes.push((key, value));
         }
+
         self.tree = updated(&self.tree, &writes)?;
         let rebuilt = self.tree.entry(&self.id).map_or((EMPTY_STATE, 0), |entry| (entry.root, entry.rows));
         if page.more || rebuilt == self.proven { Ok(()) } else { Err(self.false_rows()) }

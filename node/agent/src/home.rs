@@ -33,9 +33,7 @@ const LOCK_ATTEMPTS: u32 = 6;
 pub(crate) struct Home(PathBuf);
 
 /// The proof that no other agent uses the home. The lock ends with the process.
-pub(crate) struct Lock {
-    _file: File,
-}
+pub(crate) type Lock = File;
 
 impl Home {
     /// Makes the folder if it is missing, and closes it to other users.
@@ -72,7 +70,7 @@ impl Home {
         let path = self.0.join(LOCK);
         let file = open_to_append(&path).map_err(|error| file_failure(&path, &error))?;
         match file.try_lock() {
-            Ok(()) => Ok(Some(Lock { _file: file })),
+            Ok(()) => Ok(Some(file)),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => Err(file_failure(&path, &error)),
         }
@@ -166,6 +164,13 @@ pub(crate) fn dropping_damage<T>(read: Result<Option<T>, Failure>) -> Option<T> 
         tracing::warn!(event = "agent_file_dropped", cause = %failure);
         None
     })
+}
+
+/// Logs a failed write, which must not stop the enforcement.
+pub(crate) fn log_failed_save(saved: Result<(), Failure>) {
+    if let Err(failure) = saved {
+        tracing::error!(event = "agent_save_failed", cause = %failure);
+    }
 }
 
 fn file_failure(path: &Path, error: &std::io::Error) -> Failure {

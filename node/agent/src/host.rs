@@ -96,10 +96,8 @@ async fn take_effect(home: &Home, membership: &Membership, until_ms: u64) -> Res
         }
         if Instant::now() >= deadline {
             let what = "the change is stored, but the running agent has not confirmed it";
-            return Err(Failure::unhealthy(
-                what,
-                "read the agent's log, or stop the agent and repeat the command",
-            ));
+            let remedy = "read the agent's log, or stop the agent and repeat the command";
+            return Err(Failure::unhealthy(what, remedy));
         }
         backoff.wait().await;
     }
@@ -120,7 +118,7 @@ async fn apply_alone(home: &Home, membership: &Membership, until_ms: u64) -> Res
     let set = dropping_damage(stored::read(home, membership)).unwrap_or_default();
     let addresses = membership.ticket.addresses();
     let outputs = Outputs::start(&outputs, home.path(), &addresses, &Registry::new()).await?;
-    let applied = outputs.apply_once(&set.rules, &membership.path, until_ms, now_ms()).await;
+    let applied = outputs.for_one_change().apply(&set.rules, &membership.path, until_ms, now_ms()).await;
     if skips_files {
         let what =
             "the change has reached no --file, because no agent runs and the home belongs to another user";
@@ -153,12 +151,14 @@ fn status(home: &Home, membership: &Membership) -> Result<Report, Failure> {
         None if status.node.is_some() => "is running",
         _ => "is running without a fresh proof",
     };
+
     let ago = |at_ms: u64| format!("{} ago", format_duration(now_ms.saturating_sub(at_ms)));
     let mut fields = vec![("rules", status.rules.to_string())];
     if status.proof_ms != 0 {
         fields.push(("height", status.height.to_string()));
         fields.push(("proven", ago(status.proof_ms)));
     }
+
     if !status.outputs.is_empty() {
         fields.push(("outputs", status.outputs.join(", ")));
     }
@@ -167,21 +167,22 @@ fn status(home: &Home, membership: &Membership) -> Result<Report, Failure> {
             if status.paused_until_ms == paused_until_ms { "" } else { ", but not yet in all outputs" };
         fields.push(("paused until", format!("{}{note}", utc_from_ms(paused_until_ms))));
     }
+
     let switches = status.kill_switches.iter().filter(|(_, until_ms)| *until_ms > now_ms);
     let switches: Vec<_> =
         switches.map(|(scope, until_ms)| format!("for {scope} until {}", utc_from_ms(*until_ms))).collect();
     if !switches.is_empty() {
-        fields.push((
-            "kill switch",
-            format!("automatic rules and deny lists are suspended {}", switches.join(", and ")),
-        ));
+        let text = format!("automatic rules and deny lists are suspended {}", switches.join(", and "));
+        fields.push(("kill switch", text));
     }
+
     fields.extend(failures_field(status.failures));
     if is_running {
         let seen =
             [("node", status.node), ("reachability", status.reachability), ("problem", status.problem)];
         fields.extend(seen.into_iter().filter_map(|(label, text)| Some((label, text?))));
     }
+
     let acknowledged = status.acknowledged.map(|(height, at_ms)| format!("height {height}, {}", ago(at_ms)));
     fields.push(("acknowledged", acknowledged.unwrap_or_else(|| "not yet".into())));
     if status.is_removed && paused_until_ms == 0 {

@@ -21,8 +21,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::enrolment::{Refusals, removed};
 use crate::follower::{Follower, RuleSet};
-use crate::home::Home;
-use crate::membership::Member;
+use crate::home::{Home, log_failed_save};
+use crate::membership::{Member, Membership};
 use crate::metrics::Metrics;
 use crate::ticket::TicketNode;
 
@@ -114,7 +114,8 @@ impl Link {
     pub(crate) fn new(
         home: Home,
         member: Member,
-        (follower, epochs): (Follower, EpochMemory),
+        follower: Follower,
+        epochs: EpochMemory,
         followed: watch::Sender<Followed>,
         metrics: Metrics,
     ) -> Self {
@@ -136,17 +137,17 @@ impl Link {
             if standing.rests_until > Instant::now() {
                 continue;
             }
+
             let Err(error) = self.visit(index, node).await;
             self.leave(node, &error);
-            let path = &self.member.membership.path;
-            let is_enrolled = self.member.membership.enrolled;
+            let Membership { path, enrolled, .. } = &self.member.membership;
             // An enrolled agent sends its enrolment only to a node that has answered `agent.unknown`.
-            self.refusals
-                .check(path)
-                .map_err(|failure| if is_enrolled { removed(path, &failure) } else { failure })?;
+            self.refusals.check(path).map_err(|why| if *enrolled { removed(path, &why) } else { why })?;
             if std::mem::take(&mut self.has_served) {
-                (*standing, backoff) = (fresh, Backoff::default());
+                *standing = fresh;
+                backoff = Backoff::default();
             }
+
             if !error.is_outage() {
                 standing.rests_until = Instant::now() + standing.next_rest;
                 standing.next_rest = (standing.next_rest * 2).min(REST_MAX);
@@ -160,12 +161,12 @@ impl Link {
     async fn visit(&mut self, index: usize, node: &TicketNode) -> Result<Infallible, ClientError> {
         if self.member.membership.enrolled {
             let Err(error) = self.follow(node).await;
-            if !matches!(&error, ClientError::Refused { refusal, .. } if refusal.code == Code::AgentUnknown) {
+            if error.refusal_code() != Some(Code::AgentUnknown) {
                 return Err(error);
             }
             self.leave(node, &error);
         }
-        self.refusals.ask(&self.member.membership, (index, node)).await?;
+        self.refusals.ask(&self.member.membership, index).await?;
         tracing::info!(event = "agent_enrolled", path = %self.member.membership.path, node = %node.name);
         log_failed_save(self.member.confirm(&self.home));
         self.follow(node).await
@@ -188,11 +189,9 @@ impl Link {
     }
 
     async fn open(&mut self, node: &TicketNode) -> Result<(Client, AgentStream), ClientError> {
-        let channels = self.member.log_in(&node.name)?;
-        let membership = &self.member.membership;
-        let mut client = Client::connect(&channels, &node.endpoint(), membership.ticket.genesis).await?;
+        let mut client = self.member.connect(node).await?;
         client.remember(&self.epochs)?;
-        let stream = client.agent_events(&membership.path, self.follower.restart()).await?;
+        let stream = client.agent_events(&self.member.membership.path, self.follower.restart()).await?;
         Ok((client, stream))
     }
 
@@ -245,14 +244,17 @@ impl Link {
         };
         visit.deadline = Deadline::start();
         self.refusals = Refusals::new(self.member.membership.ticket.nodes.len());
+
         // An old proof is still no older than the agent's rules, so the agent takes it before it leaves.
         let height = set.height.get();
         let freshness = check_age(set.time_ms, now_ms());
         self.metrics.connected.set(freshness.is_ok().into());
         self.followed.send_modify(|followed| {
-            (followed.set, followed.node) = (Some(set), Some(visit.node.name.clone()));
+            followed.set = Some(set);
+            followed.node = Some(visit.node.name.clone());
             followed.problem = freshness.as_ref().err().map(Refusal::to_string);
         });
+
         let Err(refusal) = freshness else {
             if visit.fresh_since.is_none() {
                 tracing::info!(event = "agent_follows", node = %visit.node.name, height);
@@ -261,6 +263,7 @@ impl Link {
             self.old_visits = 0;
             return Ok(());
         };
+
         let is_stalled = self.old_visits >= self.member.membership.ticket.nodes.len();
         if is_stalled && visit.began.elapsed() < STALLED_STAY {
             return Ok(());
@@ -275,7 +278,8 @@ impl Link {
         self.metrics.node_failures.with_label_values(&[code]).inc();
         self.metrics.connected.set(0);
         self.followed.send_modify(|followed| {
-            (followed.node, followed.problem) = (None, Some(format!("{}: {code}: {cause}", node.name)));
+            followed.node = None;
+            followed.problem = Some(format!("{}: {code}: {cause}", node.name));
         });
     }
 }
@@ -313,12 +317,6 @@ pub(crate) fn silent(node: &TicketNode, note: &'static str) -> ClientError {
 
 fn invalid(node: &TicketNode, refusal: Refusal) -> ClientError {
     ClientError::invalid_reply(&node.name, refusal)
-}
-
-fn log_failed_save(saved: Result<(), Failure>) {
-    if let Err(failure) = saved {
-        tracing::error!(event = "agent_save_failed", cause = %failure);
-    }
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use cybermesh_client::{Channels, ClientError};
+use cybermesh_client::{Channels, Client, ClientError};
 use cybermesh_keys::SignError;
 use cybermesh_proto::event_type::AGENT_ENROL;
 use cybermesh_proto::message::pb::event::v1 as pb;
@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::home::{Home, KEY, MEMBERSHIP};
 use crate::secret::SecretKey;
-use crate::ticket::{Ticket, TicketInfo};
+use crate::ticket::{Ticket, TicketInfo, TicketNode};
 
 /// The content of `agent.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -102,6 +102,7 @@ impl Member {
             attributes.sort();
             (key_of_new_agent(home)?, path_of(&info, &name), attributes, false)
         };
+
         let enrolment = STANDARD.encode(sign_enrolment(ticket, &key, &path, &attributes)?);
         let membership = Membership { path, enrolled, attributes, ticket: info, enrolment };
         home.write_json(MEMBERSHIP, &membership)?;
@@ -120,14 +121,14 @@ impl Member {
     pub(crate) fn log_in(&self, node: &str) -> Result<Channels, ClientError> {
         let Membership { path, ticket, .. } = &self.membership;
         let token = login_token(&self.key, ticket.genesis, path, node, now_ms());
-        let token = token.map_err(|error| own_error(Refusal::new(Code::AgentKey, error.to_string())))?;
-        ticket.channels().and_then(|channels| channels.with_token(&token)).map_err(own_error)
+        let token = token.map_err(|error| Refusal::new(Code::AgentKey, error.to_string()));
+        token.and_then(|token| ticket.channels()?.with_token(&token)).map_err(ClientError::unsent)
     }
-}
 
-/// Returns the error for a request that the agent could not make.
-pub(crate) fn own_error(refusal: Refusal) -> ClientError {
-    ClientError::Refused { node: "this program".into(), refusal }
+    /// Connects to a node with a new login.
+    pub(crate) async fn connect(&self, node: &TicketNode) -> Result<Client, ClientError> {
+        Client::connect(&self.log_in(&node.name)?, &node.endpoint(), self.membership.ticket.genesis).await
+    }
 }
 
 /// Reads a file with a ticket.
@@ -135,10 +136,8 @@ pub(crate) fn read_ticket(path: &Path) -> Result<Ticket, Failure> {
     let bytes = zeroize::Zeroizing::new(files::read(path, Ticket::BYTES_MAX)?);
     String::from_utf8_lossy(&bytes).parse().map_err(|refusal| {
         let what = format!("{} has no valid ticket", path.display());
-        Failure {
-            because: Some(refusal),
-            ..Failure::usage(what, "copy the whole output of `cybermesh agent ticket`")
-        }
+        let remedy = "copy the whole output of `cybermesh agent ticket`";
+        Failure { because: Some(refusal), ..Failure::usage(what, remedy) }
     })
 }
 
@@ -172,6 +171,7 @@ fn sign_enrolment(
         let remedy = "choose a --name of at most 64 letters, digits, `.`, `_` and `-`";
         return Err(Failure::usage(format!("{path:?} cannot be the path of an agent"), remedy));
     }
+
     let attribute =
         |(name, value): &(String, String)| pb::Attribute { name: name.clone(), value: value.clone() };
     let info = &ticket.info;
@@ -181,6 +181,7 @@ fn sign_enrolment(
         attributes: attributes.iter().map(attribute).collect(),
         signatures: key.sign(&Enrolment::signing_bytes(info.genesis, signer, path))?,
     };
+
     let event = agent_event(AGENT_ENROL, &info.network, signer, path, now_ms(), enrolment.encode_to_vec());
     if AgentEvent::read(&event).is_err() {
         let remedy = "give at most 16 attributes with different names of 1 to 32 letters, digits, `.`, `_` and `-`, \

@@ -1,48 +1,32 @@
-//! The metrics of the agent's connection and acknowledgements. The outputs register their own.
+//! The metrics of the agent.
 
-use cybermesh_service::metrics::added;
-use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, Opts, Registry};
+use prometheus::IntGauge;
 
-/// The metrics of one agent. Clones share their values.
-#[derive(Clone)]
-pub(crate) struct Metrics {
-    pub(crate) height: IntGauge,
-    pub(crate) proof_time: IntGauge,
-    pub(crate) rules: IntGauge,
-    pub(crate) failures: IntGauge,
-    pub(crate) paused: IntGauge,
-    pub(crate) connected: IntGauge,
-    pub(crate) received_rows: IntCounter,
-    pub(crate) node_failures: IntCounterVec,
-    pub(crate) acknowledgements: IntCounterVec,
-    pub(crate) apply_seconds: Histogram,
-}
-
-impl Metrics {
-    pub(crate) fn register(registry: &Registry) -> prometheus::Result<Self> {
-        let gauge = |name, help| added(registry, IntGauge::with_opts(opts(name, help))?);
-        let by_code = |name, help| added(registry, IntCounterVec::new(opts(name, help), &["code"])?);
-        let received_rows = opts("received_rows_total", "Rows that nodes have sent.");
-        let apply =
-            HistogramOpts::from(opts("apply_seconds", "The time in which the outputs take a change."));
-        let apply = apply.buckets(vec![0.001, 0.01, 0.05, 0.1, 0.25, 1.0, 10.0]);
-        Ok(Self {
-            height: gauge("height", "The height whose rules the agent enforces.")?,
-            proof_time: gauge("proof_time_seconds", "The block time of that height, in Unix time.")?,
-            rules: gauge("rules", "The proven rules that bind the agent.")?,
-            failures: gauge("failures", "The subjects and outputs that are not enforced in full.")?,
-            paused: gauge("paused", "1 if the host has paused all blocks.")?,
-            connected: gauge("connected", "1 if a node sends fresh proofs.")?,
-            received_rows: added(registry, IntCounter::with_opts(received_rows)?)?,
-            node_failures: by_code("node_failures_total", "The times that the agent has left a node.")?,
-            acknowledgements: by_code("acknowledgements_total", "Acknowledgements by their outcome.")?,
-            apply_seconds: added(registry, Histogram::with_opts(apply)?)?,
-        })
+cybermesh_metrics::metrics! {
+    /// The metrics of the link, the rules and the acknowledgements.
+    pub(crate) struct Metrics("cybermesh_agent_") {
+        height: IntGauge = "height", "The height whose rules the agent enforces.";
+        proof_time: IntGauge = "proof_time_seconds", "The block time of that height, in Unix time.";
+        rules: IntGauge = "rules", "The proven rules that bind the agent.";
+        failures: IntGauge = "failures", "The subjects and outputs that are not enforced in full.";
+        paused: IntGauge = "paused", "1 if the host has paused all blocks.";
+        connected: IntGauge = "connected", "1 if a node sends fresh proofs.";
+        received_rows: IntCounter = "received_rows_total", "Rows that nodes have sent.";
+        node_failures: IntCounterVec = "node_failures_total" by ["code"],
+            "The times that the agent has left a node.";
+        acknowledgements: IntCounterVec = "acknowledgements_total" by ["code"],
+            "Acknowledgements by their outcome.";
+        apply_seconds: Histogram = "apply_seconds" in [0.001, 0.01, 0.05, 0.1, 0.25, 1.0, 10.0],
+            "The time in which the outputs take a change.";
     }
 }
 
-fn opts(name: &str, help: &str) -> Opts {
-    Opts::new(format!("cybermesh_agent_{name}"), help)
+cybermesh_metrics::metrics! {
+    /// The metrics of the outputs.
+    pub(crate) struct OutputMetrics("cybermesh_agent_") {
+        prefixes: IntGauge = "prefixes", "The disjoint prefixes of the effective set.";
+        repairs: IntCounter = "table_repairs_total", "The foreign changes of the table.";
+    }
 }
 
 /// Sets a gauge to a count.

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use crate::args::RunArgs;
 use crate::enforcer::{Enforcer, Parts};
 use crate::follower::Follower;
-use crate::home::{Home, Lock, OUTPUTS, RULES, STATUS, dropping_damage};
+use crate::home::{Home, Lock, OUTPUTS, RULES, STATUS, dropping_damage, log_failed_save};
 use crate::link::{Followed, Link};
 use crate::membership::{Member, Membership, read_ticket};
 use crate::metrics::Metrics;
@@ -46,23 +46,22 @@ async fn run_until(args: RunArgs, stop: impl Future<Output = ()>) -> Result<(), 
             "add --nftables, --file PATH --format FORMAT, or --listen ADDR; try --nftables --dry-run first";
         return Err(Failure::usage("the agent has no output, so it would enforce nothing", remedy));
     }
+
     args.outputs.check()?;
     let (home, _lock, member) = open(&args).await?;
     let membership = member.membership.clone();
-    let path = &membership.path;
-    let ticket = &membership.ticket;
+    let Membership { path, ticket, .. } = &membership;
     tracing::info!(event = "agent_started", version = VERSION, %path, home = %home.path().display(), genesis = %ticket.genesis);
+
     let registry = Registry::new();
-    let metrics = Metrics::register(&registry).map_err(|error| internal("the metrics", &error))?;
+    let metrics = Metrics::new(&registry);
     let outputs = Outputs::start(&args.outputs, home.path(), &ticket.addresses(), &registry).await?;
     let mut tasks = JoinSet::new();
     if let Some(address) = args.metrics {
         tasks.spawn(serve_metrics(address, registry)?);
     }
     let directory = std::env::current_dir().unwrap_or_else(|_| home.path().to_owned());
-    if let Err(failure) = home.write_json(OUTPUTS, &LastOutputs { directory, outputs: args.outputs }) {
-        tracing::error!(event = "agent_save_failed", cause = %failure);
-    }
+    log_failed_save(home.write_json(OUTPUTS, &LastOutputs { directory, outputs: args.outputs }));
 
     let status = Status::read(&home, ticket.genesis);
     let restored = dropping_damage(stored::read(&home, &membership)).map(|set| status.advance(set));
@@ -71,6 +70,7 @@ async fn run_until(args: RunArgs, stop: impl Future<Output = ()>) -> Result<(), 
     let floor = status.height.max(epochs.ends.last().map_or(Height::ZERO, |end| end.height));
     let stored = watch::Sender::new(set.clone());
     let status = watch::Sender::new(status);
+
     let mut writers = JoinSet::new();
     let for_rules = home.clone();
     let for_status = home.clone();
@@ -90,21 +90,21 @@ async fn run_until(args: RunArgs, stop: impl Future<Output = ()>) -> Result<(), 
         stored,
         status,
     };
+
     let mut enforcer = Enforcer::new(parts, first);
     if let Some(set) = restored {
         enforcer.restore(set).await;
     }
+
     let follower =
         Follower::new(path, ticket.peers, set, floor).map_err(|refusal| home.damaged(RULES, &refusal))?;
-    tasks.spawn(Link::new(home.clone(), member, (follower, epochs), link_state, metrics).run(first));
+    tasks.spawn(Link::new(home.clone(), member, follower, epochs, link_state, metrics).run(first));
 
     let ended = drive(enforcer, tasks, stop).await;
     writers.join_all().await;
     if ended.as_ref().is_err_and(|failure| failure.refusal_code() == Some(Code::AgentUnknown)) {
         let status = Status { is_removed: true, ..Status::read(&home, ticket.genesis) };
-        if let Err(failure) = home.write_json(STATUS, &status) {
-            tracing::error!(event = "agent_save_failed", cause = %failure);
-        }
+        log_failed_save(home.write_json(STATUS, &status));
     }
     tracing::info!(event = "agent_stopped");
     ended
@@ -121,7 +121,7 @@ async fn drive(
         enforcer.step().await;
         tokio::select! {
             () = &mut stop => break Ok(()),
-            Some(ended) = tasks.join_next() => break ended.unwrap_or_else(|error| Err(internal("a task", &error))),
+            Some(ended) = tasks.join_next() => break ended.unwrap_or_else(|error| Err(internal(&error))),
             () = enforcer.wait() => {}
         }
     };
@@ -132,15 +132,14 @@ async fn drive(
 /// Locks the home, and takes the ticket of `--join`.
 async fn open(args: &RunArgs) -> Result<(Home, Lock, Member), Failure> {
     let ticket = match args.join.as_deref().map(read_ticket) {
-        Some(Ok(ticket)) => Some(ticket),
         // The owner of an enrolled host may delete the ticket, and leave the option.
         Some(Err(failure)) if is_enrolled(args) => {
             tracing::info!(event = "agent_needs_no_ticket", cause = %failure);
             None
         }
-        Some(Err(failure)) => return Err(failure),
-        None => None,
+        ticket => ticket.transpose()?,
     };
+
     let home = if ticket.is_some() { Home::create(args.home()) } else { Home::open(args.home()) }?;
     let lock = home.lock().await?;
     let member = match ticket {
@@ -169,7 +168,7 @@ fn serve_metrics(
     })
 }
 
-fn internal(part: &str, cause: &dyn std::fmt::Display) -> Failure {
+fn internal(cause: &dyn std::fmt::Display) -> Failure {
     let remedy = Some("please report this line".to_owned());
-    Failure { exit: Exit::Error, what: format!("internal error in {part}: {cause}"), because: None, remedy }
+    Failure { exit: Exit::Error, what: format!("internal error in a task: {cause}"), because: None, remedy }
 }

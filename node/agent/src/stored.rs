@@ -73,6 +73,7 @@ pub(crate) fn read(home: &Home, membership: &Membership) -> Result<Option<RuleSe
     if stored.path != membership.path {
         return Err(damaged(&"the rules belong to another agent"));
     }
+
     let rules = decode_rows(stored.rules).map_err(|refusal| damaged(&refusal))?;
     if stored.genesis != membership.ticket.genesis.0.as_bytes() {
         return Ok(Some(RuleSet { rules, ..RuleSet::default() }));
@@ -98,6 +99,7 @@ pub(crate) fn write(home: &Home, membership: &Membership, set: &RuleSet) -> Resu
         peers.sort_by_key(|peer| peer.node_id);
         home.write_json(PEERS, &Peers { height: set.height, peers })?;
     }
+
     let mut bytes = Stored {
         genesis: membership.ticket.genesis.0.as_bytes().to_vec(),
         path: membership.path.clone(),

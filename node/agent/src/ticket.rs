@@ -25,15 +25,20 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::path::Path;
 use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use cybermesh_client::{Channels, Endpoint, is_loopback};
 use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::message::pb::control::v1::IssueTicket;
+use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::scope::is_scope;
-use cybermesh_proto::wire::{List, Text};
+use cybermesh_proto::wire::{List, Text, encode_canonical};
 use cybermesh_proto::{ChainId, Code, Refusal};
+use cybermesh_service::time::now_ms;
+use cybermesh_service::{Failure, files};
 use cybermesh_verify::{EpochEnd, EpochMemory};
 use serde::{Deserialize, Serialize};
 
@@ -61,7 +66,7 @@ pub struct TicketInfo {
     /// Whether the ticket's agents read each other's records.
     pub peers: bool,
     /// The genesis hash.
-    #[serde(with = "as_hex")]
+    #[serde(with = "cybermesh_client::genesis_as_hex")]
     pub genesis: ChainId,
     /// The name of the network in the genesis.
     pub network: String,
@@ -102,6 +107,22 @@ impl Ticket {
         info.check()?;
         Ok(Self { info, key })
     }
+
+    /// Writes the ticket to a new file that only its owner can read.
+    pub fn save(&self, file: &Path) -> Result<(), Failure> {
+        files::create_private(file, format!("{self}\n").as_bytes())
+    }
+
+    /// Returns the change that registers a ticket.
+    pub fn action(&self, count: u32, ttl_ms: u64) -> Action {
+        Action::IssueTicket(IssueTicket {
+            key_list: encode_canonical(self.key.key_list()),
+            scope: self.info.scope.clone(),
+            count,
+            expires_at_ms: now_ms().saturating_add(ttl_ms),
+            peers: self.info.peers,
+        })
+    }
 }
 
 impl TicketInfo {
@@ -112,6 +133,7 @@ impl TicketInfo {
         if !(1..=NODES_MAX).contains(&self.nodes.len()) {
             return Err(invalid(format!("a ticket names 1 to {NODES_MAX} nodes")));
         }
+
         let mut names = BTreeSet::new();
         for TicketNode { name, grpc, http } in &self.nodes {
             // A node could use the agent's login at another node of the same name.
@@ -149,7 +171,7 @@ impl TicketInfo {
 impl TicketNode {
     pub(crate) fn endpoint(&self) -> Endpoint {
         let Self { name, grpc, http } = self.clone();
-        Endpoint { name, grpc, http: Some(http), admin: None, p2p: None, pid: None }
+        Endpoint { name, grpc, http: Some(http), ..Endpoint::default() }
     }
 }
 
@@ -180,21 +202,6 @@ fn invalid(note: impl Into<String>) -> Refusal {
     Refusal::new(Code::ConfigField, note.into())
 }
 
-mod as_hex {
-    use cybermesh_proto::{ChainId, Digest};
-    use serde::de::Error as _;
-    use serde::{Deserialize as _, Deserializer, Serializer};
-
-    pub(super) fn serialize<S: Serializer>(chain: &ChainId, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&chain.0)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ChainId, D::Error> {
-        let digest = Digest::from_hex(&String::deserialize(deserializer)?);
-        digest.map(ChainId).ok_or_else(|| D::Error::custom("a hash has 64 hex digits"))
-    }
-}
-
 /// Writes each end as `[height, "hash of the decision", "hash of the next validators"]`.
 mod ends_as_hex {
     use cybermesh_proto::{DecisionHash, Digest, Height};
@@ -213,11 +220,8 @@ mod ends_as_hex {
             |text: &str| Digest::from_hex(text).ok_or_else(|| D::Error::custom("a hash has 64 hex digits"));
         let mut ends = Vec::new();
         for (height, last, next) in Vec::<(Height, String, String)>::deserialize(deserializer)? {
-            ends.push(EpochEnd {
-                height,
-                decision: DecisionHash(hash(&last)?),
-                next_validators: hash(&next)?,
-            });
+            let decision = DecisionHash(hash(&last)?);
+            ends.push(EpochEnd { height, decision, next_validators: hash(&next)? });
         }
         Ok(ends)
     }

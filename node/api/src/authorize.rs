@@ -16,6 +16,7 @@ use axum::response::{IntoResponse as _, Response};
 use cybermesh_api::status;
 use cybermesh_engine::Submitter;
 use cybermesh_proto::hash::sha256;
+use cybermesh_proto::refusal::ensure;
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::host::{check_host, check_site};
@@ -37,7 +38,7 @@ const UNKNOWN: &str = "unknown";
 #[derive(Clone)]
 pub(crate) struct Authorizer {
     pub(crate) protocol: Protocol,
-    pub(crate) access: Access,
+    pub(crate) access: Arc<Access>,
     pub(crate) table: Arc<TableCache>,
 }
 
@@ -68,8 +69,9 @@ impl Authorizer {
         let is_page = route.is_some_and(|(verb, route)| needs::is_page(verb, route));
         let is_enrolment = route.is_some_and(|(verb, route)| needs::is_enrolment(verb, route));
         self.check_origin(connection, request.headers(), is_page, is_enrolment).inspect_err(|refusal| {
-            self.access.recorder().refused(connection.listener, connection.from, refusal.clone());
+            self.access.recorder.refused(connection.listener, connection.from, refusal.clone());
         })?;
+
         if is_page || is_enrolment {
             // All such requests count as one client, so a flood of them evicts only itself. The connection gains no
             // grant, and keeps its deadline.
@@ -78,34 +80,32 @@ impl Authorizer {
             request.extensions_mut().insert(self.access);
             return Ok(next.run(request).await);
         }
+
         let (entry, object) = self.target(&request);
         let method = entry.map_or(UNKNOWN, |(name, _)| name);
         let Self { protocol, access, table } = self;
-        let caller = Caller {
-            access,
-            table,
-            listener: connection.listener,
-            from: connection.from,
-            method,
-            certificate: connection.certificate.clone(),
-        };
+        let ConnectionInfo { listener, from, .. } = *connection;
+        let caller =
+            Caller { access, table, listener, from, method, certificate: connection.certificate.clone() };
         let login = authenticate(&caller, connection, request.headers()).await;
         let (identity, is_login) = login.map_err(|refusal| {
             let token = bearer_token(request.headers()).unwrap_or_default();
             let claimed = token.and_then(|token| caller.access.claimed_user(token));
             caller.refuse_login(&claimed.unwrap_or_default(), refusal)
         })?;
+
         let (client, account) = submitters(&identity, connection);
         let is_agent = identity.agent().is_some();
         let needs = entry.filter(|_| !is_agent).map_or(&[][..], |(_, needs)| needs);
         let (rights, checked) =
-            caller.authorize((Arc::clone(&identity), is_login), client, needs, object).await?;
+            caller.authorize(Arc::clone(&identity), is_login, client, needs, object).await?;
         if is_agent || !checked.grants.0.is_empty() {
             connection.count_for(&identity).map_err(|full| rights.refuse(checked.height, full))?;
         }
         if is_login {
             connection.set_login(bearer_token(request.headers())?, identity);
         }
+
         if is_agent && !needs::admits_agents(method) {
             let refusal = Refusal::new(Code::AuthzDenyPermission, "an agent may not make this call");
             return Err(rights.refuse(checked.height, refusal));
@@ -116,6 +116,7 @@ impl Authorizer {
             let refusal = Refusal::new(code, "no such method or path: see /openapi.json");
             return Err(rights.refuse(checked.height, refusal));
         }
+
         request.extensions_mut().insert(connection.registration.account(account));
         request.extensions_mut().insert(rights.clone());
         let response = next.run(request).await;
@@ -138,15 +139,11 @@ impl Authorizer {
         is_page: bool,
         is_enrolment: bool,
     ) -> Result<(), Refusal> {
-        let needs_certificate = connection.has_tls && !self.access.settings().token_replaces_certificate;
+        let needs_certificate = connection.has_tls && !self.access.settings.token_replaces_certificate;
         if needs_certificate && connection.certificate.is_none() && !is_enrolment {
             let token = bearer_token(headers).unwrap_or_default();
-            if is_page || !token.is_some_and(|token| token.starts_with(AGENT_TOKEN_PREFIX)) {
-                return Err(Refusal::new(
-                    Code::AuthnDenyNoCertificate,
-                    "only agents need no client certificate",
-                ));
-            }
+            let is_agent = !is_page && token.is_some_and(|token| token.starts_with(AGENT_TOKEN_PREFIX));
+            ensure(is_agent, Code::AuthnDenyNoCertificate, "only agents need no client certificate")?;
         }
         if (is_page || is_enrolment) && !connection.has_tls && !is_proxied(headers) {
             check_host(headers)?;
@@ -241,6 +238,7 @@ async fn authenticate(
         check_host(headers)?;
         return Ok((Arc::new(caller.access.local_identity()?), false));
     }
+
     if let Some(identity) = connection.login(token) {
         return Ok((identity, false));
     }

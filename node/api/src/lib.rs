@@ -15,31 +15,41 @@
 //! resends the same bytes.
 //!
 //! ```text
-//! listener ─▶ acceptor ─▶ authorize ─▶ service ─┬▶ ReadPool ─▶ chain ─▶ visibility    queries
-//!                                               └▶ visibility ─▶ EngineHandle ─▶ engine      submissions
+//! listener ─▶ transport ─▶ authorize ─▶ calls, query, http ─┬▶ reads ─▶ chain    queries
+//!                                                           └▶ reads ─▶ engine   submissions
 //! ```
+//!
+//! | module | content |
+//! |---|---|
+//! | `listener`, `transport`, `metered` | sockets, connection slots and the memory budget |
+//! | `authorize`, [`access`], [`audit`] | the principal of a request, its rights, and the log of both |
+//! | `serve`, `calls`, `query` | the gRPC server, and its services `Node` and `Query` |
+//! | [`http`], [`console`] | the HTTP server and its pages |
+//! | `agents`, `search`, [`health`] | the rounds of agents, searches, and the node's checks |
+//! | `reads`, `chain` | bounded reads of the stores, their audiences and their proofs |
 
 pub mod access;
 mod agents;
 pub mod audit;
-pub(crate) mod authorize;
+mod authorize;
 mod calls;
-pub mod chain;
+mod chain;
 pub mod console;
 pub mod health;
 pub mod http;
 mod listener;
 mod metered;
+mod principals;
 pub mod program;
 mod query;
 mod reads;
-pub mod reports;
+mod reports;
+mod runtime;
 mod search;
-pub mod serve;
+mod serve;
 mod transport;
 
-pub use calls::PeerList;
-pub use calls::peer_reply;
+pub use calls::{PeerList, peer_reply};
 pub use listener::{Listener, Shared, bind};
 pub use serve::{ServeError, serve};
 pub use transport::address_filter::AddressFilter;

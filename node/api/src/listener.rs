@@ -3,15 +3,16 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use cybermesh_engine::EngineHandle;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::listen::{ApiSettings, open};
 use cybermesh_service::tls::{KeyExchange, PROTOCOL, TlsSettings};
+use cybermesh_state::StateError;
 use prometheus::Registry;
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
@@ -19,7 +20,13 @@ use crate::AddressFilter;
 use crate::access::{Access, AccessSettings, TableCache};
 use crate::agents::AgentFeed;
 use crate::audit::Recorder;
+use crate::authorize::Authorizer;
+use crate::metered::Protocol;
+use crate::query::feed::Feed;
+use crate::query::{AnsweringNode, Queries};
+use crate::reads::ReadPool;
 use crate::reads::queues::Searches;
+use crate::runtime::lock;
 use crate::transport::acceptor::Acceptor;
 use crate::transport::budget::Budget;
 use crate::transport::connection::Incoming;
@@ -40,10 +47,22 @@ pub struct Listener {
     shared: Shared,
 }
 
+/// The parts of a running server that do not depend on its protocol.
+pub(crate) struct Serving {
+    pub(crate) queries: Queries,
+    pub(crate) authorizer: Authorizer,
+    /// The accepted connections. Dropping the stream closes the listening socket.
+    pub(crate) incoming: Incoming,
+    /// The error of a damaged store, which stops the server.
+    pub(crate) fatal_error: watch::Receiver<Option<StateError>>,
+    /// The flag that ends all streams.
+    pub(crate) shutdown: watch::Sender<bool>,
+}
+
 /// The access control, memory budget, queues of searches, key exchange, metrics and agents' feed that the gRPC and HTTP servers of a node have in common.
 #[derive(Clone)]
 pub struct Shared {
-    access: Access,
+    access: Arc<Access>,
     budget: Arc<Budget>,
     searches: Arc<Searches>,
     key_exchange: KeyExchange,
@@ -55,23 +74,20 @@ pub struct Shared {
 impl Shared {
     /// Checks the settings. The servers write their logins, decisions and refusals to `recorder`.
     pub fn new(settings: AccessSettings, recorder: Recorder) -> Result<Self, Refusal> {
-        let budget = Budget::new(recorder.clone());
-        let metrics = Metrics::new().map_err(|error| Refusal::new(Code::ConfigHome, error.to_string()))?;
-        let access = Access::new(settings, recorder)?;
-        let searches = Arc::new(Searches::new());
         Ok(Self {
-            budget,
-            searches,
-            access,
+            budget: Budget::new(recorder.clone()),
+            searches: Arc::new(Searches::new()),
+            access: Arc::new(Access::new(settings, recorder)?),
             key_exchange: KeyExchange::default(),
-            metrics,
+            metrics: Metrics::new(&Registry::new()),
             feed: Arc::default(),
         })
     }
 
-    /// Publishes the metrics of the listeners.
-    pub fn register(&self, registry: &Registry) -> prometheus::Result<()> {
-        self.metrics.register(registry)
+    /// Publishes the metrics of the listeners that are bound afterwards.
+    #[must_use]
+    pub fn with_metrics(self, registry: &Registry) -> Self {
+        Self { metrics: Metrics::new(registry), ..self }
     }
 
     /// Replaces the default key exchange of TLS.
@@ -96,22 +112,18 @@ pub(crate) async fn bind_service(
     let listen = settings.listen;
     let setting = service.setting;
     settings.check(setting)?;
+
     // Agents have no certificate, so `authorize` decides what a client without one gets.
     let server = |tls: &TlsSettings| tls.server(service.protocols, false, shared.key_exchange);
     let tls = settings.tls.as_ref().map(server).transpose()?;
+
     let bind_error =
         |cause: io::Error| Refusal::new(Code::ConfigField, format!("{setting} {listen}: {cause}"));
     let tcp = open(listen).map_err(bind_error)?;
     let address = tcp.local_addr().map_err(bind_error)?;
     let tls = tls.map(|config| TlsAcceptor::from(Arc::new(config)));
-    Ok(Listener {
-        tcp,
-        address,
-        service: *service,
-        filter: AddressFilter::default(),
-        tls,
-        shared: shared.clone(),
-    })
+    let filter = AddressFilter::default();
+    Ok(Listener { tcp, address, service: *service, filter, tls, shared: shared.clone() })
 }
 
 impl Listener {
@@ -127,29 +139,36 @@ impl Listener {
         Self { filter, ..self }
     }
 
-    pub(crate) const fn access(&self) -> &Access {
-        &self.shared.access
-    }
+    /// Starts to accept connections, and connects the calls with the engine.
+    pub(crate) fn start(self, engine: EngineHandle, node: AnsweringNode, protocol: Protocol) -> Serving {
+        let (failed, fatal_error) = watch::channel(None);
+        let table = Arc::new(TableCache::new(engine.clone(), failed.clone()));
+        let access = Arc::clone(&self.shared.access);
+        let authorizer = Authorizer { protocol, access, table: Arc::clone(&table) };
 
-    pub(crate) fn searches(&self) -> Arc<Searches> {
-        Arc::clone(&self.shared.searches)
+        let agents = self.agent_feed(&engine);
+        let reads = Arc::new(ReadPool::new(engine, Arc::clone(&self.shared.searches), failed));
+        let feed = Arc::new(Feed::new(Arc::clone(&reads), protocol));
+        let shutdown = watch::Sender::new(false);
+        let queries = Queries { node, reads, feed, agents, shutdown: shutdown.subscribe() };
+        Serving { queries, authorizer, incoming: self.accept(table), fatal_error, shutdown }
     }
 
     /// Returns the node's one feed for agents.
-    pub(crate) fn agent_feed(&self, engine: &EngineHandle) -> Arc<AgentFeed> {
-        let mut known = self.shared.feed.lock().unwrap_or_else(PoisonError::into_inner);
+    fn agent_feed(&self, engine: &EngineHandle) -> Arc<AgentFeed> {
+        let mut known = lock(&self.shared.feed);
         let parts = &self.shared.metrics.agent_parts;
         let feed = known.upgrade().unwrap_or_else(|| Arc::new(AgentFeed::new(engine.clone(), parts.clone())));
         *known = Arc::downgrade(&feed);
         feed
     }
 
-    /// Starts the acceptor and returns its connections. Dropping the stream closes the listening socket.
-    pub(crate) fn accept(self, table: Arc<TableCache>) -> Incoming {
+    /// Starts the acceptor and returns its connections.
+    fn accept(self, table: Arc<TableCache>) -> Incoming {
         let Self { service, filter, tls, shared: Shared { access, budget, metrics, .. }, .. } = self;
         // The queue fits every connection, because a connection that waited for the queue could be evicted.
         let (accepted, connections) = mpsc::channel(service.connections());
-        let recorder = access.recorder().clone();
+        let recorder = access.recorder.clone();
         let slots = Arc::new(Slots::new(service, recorder.clone(), &metrics));
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&slots).watch(Arc::clone(&table)));

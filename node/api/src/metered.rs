@@ -5,7 +5,7 @@
 //! the call ends. The codec allocates a whole message when its length arrives, so the message counts from then on.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use axum::Extension;
@@ -16,6 +16,7 @@ use axum::response::Response;
 use hyper::body::{Frame, SizeHint};
 
 use crate::agents::Framed;
+use crate::runtime::lock;
 use crate::transport::budget::{Account, Charge};
 
 /// A gRPC request may contain 4 MiB of events plus 64 KiB of framing.
@@ -42,10 +43,11 @@ pub(crate) async fn meter(
 ) -> Response {
     let base = if protocol == Protocol::Grpc { CALL_BYTES } else { 0 };
     let call = Arc::new(Mutex::new(account.charge(base)));
+
     let received = Arc::clone(&call);
     let mut messages = Messages::default();
     let count_request = move |data: Bytes| {
-        let mut charge = received.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut charge = lock(&received);
         let bytes = match protocol {
             Protocol::Grpc => base.saturating_add(messages.largest_after(&data)),
             Protocol::Http => charge.bytes().saturating_add(data.len()),
@@ -54,6 +56,7 @@ pub(crate) async fn meter(
         data
     };
     let response = next.run(request.map(|body| Body::new(MapData { body, map: count_request }))).await;
+
     let has_codec = protocol == Protocol::Grpc && response.extensions().get::<Framed>().is_none();
     let mut largest = Arc::new(account.charge(0));
     let count_answer = move |data: Bytes| {

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use cybermesh_net::Program;
 use cybermesh_proto::protocol::Supported;
-use prometheus::{IntGauge, Opts, Registry};
+use prometheus::Registry;
 
 /// The running program. Its build is the version and the first 4 bytes of the linker's build id, as in `0.1.0+5f3a9c01`.
 pub static PROGRAM: LazyLock<Program> = LazyLock::new(|| {
@@ -27,6 +27,7 @@ fn build_id() -> Option<u32> {
         file.read_exact_at(bytes.get_mut(..length)?, offset).ok()?;
         Some(u64::from_le_bytes(bytes))
     };
+
     let table = number(32, 8)?;
     let entry_bytes = number(54, 2)?;
     let entries = number(56, 2)?;
@@ -39,13 +40,16 @@ fn build_id() -> Option<u32> {
     })
 }
 
+cybermesh_metrics::metrics! {
+    struct Metrics("cybermesh_") {
+        build: IntGaugeVec = "build_info" by ["build", "protocol_min", "protocol_max"],
+            "The build of the node, and its protocol versions";
+    }
+}
+
 /// Registers `cybermesh_build_info`.
-pub fn register(registry: &Registry) -> prometheus::Result<()> {
-    let options = Opts::new("cybermesh_build_info", "The build of the node, and its protocol versions")
-        .const_label("build", &PROGRAM.build)
-        .const_label("protocol_min", PROGRAM.supported.min.to_string())
-        .const_label("protocol_max", PROGRAM.supported.max.to_string());
-    let info = IntGauge::with_opts(options)?;
-    info.set(1);
-    registry.register(Box::new(info))
+pub fn register(registry: &Registry) {
+    let labels =
+        [PROGRAM.build.clone(), PROGRAM.supported.min.to_string(), PROGRAM.supported.max.to_string()];
+    Metrics::new(registry).build.with_label_values(&labels).set(1);
 }

@@ -18,15 +18,13 @@ use tonic::transport::Server;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use crate::access::TableCache;
 use crate::agents;
-use crate::authorize::{Authorizer, authorize};
+use crate::authorize::authorize;
 use crate::calls::{Service, snapshot};
-use crate::listener::Listener;
+use crate::listener::{Listener, Serving};
 use crate::metered::{Protocol, REQUEST_BYTES_MAX, meter};
-use crate::query::{AnsweringNode, Queries};
-use crate::reads::ReadPool;
-use crate::reads::items::WAIT_MS_MAX;
+use crate::query::AnsweringNode;
+use crate::reads::items::CALL_TIMEOUT;
 
 /// A connection has at most 128 concurrent calls. The client queues further calls.
 const CALLS_MAX: u32 = 128;
@@ -42,8 +40,6 @@ const QUERY_BYTES_MAX: usize = 64 * 1024;
 const HEADERS_MAX: u32 = 16 * 1024;
 /// A client may reset 64 streams that the server has not accepted yet. More resets count as a flood.
 const RESETS_MAX: usize = 64;
-/// A call may take the longest wait for an outcome plus 10 s.
-const CALL_TIMEOUT: Duration = Duration::from_millis(WAIT_MS_MAX as u64 + 10_000);
 /// The server pings after 30 s of silence and waits 10 s for the acknowledgement.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -71,22 +67,23 @@ pub async fn serve(
     listener: Listener,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), ServeError> {
-    let (fatal_error, mut fatal_error_rx) = watch::channel(None::<StateError>);
-    let (shutdown_tx, shutdown) = watch::channel(false);
     let status = engine.status.clone();
-    let table = Arc::new(TableCache::new(engine.clone(), fatal_error.clone()));
-    let authorizer =
-        Authorizer { protocol: Protocol::Grpc, access: listener.access().clone(), table: Arc::clone(&table) };
-    let feed = listener.agent_feed(&engine);
-    let reads = Arc::new(ReadPool::new(engine, listener.searches(), fatal_error));
-    let snapshots = snapshot::Streams::default();
-    let peers = Arc::clone(&node.peers);
-    let queries = Queries::new(node, Arc::clone(&reads), Protocol::Grpc, shutdown.clone());
+    let Serving { queries, authorizer, incoming, mut fatal_error, shutdown } =
+        listener.start(engine, node, Protocol::Grpc);
+    let mut shutdown_rx = shutdown.subscribe();
+
+    let service = Service {
+        reads: Arc::clone(&queries.reads),
+        feed: Arc::clone(&queries.agents),
+        peers: Arc::clone(&queries.node.peers),
+        snapshots: snapshot::Streams::default(),
+        shutdown: shutdown.subscribe(),
+    };
     let queries = QueryServer::new(queries).max_decoding_message_size(QUERY_BYTES_MAX);
-    let service = Service { reads, feed, peers, snapshots, shutdown: shutdown.clone() };
     let service = NodeServer::new(service)
         .max_decoding_message_size(REQUEST_BYTES_MAX)
         .max_encoding_message_size(ANSWER_BYTES_MAX);
+
     let (reporter, health) = tonic_health::server::health_reporter();
     tokio::spawn(report_health(reporter, status));
     let reflection = tonic_reflection::server::Builder::configure()
@@ -94,9 +91,10 @@ pub async fn serve(
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
         .build_v1()?;
+
     let stopped = async move {
         stop.await;
-        shutdown_tx.send_replace(true);
+        shutdown.send_replace(true);
     };
     let routes = Routes::new(service)
         .add_service(queries)
@@ -105,13 +103,12 @@ pub async fn serve(
     let routes = routes.into_axum_router().layer(map_response(agents::send_framed));
     let routes = routes.layer(from_fn_with_state(Protocol::Grpc, meter));
     let routes = routes.layer(from_fn_with_state(authorizer, authorize));
-    let services = limits().add_routes(routes.into());
-    let serving = services.serve_with_incoming_shutdown(listener.accept(table), stopped);
+
+    let serving = limits().add_routes(routes.into()).serve_with_incoming_shutdown(incoming, stopped);
     tokio::pin!(serving);
-    let mut shutdown_rx = shutdown;
     tokio::select! {
         result = &mut serving => return Ok(result?),
-        found = fatal_error_rx.wait_for(Option::is_some) => {
+        found = fatal_error.wait_for(Option::is_some) => {
             if let Some(error) = found.ok().and_then(|found| found.clone()) {
                 return Err(error.into());
             }

@@ -231,10 +231,10 @@ fn read_key(path: &Path, chain: ChainId, suffix: Option<u16>, is_new: bool) -> R
     let wanted = suffix.map(|number| format!("/{number}")).unwrap_or_default();
     if (is_new || suffix.is_some()) && !path.exists() {
         let mut seed = [0; 32];
-        getrandom::fill(&mut seed)
-            .map_err(|error| Failure::file(path, &std::io::Error::other(error.to_string())))?;
+        getrandom::fill(&mut seed).map_err(|error| Failure::file(path, &error.into()))?;
         write_private(path, &[seed.as_slice(), wanted.as_bytes()].concat())?;
     }
+
     let remedy =
         "restore the key from a backup, or let a folder without log.key make a new one with --origin-suffix";
     let bytes = files::read(path, 64).map_err(|failure| failure.with_remedy(remedy))?;

@@ -115,6 +115,7 @@ pub async fn follow(
         kept: 0,
         made: 0,
     };
+
     let current = round.learn_epochs(&nodes)?;
     let target = current.first().map_or(0, |(_, newest)| *newest);
     // A node that lacks early heights gets another turn after a lower node has supplied them.
@@ -126,6 +127,7 @@ pub async fn follow(
             }
         }
     }
+
     let mut alarm = round.compare(&nodes).await?;
     // This file stops the folder, so the comparison first gets its chance to keep the evidence of a fork.
     if let Some(evidence) = &round.refused {
@@ -213,6 +215,7 @@ impl<'a> Round<'a> {
                 }
             }
         }
+
         self.kept += added;
         self.made =
             decisions.iter().map(|decision| decision.outbox.count.get()).fold(self.made, u64::saturating_add);
@@ -240,6 +243,7 @@ impl<'a> Round<'a> {
             node.seed(&top.decision, &mut tiles).await?;
             return Ok((tiles, vec![top.decision.clone()], top));
         }
+
         let (tiles, tip) = match &self.folder.state {
             Some(state) => state.log(&self.folder.path)?,
             None => (Tiles::new(&public, 0), Tip::genesis(&top.head)),
@@ -260,6 +264,7 @@ impl<'a> Round<'a> {
         let mut kept = 0;
         let mut answers = 0;
         self.by_speed.sort_by_key(|(_, took)| *took);
+
         let mut nodes = self.by_speed.iter_mut();
         while kept < count && (!self.options.part || answers <= self.faults) {
             let Some((node, took)) = nodes.next() else {
@@ -277,6 +282,7 @@ impl<'a> Round<'a> {
             self.failures.extend(result.err());
             kept = found.iter().map(|records| records.len() as u64).sum::<u64>();
         }
+
         let pairs = decisions.iter().cloned().zip(found);
         let entries =
             pairs.map(|(decision, records)| Entry { decision, records: records.into_values().collect() });
@@ -296,6 +302,7 @@ impl<'a> Round<'a> {
                     node.name
                 ))),
             };
+
             match branch {
                 Ok(branch) => match state.compare(&self.folder.path, branch)? {
                     Some(fork) if fork.second.rests_on_retired_keys(&self.known) => {
@@ -324,9 +331,11 @@ impl<'a> Round<'a> {
             problems: self.failures.iter().map(Failure::to_string).collect(),
             alarm,
         };
+
         if let Some(alarm) = &report.alarm {
             report.problems.remove(&alarm.to_string());
         }
+
         let Some(state) = state else { return Ok(report) };
         let note = self.folder.checkpoint(state, self.options.witnesses.is_some())?;
         if let Some(policy) = &self.options.witnesses {
@@ -352,6 +361,7 @@ impl<'a> Round<'a> {
                 refused = Some(Failure::refused(format!("{name} refuses this history"), refusal));
             }
         }
+
         match policy.verify(&note) {
             Ok(witnessed) => report.cosigned = witnessed.cosigned.into_keys().collect(),
             Err(error) => {

@@ -5,6 +5,7 @@
 //!
 //! **Limit.** The heights after the last round can still be rewritten.
 
+pub mod audit_log;
 mod folder;
 pub mod follow;
 mod history;
@@ -19,8 +20,8 @@ mod tiles;
 mod witness;
 
 pub use follow::{Options, Report, follow};
-pub use log::Log;
+pub use log::{Log, read_memory};
 pub use note::{Checkpoint, LogKey, NOTE_BYTES_MAX, Note, NoteError, VerifierKey};
-pub use policy::{POLICY_BYTES_MAX, Policy, PolicyError, Witnessed};
+pub use policy::{Policy, PolicyError, Witnessed};
 pub use records::Totals;
 pub use witness::{WitnessError, cosign};

@@ -9,7 +9,8 @@ use cybermesh_keys::Fast;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::merkle::leaf_hash;
 use cybermesh_proto::message::pb::control::v1::ControlRecord;
-use cybermesh_proto::{Code, Digest, Refusal};
+use cybermesh_proto::wire::Wire as _;
+use cybermesh_proto::{ChainId, Code, Digest, Refusal};
 use cybermesh_service::{Failure, files};
 use cybermesh_verify::EpochMemory;
 
@@ -20,6 +21,12 @@ use crate::records::{Extent, RESTORE, Totals};
 use crate::tiles::{Tiles, unproven};
 
 const FOLLOW_LATER: &str = "follow again after the chain has made a record";
+
+/// Reads the epoch changes that a verifier has recorded in a file.
+pub fn read_memory(path: &Path, chain: ChainId) -> Result<EpochMemory, Failure> {
+    let memory = EpochMemory::from_bytes(&files::read(path, EpochMemory::BYTES_MAX)?, chain);
+    memory.map_err(|refusal| Failure::refused(format!("refused: {}", path.display()), refusal))
+}
 
 /// An auditor's whole folder, or a copy of its public part.
 pub struct Log {
@@ -98,6 +105,7 @@ impl Log {
         if let Some(state) = self.state.as_ref().filter(|state| height < state.first) {
             return Err(unproven(format!("the log begins at height {}, after {height}", state.first)));
         }
+
         for (tiles, root) in &mut self.trees {
             if tiles.leaf(height, root)? != leaf_hash(decision.hash().0.as_bytes()) {
                 let refusal =
@@ -123,11 +131,13 @@ impl Log {
         if extent == Extent::EMPTY {
             return Err(self.empty("records yet").with_remedy(FOLLOW_LATER));
         }
+
         let path = self.path.clone();
         let totals = extent.verify(&path, &top, |decision, records| {
             self.demand(decision).map_err(|failure| failure.with_remedy(RESTORE))?;
             records.iter().try_for_each(|record| visit(decision, record))
         })?;
+
         match (totals.kept, totals.made) {
             (0, 0) => Err(self.empty("records yet").with_remedy(FOLLOW_LATER)),
             (0, made) => {

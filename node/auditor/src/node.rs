@@ -79,6 +79,7 @@ impl Node {
             let what = format!("{name} serves chain {}", head.chain());
             return Err(Failure::refused(what, Refusal::new(Code::LogOtherChain, note)));
         }
+
         let mut node = Self { name, channel, head, changes: Vec::new() };
         let newest = node.branch(0).await?;
         node.changes.extend(newest.epoch_changes.iter().cloned());
@@ -126,19 +127,15 @@ impl Node {
             let mut pages = calls(&self.channel).decisions(request).await?.into_inner();
             let mut decisions: Vec<Decision> = Vec::new();
             while decisions.len() < count {
-                let page = pages
-                    .message()
-                    .await?
-                    .ok_or_else(|| tonic::Status::unavailable("the stream has ended"))?;
+                let ended = || tonic::Status::unavailable("the stream has ended");
+                let page = pages.message().await?.ok_or_else(ended)?;
                 for bytes in page.decisions.iter().take(count - decisions.len()) {
                     decisions.push(decode_canonical(bytes)?);
                 }
             }
             let is_linked = decisions.is_sorted_by(|earlier, later| later.previous == earlier.hash());
-            expect(
-                is_linked && decisions.last() == Some(last),
-                "the decisions do not lead to the proven one",
-            )?;
+            let is_proven = is_linked && decisions.last() == Some(last);
+            expect(is_proven, "the decisions do not lead to the proven one")?;
             Ok(decisions)
         };
         within(&self.name, CALL_TIMEOUT, call).await
@@ -207,8 +204,8 @@ async fn within<T>(
     let error = match tokio::time::timeout(limit, call).await {
         Ok(Ok(reply)) => return Ok(reply),
         Ok(Err(Fault::Call(status))) => ClientError::from_status(node, &status),
-        Ok(Err(Fault::Reply(refusal))) => ClientError::InvalidReply { node: node.into(), refusal },
-        Err(_) => ClientError::Unreachable { node: node.into(), cause: "the call has timed out".into() },
+        Ok(Err(Fault::Reply(refusal))) => ClientError::invalid_reply(node, refusal),
+        Err(_) => ClientError::unreachable(node, "the call has timed out"),
     };
     Err(error.into())
 }

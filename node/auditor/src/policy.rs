@@ -4,11 +4,14 @@
 //! specification, a policy has exactly one log, because the owner of two logs could keep a history in each.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use cybermesh_service::{Failure, files};
 
 use crate::note::{Checkpoint, LOG, Note, NoteError, VerifierKey, WITNESS};
 
 /// A policy has at most 64 KiB, which is ample for its witnesses and for comments.
-pub const POLICY_BYTES_MAX: usize = 64 * 1024;
+const POLICY_BYTES_MAX: usize = 64 * 1024;
 /// A policy has at most 32 witnesses, as the specification recommends. Each is asked by a thread of its own.
 const WITNESSES_MAX: usize = 32;
 /// The predefined quorum that needs no cosignature.
@@ -60,7 +63,14 @@ pub struct Witnessed {
 }
 
 impl Policy {
-    /// Parses a policy. The caller reads at most [`POLICY_BYTES_MAX`] bytes.
+    /// Reads the file of a policy.
+    pub fn read(path: &Path) -> Result<Self, Failure> {
+        let bad =
+            |error| Failure::usage(format!("{}: {error}", path.display()), "correct the witness policy");
+        Self::parse(&String::from_utf8_lossy(&files::read(path, POLICY_BYTES_MAX)?)).map_err(bad)
+    }
+
+    /// Parses a policy.
     pub fn parse(text: &str) -> Result<Self, PolicyError> {
         let mut parser = Parser::default();
         for (number, line) in (1..).zip(text.lines()) {

@@ -110,6 +110,7 @@ impl Extent {
             totals.made = totals.made.saturating_add(decision.outbox.count.get());
             read.add(&bytes);
         }
+
         if read != self || link != Some(last_with_records(top)) {
             return Err(missing("the file differs from what the auditor wrote"));
         }

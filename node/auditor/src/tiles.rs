@@ -166,8 +166,9 @@ pub(crate) fn unproven(note: String) -> Failure {
 
 #[cfg(test)]
 mod tests {
+    use cybermesh_fixtures::merkle::verify_consistency;
     use cybermesh_proto::hash::sha256;
-    use cybermesh_proto::merkle::{Frontier, verify_consistency};
+    use cybermesh_proto::merkle::Frontier;
 
     use super::*;
 

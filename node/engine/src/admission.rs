@@ -40,6 +40,7 @@ pub(crate) fn run(shared: &Shared, threads: usize) {
         let group = take_group(shared, first);
         let is_busy = group.len() > 1 || begin < idle_since + QUIET;
         let has_backlog = shared.submissions.depth() > 0;
+
         let admitted = check(shared, group, threads);
         if !admitted.is_empty() {
             // The mempool thread gets one group at a time. If that thread is slow, submissions wait in their
@@ -50,6 +51,7 @@ pub(crate) fn run(shared: &Shared, threads: usize) {
             }
             shared.mempool.send(MempoolMsg::Admit(admitted, done));
         }
+
         if is_busy && !has_backlog {
             park_timeout(GROUP_INTERVAL.saturating_sub(begin.elapsed()));
         }
@@ -68,6 +70,7 @@ fn take_group(shared: &Shared, first: Submission) -> Vec<(Item, AdmissionReply)>
     let more = std::iter::from_fn(|| shared.submissions.try_take()).take(GROUP_MAX - 1);
     let mut group = Vec::new();
     let mut bytes = 0;
+
     for submission in std::iter::once(first).chain(more) {
         bytes += submission.bytes.len();
         match submission.kind.item(submission.bytes) {
@@ -100,6 +103,7 @@ fn check(
     threads: usize,
 ) -> Vec<(CheckedItem, AdmissionReply)> {
     let (items, answers): (Vec<_>, Vec<_>) = group.into_iter().unzip();
+
     // The checks of an old program would refuse items for good that other nodes accept.
     if let Some(reason) = shared.upgrade_needed() {
         for answer in answers {
@@ -107,6 +111,7 @@ fn check(
         }
         return Vec::new();
     }
+
     let chain = shared.genesis.chain();
     let mut fresh = FreshSeqs::default();
     let results = check_items(shared, &items, threads);

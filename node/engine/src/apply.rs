@@ -17,14 +17,14 @@ use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::context::applied::Applied;
 use cybermesh_keys::Fast;
 use cybermesh_mempool::Input as BatchInput;
+use cybermesh_metrics::clamped;
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_proto::consensus::{Batch, BatchRef, Block};
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{BlockId, Code};
-use cybermesh_state::{Commit, Horizon, StateError, StateStore};
+use cybermesh_state::{Commit, Horizon, StateStore};
 
 use crate::clock;
-use crate::handle::Rebuild;
 use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, MempoolMsg};
 use crate::shared::Shared;
@@ -69,34 +69,35 @@ impl Applier {
     /// Runs the thread until the engine stops.
     pub(crate) fn run(mut self) {
         loop {
-            let next = match self.shared.apply.take(self.horizon.map(|_| Instant::now() + PRUNE_PAUSE)) {
-                Taken::Item(next) => next,
-                Taken::TimedOut => {
-                    self.prune();
-                    continue;
-                }
+            match self.shared.apply.take(self.horizon.map(|_| Instant::now() + PRUNE_PAUSE)) {
+                Taken::Item(message) => self.handle(message),
+                Taken::TimedOut => self.prune(),
                 Taken::Closed => return,
-            };
-            match next {
-                ApplyMsg::Execute(block) => {
-                    self.result = None;
-                    self.next = Some(block);
-                }
-                ApplyMsg::Commit(block) => self.commit(block),
-                ApplyMsg::PayloadStored => {}
-                ApplyMsg::Prune(horizon) => self.horizon = Some(horizon),
-                ApplyMsg::RestoreCertified => {
-                    self.shared.or_halt(self.store.restore_from(self.shared.certified_height()));
-                }
             }
-            self.execute_next();
         }
+    }
+
+    fn handle(&mut self, message: ApplyMsg) {
+        match message {
+            ApplyMsg::Execute(block) => {
+                self.result = None;
+                self.next = Some(block);
+            }
+            ApplyMsg::Commit(block) => self.commit(block),
+            ApplyMsg::PayloadStored => {}
+            ApplyMsg::Prune(horizon) => self.horizon = Some(horizon),
+            ApplyMsg::RestoreCertified => {
+                self.shared.or_halt(self.store.restore_from(self.shared.certified_height()));
+            }
+        }
+        self.execute_next();
     }
 
     fn execute_next(&mut self) {
         if self.shared.disk.is_full() {
             return;
         }
+
         let Some(block) = self.next.clone() else { return };
         // During catch-up, a block can be decided before it is on disk.
         let Some(true) = self.shared.or_halt(self.shared.payload.contains_block(&block.header.id())) else {
@@ -104,17 +105,16 @@ impl Applier {
         };
         let Some(missing) = self.missing(&block) else { return };
         if !missing.is_empty() {
-            return self.shared.mempool.send(BatchInput::ExecutorNeeds(missing).into());
+            return self.shared.mempool.send(BatchInput::ExecutorNeeds(missing));
         }
+
         self.next = None;
         let begin = Instant::now();
         match self.execute(&block) {
             Ok(executed) => {
                 let duration = begin.elapsed();
                 self.shared.metrics.execute.observe(duration.as_secs_f64());
-                self.shared
-                    .consensus
-                    .send(Input::Executed(Box::new(execution(&executed.applied)), duration).into());
+                self.shared.consensus.send(Input::Executed(Box::new(execution(&executed.applied)), duration));
                 self.result = Some(executed);
             }
             Err(reason) => {
@@ -128,11 +128,11 @@ impl Applier {
 
     fn missing(&self, block: &Block) -> Option<Vec<BatchRef>> {
         let mut missing = Vec::new();
-        for one in block.batches.iter() {
-            if !self.shared.batch_cache.contains(&one.id)
-                && !self.shared.or_halt(self.shared.payload.contains_batch(&one.id))?
+        for batch in block.batches.iter() {
+            if !self.shared.batch_cache.contains(&batch.id)
+                && !self.shared.or_halt(self.shared.payload.contains_batch(&batch.id))?
             {
-                missing.push(*one);
+                missing.push(*batch);
             }
         }
         Some(missing)
@@ -142,28 +142,22 @@ impl Applier {
         let newest = self.store.reader().newest();
         let parent =
             Parent { height: newest.height, decision: newest.decision, state_root: newest.state_root };
-        let batches = block.batches.iter().map(|one| self.batch(one)).collect::<Result<Vec<_>, _>>()?;
+        let batches = block.batches.iter().map(|batch| self.batch(batch)).collect::<Result<Vec<_>, _>>()?;
         let decoded = batches.iter().map(DecodedBatch::new).collect::<Result<Vec<_>, _>>();
         let decoded = decoded.map_err(|refusal| refusal.to_string())?;
+
         let applied = apply(&self.store, &self.shared.chain, &Fast, &parent, &block.header, &decoded);
-        let applied = applied.map_err(|error| self.failed_read(&error.into()))?;
+        let applied = applied.map_err(|error| self.shared.handle.failed_read(&error.into()))?;
         Ok(Executed { block: Arc::clone(block), batches, decoded, applied })
     }
 
-    /// Requests a snapshot if a read has met a damaged row, and returns the text of the error.
-    fn failed_read(&self, error: &StateError) -> String {
-        if let Some(reason) = Rebuild::after(error) {
-            self.shared.request_rebuild(reason);
-        }
-        error.to_string()
-    }
-
     /// Loads a batch from the cache, whose bundles are decoded already, or from disk.
-    fn batch(&self, one: &BatchRef) -> Result<Batch, String> {
-        if let Some(cached) = self.shared.batch_cache.take(&one.id) {
+    fn batch(&self, batch: &BatchRef) -> Result<Batch, String> {
+        if let Some(cached) = self.shared.batch_cache.take(&batch.id) {
             return Ok(cached.batch().clone());
         }
-        let bytes = self.shared.payload.batch(&one.id).map_err(|error| self.failed_read(&error))?;
+        let bytes =
+            self.shared.payload.batch(&batch.id).map_err(|error| self.shared.handle.failed_read(&error))?;
         let bytes = bytes.ok_or("a batch disappeared from the payload store")?;
         decode_canonical(&bytes).map_err(|refusal| refusal.to_string())
     }
@@ -174,12 +168,14 @@ impl Applier {
         else {
             return self.shared.halt(format!("block {id} cannot be committed, because it was not executed"));
         };
+
         let height = applied.decision.height;
         // Governance and enrolments change the registry. The key cache must be invalidated before this height
         // becomes readable.
         if applied.tree.subtrees.contains(&keys::single(Space::Keys)) {
             self.shared.keys.changed(height);
         }
+
         let begin = Instant::now();
         let written = self.store.commit(&Commit {
             applied: &applied,
@@ -191,14 +187,16 @@ impl Applier {
         if self.shared.or_halt(written).is_none() {
             return;
         }
+
         let metrics = &self.shared.metrics;
         metrics.state_sync.observe(begin.elapsed().as_secs_f64());
-        metrics.applied.set(i64::try_from(height.get()).unwrap_or(i64::MAX));
+        metrics.applied.set(clamped(height.get()));
         self.count_replays(&block, &applied);
         metrics.items.inc_by(applied.items.len() as u64);
         metrics.events.inc_by(applied.items.iter().filter(|item| item.search_keys.is_some()).count() as u64);
         metrics.evicted.inc_by(applied.evicted);
         metrics.left_out.inc_by(applied.left_out);
+
         self.shared.status.send_modify(|status| status.applied = height);
         let timed = TimedBlock {
             height,
@@ -210,9 +208,10 @@ impl Applier {
             items: applied.items,
             admitted: Vec::new(),
         };
+
         // The mempool must know this height before consensus stops excluding its batches, or uses it as an anchor.
         self.shared.mempool.send(MempoolMsg::Applied(block, Box::new(timed)));
-        self.shared.consensus.send(Input::Committed(height).into());
+        self.shared.consensus.send(Input::Committed(height));
         self.prune();
     }
 
@@ -241,7 +240,7 @@ fn execution(applied: &Applied) -> Execution {
         decision: applied.decision.clone(),
         next: applied.next.clone(),
         quarantines: quarantines
-            .map(|one| Quarantine { validator: one.validator, begin: one.begin, end: one.end })
+            .map(|term| Quarantine { validator: term.validator, begin: term.begin, end: term.end })
             .collect(),
         due: applied.due,
     }

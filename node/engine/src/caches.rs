@@ -7,7 +7,7 @@
 //! | [`BatchCache`] | reading and decoding a recently checked batch for execution |
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 
 use cybermesh_keys::Fast;
 use cybermesh_mempool::{BatchData, KnownKey};
@@ -16,6 +16,8 @@ use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::{MlDsa, SignatureCheck, Zip215Item};
 use cybermesh_proto::{BatchId, Digest, Height, Kid};
 use cybermesh_state::StateReader;
+
+use crate::locks::{lock, read, write};
 
 /// Each of the two generations has up to 4,096 signatures, enough for thirty views of 31 validators.
 const GENERATION: usize = 4096;
@@ -44,14 +46,15 @@ impl SignatureCache {
         let [key, message, signature] = parts;
         let lengths = parts.map(|part| (part.len() as u64).to_be_bytes()).concat();
         let digest = sha256(&[&lengths, key, message, signature]);
-        let cached = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+
         let known = |cached: &Generations| cached.newer.contains(&digest) || cached.older.contains(&digest);
-        if known(&cached()) {
+        if known(&lock(&self.0)) {
             return true;
         }
+
         let is_valid = check();
         if is_valid {
-            let mut cached = cached();
+            let mut cached = lock(&self.0);
             if cached.newer.len() >= GENERATION {
                 cached.older = std::mem::take(&mut cached.newer);
             }
@@ -94,7 +97,15 @@ pub(crate) struct KeyCache(RwLock<CachedKeys>);
 struct CachedKeys {
     /// The newest height that may have changed the registry.
     changed: Height,
-    keys: BTreeMap<Kid, (Option<Arc<KnownKey>>, Option<Height>)>,
+    keys: BTreeMap<Kid, CachedKey>,
+}
+
+/// The result of a lookup in the registry.
+#[derive(Clone, Default)]
+pub(crate) struct CachedKey {
+    /// The key, if it is active.
+    pub(crate) known: Option<Arc<KnownKey>>,
+    pub(crate) end: Option<Height>,
 }
 
 impl KeyCache {
@@ -106,38 +117,34 @@ impl KeyCache {
 
     /// Clears the cache, because the block at `height` may have changed the registry.
     pub(crate) fn changed(&self, height: Height) {
-        let mut cached = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        *cached = CachedKeys { changed: height, keys: BTreeMap::new() };
+        *write(&self.0) = CachedKeys { changed: height, keys: BTreeMap::new() };
     }
 
-    pub(crate) fn get(&self, kid: &Kid, reg: Height) -> Option<Option<Arc<KnownKey>>> {
-        let cached = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        let (known, end) = cached.keys.get(kid).filter(|_| reg >= cached.changed)?;
-        end.is_none_or(|end| reg < end).then(|| known.clone())
+    pub(crate) fn get(&self, kid: &Kid, reg: Height) -> Option<CachedKey> {
+        let cached = read(&self.0);
+        cached
+            .keys
+            .get(kid)
+            .filter(|key| reg >= cached.changed && key.end.is_none_or(|end| reg < end))
+            .cloned()
     }
 
-    pub(crate) fn insert(&self, kid: Kid, reg: Height, known: (Option<Arc<KnownKey>>, Option<Height>)) {
-        let mut cached = self.0.write().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn insert(&self, kid: Kid, reg: Height, key: CachedKey) {
+        let mut cached = write(&self.0);
         if reg < cached.changed {
             return;
         }
+
         if cached.keys.len() >= KEYS_MAX {
             cached.keys.clear();
         }
-        cached.keys.insert(kid, known);
+        cached.keys.insert(kid, key);
     }
 }
 
 /// The batches that wait for the disk. A leader proposes such batches, so voters may ask for them. The mempool's
 /// quotas bound their size.
-#[derive(Default)]
-pub(crate) struct UnwrittenBatches(Mutex<BTreeMap<BatchId, BatchData>>);
-
-impl UnwrittenBatches {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, BTreeMap<BatchId, BatchData>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+pub(crate) type UnwrittenBatches = Mutex<BTreeMap<BatchId, BatchData>>;
 
 /// The cache takes 96 MiB, which is about two full blocks.
 const BATCH_BYTES_MAX: usize = 96 * 1024 * 1024;
@@ -163,12 +170,13 @@ fn size(batch: &BatchData) -> usize {
 impl BatchCache {
     /// Remembers a batch.
     pub(crate) fn put(&self, id: BatchId, batch: BatchData) {
-        let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = lock(&self.0);
         let bytes = size(&batch);
         if inner.batches.insert(id, batch).is_none() {
             inner.order.push_back(id);
             inner.bytes += bytes;
         }
+
         while inner.bytes > BATCH_BYTES_MAX
             && let Some(oldest) = inner.order.pop_front()
         {
@@ -178,12 +186,12 @@ impl BatchCache {
     }
 
     pub(crate) fn contains(&self, id: &BatchId) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).batches.contains_key(id)
+        lock(&self.0).batches.contains_key(id)
     }
 
     /// Removes and returns a batch, because each batch is executed only once.
     pub(crate) fn take(&self, id: &BatchId) -> Option<BatchData> {
-        let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = lock(&self.0);
         let batch = inner.batches.remove(id)?;
         inner.bytes -= size(&batch);
         inner.order.retain(|known| known != id);

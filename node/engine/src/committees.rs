@@ -4,13 +4,15 @@
 //! its key gets no later data, even if the settings still list it as a peer or an observer.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 
 use cybermesh_consensus::codec;
 use cybermesh_proto::consensus::Committee;
 use cybermesh_proto::network::{Destination, Peer, Removed};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Epoch, Height, ValidatorIndex};
+
+use crate::locks::{read, write};
 
 /// The node keeps the committees of 64 epochs. Evidence and certificates of older epochs are not verified.
 const EPOCHS_KEPT: usize = 64;
@@ -28,18 +30,14 @@ impl Committees {
     /// Creates the table from the recovered committees.
     pub(crate) fn new(known: Vec<Arc<Committee>>) -> Self {
         let last_epochs = known.iter().flat_map(|committee| network_keys(committee)).collect();
-        let epochs = known.into_iter().map(|one| (one.epoch, one)).collect();
+        let epochs = known.into_iter().map(|committee| (committee.epoch, committee)).collect();
         Self { epochs: RwLock::new(epochs), last_epochs: RwLock::new(last_epochs), links: RwLock::default() }
-    }
-
-    fn read(&self) -> std::sync::RwLockReadGuard<'_, BTreeMap<Epoch, Arc<Committee>>> {
-        self.epochs.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds the committee of a new epoch.
     pub(crate) fn insert(&self, committee: Arc<Committee>) {
-        self.last_epochs.write().unwrap_or_else(PoisonError::into_inner).extend(network_keys(&committee));
-        let mut epochs = self.epochs.write().unwrap_or_else(PoisonError::into_inner);
+        write(&self.last_epochs).extend(network_keys(&committee));
+        let mut epochs = write(&self.epochs);
         epochs.insert(committee.epoch, committee);
         while epochs.len() > EPOCHS_KEPT {
             epochs.pop_first();
@@ -48,42 +46,43 @@ impl Committees {
 
     /// The committee of an epoch.
     pub(crate) fn of(&self, epoch: Epoch) -> Option<Arc<Committee>> {
-        self.read().get(&epoch).cloned()
+        read(&self.epochs).get(&epoch).cloned()
     }
 
     /// Returns all known committees, oldest first.
     pub(crate) fn all(&self) -> Vec<Arc<Committee>> {
-        self.read().values().cloned().collect()
+        read(&self.epochs).values().cloned().collect()
     }
 
     /// The committee of the current epoch.
     pub(crate) fn current(&self) -> Option<Arc<Committee>> {
-        self.read().last_key_value().map(|(_, committee)| Arc::clone(committee))
+        read(&self.epochs).last_key_value().map(|(_, committee)| Arc::clone(committee))
     }
 
     /// Returns the height at which an epoch ended, which is the root of the next epoch.
     pub(crate) fn end_of(&self, epoch: Epoch) -> Option<Height> {
-        self.read().get(&epoch.next()).map(|next| next.root.height)
+        read(&self.epochs).get(&epoch.next()).map(|next| next.root.height)
     }
 
     /// Returns the former validators. With `grace`, those of the previous epoch may link.
     pub(crate) fn removed(&self, grace: bool) -> Vec<Removed> {
         let newest = codec::Committees::newest(self);
-        let last_epochs = self.last_epochs.read().unwrap_or_else(PoisonError::into_inner);
+        let last_epochs = read(&self.last_epochs);
         let former = last_epochs.iter().filter(|(_, last)| **last < newest);
         former.map(|(key, last)| Removed { key: *key, may_link: grace && last.next() == newest }).collect()
     }
 
     /// Returns the height at which the validator with this Ed25519 key was removed, unless it has returned.
     pub(crate) fn removal_of(&self, key: &Fixed<32>) -> Option<Height> {
-        let last = self.read().values().rfind(|committee| validator_index(committee, key).is_some())?.epoch;
+        let last =
+            read(&self.epochs).values().rfind(|committee| validator_index(committee, key).is_some())?.epoch;
         self.end_of(last)
     }
 
     /// Returns whether a connected peer may read the data of an epoch. An observer may read all epochs.
     pub(crate) fn may_read(&self, peer: Peer, epoch: Epoch) -> bool {
         let Some(key) = self.key_of(peer) else { return false };
-        let last_epochs = self.last_epochs.read().unwrap_or_else(PoisonError::into_inner);
+        let last_epochs = read(&self.last_epochs);
         last_epochs.get(&key).is_none_or(|last| epoch <= *last)
     }
 
@@ -94,22 +93,22 @@ impl Committees {
 
     /// Records a new link with the network key of its peer.
     pub(crate) fn on_connected(&self, peer: Peer, key: Fixed<32>) {
-        self.links.write().unwrap_or_else(PoisonError::into_inner).insert(peer, key);
+        write(&self.links).insert(peer, key);
     }
 
     /// Removes a closed link.
     pub(crate) fn on_disconnected(&self, peer: Peer) {
-        self.links.write().unwrap_or_else(PoisonError::into_inner).remove(&peer);
+        write(&self.links).remove(&peer);
     }
 
     /// Returns the network keys of all connected peers.
     pub(crate) fn links(&self) -> Vec<[u8; 32]> {
-        self.links.read().unwrap_or_else(PoisonError::into_inner).values().map(|key| key.0).collect()
+        read(&self.links).values().map(|key| key.0).collect()
     }
 
     /// Returns the network key of a connected peer.
     pub(crate) fn key_of(&self, peer: Peer) -> Option<Fixed<32>> {
-        self.links.read().unwrap_or_else(PoisonError::into_inner).get(&peer).copied()
+        read(&self.links).get(&peer).copied()
     }
 
     /// Returns the destination of a request for a validator: the validator if it is connected, or else
@@ -118,7 +117,7 @@ impl Committees {
     /// All validators that this node knows may have been replaced, and any connected peer can answer the
     /// request.
     pub(crate) fn destination_for(&self, key: Fixed<32>, turn: usize) -> Destination {
-        let links = self.links.read().unwrap_or_else(PoisonError::into_inner);
+        let links = read(&self.links);
         if links.values().any(|linked_key| *linked_key == key) {
             return Destination::Member(key);
         }
@@ -129,7 +128,7 @@ impl Committees {
     /// The newest link to a validator of an epoch.
     pub(crate) fn link_to(&self, validator: ValidatorIndex, epoch: Epoch) -> Option<Peer> {
         let key = self.of(epoch)?.set.get(validator).ok()?.libp2p;
-        let links = self.links.read().unwrap_or_else(PoisonError::into_inner);
+        let links = read(&self.links);
         links.iter().rfind(|(_, linked_key)| **linked_key == key).map(|(peer, _)| *peer)
     }
 
@@ -147,7 +146,7 @@ impl codec::Committees for Committees {
     }
 
     fn newest(&self) -> Epoch {
-        self.read().last_key_value().map_or(Epoch::ZERO, |(epoch, _)| *epoch)
+        read(&self.epochs).last_key_value().map_or(Epoch::ZERO, |(epoch, _)| *epoch)
     }
 }
 

@@ -19,6 +19,7 @@ use cybermesh_consensus::{
     ToSign, codec,
 };
 use cybermesh_mempool::Input as BatchInput;
+use cybermesh_metrics::clamped;
 use cybermesh_proto::consensus::{Committee, Decision, DecisionCertificate, EpochChange};
 use cybermesh_proto::network::Destination;
 use cybermesh_proto::wire::encode_canonical;
@@ -116,6 +117,7 @@ impl ConsensusTask {
                 self.step(input);
                 continue;
             }
+
             // On a full disk, the timers and the safety record wait, so no new statement leaves the node.
             let paused = self.shared.disk.is_full();
             if !paused && let Some(timer) = self.timers.take_expired() {
@@ -125,21 +127,25 @@ impl ConsensusTask {
                 self.step(Input::Timer(timer));
                 continue;
             }
+
             if burst_began.elapsed() < BURST
                 && let Some(message) = self.shared.consensus.try_take()
             {
                 self.handle(message);
                 continue;
             }
+
             if !paused && let Some(record) = self.record.take() {
                 self.persist(record);
                 burst_began = Instant::now();
                 continue;
             }
+
             if let Some(load) = self.load.measure(self.shared.metrics.events.get()) {
                 self.step(Input::Load(load));
                 continue;
             }
+
             self.update_status();
             let until = if paused { Some(Instant::now() + disk::INTERVAL) } else { self.timers.next() };
             let taken = self.shared.consensus.take(until);
@@ -196,12 +202,14 @@ impl ConsensusTask {
         if matches!(input, Input::Stored(block) if Some(block) == self.executing) {
             self.shared.apply.send(ApplyMsg::PayloadStored);
         }
+
         let effects = self.core.step(input);
         self.perform_all(effects);
+
         let pace = self.core.pace();
-        if std::mem::replace(&mut self.pace, pace) != pace {
+        if update(&mut self.pace, pace) {
             self.shared.metrics.pace.set(pace.as_secs_f64());
-            self.shared.mempool.send_quietly(BatchInput::Pace(pace).into());
+            self.shared.mempool.send_quietly(BatchInput::Pace(pace));
         }
     }
 
@@ -221,21 +229,21 @@ impl ConsensusTask {
                     shared.network.send(Destination::All, kind, bytes.into());
                 }
             }
-            Effect::Unlinked(validators) => shared.mempool.send(BatchInput::Unlinked(validators).into()),
+            Effect::Unlinked(validators) => shared.mempool.send(BatchInput::Unlinked(validators)),
             Effect::Schedule(timer, after) => self.timers.start(timer, after),
             Effect::Store(block) => shared.payload_writer.send(PayloadWrite::Block(block)),
-            Effect::Fetch(block, peer) => shared.mempool.send(BatchInput::Fetch(block, peer).into()),
+            Effect::Fetch(block, peer) => shared.mempool.send(BatchInput::Fetch(block, peer)),
             // The mempool reads these two messages before its next action. The execution of a decided block wakes it.
-            Effect::Forget(blocks) => shared.mempool.send_quietly(BatchInput::Forget(blocks).into()),
-            Effect::Decide(block) => shared.mempool.send_quietly(BatchInput::Decided(block).into()),
+            Effect::Forget(blocks) => shared.mempool.send_quietly(BatchInput::Forget(blocks)),
+            Effect::Decide(block) => shared.mempool.send_quietly(BatchInput::Decided(block)),
             Effect::Build(Build { epoch, view, height, anchor, exclude }) => {
-                shared.mempool.send(BatchInput::Build { epoch, view, height, anchor, exclude }.into());
+                shared.mempool.send(BatchInput::Build { epoch, view, height, anchor, exclude });
             }
             Effect::Execute(block) => {
                 self.executing = Some(block.header.id());
                 shared.apply.send(ApplyMsg::Execute(block));
             }
-            Effect::Void(blocks) => shared.mempool.send(BatchInput::Void(blocks).into()),
+            Effect::Void(blocks) => shared.mempool.send(BatchInput::Void(blocks)),
             Effect::Commit(block) => shared.apply.send(ApplyMsg::Commit(block)),
             Effect::StoreCertificate(certified, epoch_change) => {
                 self.store_certificate(&certified, epoch_change)
@@ -252,9 +260,9 @@ impl ConsensusTask {
             }
             Effect::NeedSnapshot(applied) => {
                 tracing::warn!(event = "snapshot_needed", %applied);
-                shared.request_rebuild(Rebuild::Behind);
+                shared.handle.request_rebuild(Rebuild::Behind);
             }
-            Effect::Evidence(evidence) => shared.mempool.send(BatchInput::Evidence(evidence).into()),
+            Effect::Evidence(evidence) => shared.mempool.send(BatchInput::Evidence(evidence)),
             Effect::Misbehaved(validator, what) => {
                 shared.metrics.misbehaved.inc();
                 tracing::warn!(event = "misbehaved", validator = %validator, what = ?what);
@@ -301,6 +309,7 @@ impl ConsensusTask {
             (Recipient::Peer(peer), _) if !self.shared.committees.may_follow(peer) => None,
             _ => self.destination(to),
         };
+
         if let Some(to) = to {
             let (kind, bytes) = codec::encode(outbound);
             self.shared.network.send(to, kind, bytes.into());
@@ -311,7 +320,7 @@ impl ConsensusTask {
         Some(match to {
             Recipient::All => Destination::All,
             Recipient::Validator(index) => {
-                Destination::Member(self.core.committee().set.get(index).ok().map(|member| member.libp2p)?)
+                Destination::Member(self.core.committee().set.get(index).ok()?.libp2p)
             }
             Recipient::Peer(peer) => Destination::Peer(peer),
         })
@@ -332,13 +341,13 @@ impl ConsensusTask {
         if self.shared.signer.token_uri().is_some() {
             return self.shared.signing.send(statement);
         }
+
         let signed = signer::sign(&self.shared, statement);
-        self.local_inputs.push_back(
-            match signed.inspect_err(|error| tracing::error!(event = "signer_failed", %error)) {
-                Ok(Some(signed)) => Input::Signed(Box::new(signed)),
-                Ok(None) | Err(_) => Input::Failed(Failure::Signer),
-            },
-        );
+        let input = match signed.inspect_err(|error| tracing::error!(event = "signer_failed", %error)) {
+            Ok(Some(signed)) => Input::Signed(Box::new(signed)),
+            Ok(None) | Err(_) => Input::Failed(Failure::Signer),
+        };
+        self.local_inputs.push_back(input);
     }
 
     /// Writes and syncs the safety record, and then notifies the core.
@@ -346,6 +355,7 @@ impl ConsensusTask {
         let slot = self.writer.write(&record);
         let begin = Instant::now();
         let written = self.file.write(slot.offset, &slot.bytes);
+
         if let Err(StateError::Full { .. }) = written {
             self.record = Some(record);
             return self.shared.disk.on_write_refused();
@@ -353,6 +363,7 @@ impl ConsensusTask {
         if self.shared.or_halt(written).is_none() {
             return;
         }
+
         self.shared.metrics.record_sync.observe(begin.elapsed().as_secs_f64());
         self.writer.synced(slot);
         self.shared.synced.store(record.generation.0, Ordering::Release);
@@ -378,24 +389,27 @@ impl ConsensusTask {
         let Some(head) = self.unannounced.take_if(|head| head.height == height) else {
             return self.shared.halt(format!("height {height} is announced without its certificate"));
         };
+
         tracing::debug!(event = "certified", height = height.get(), at_us = clock::now().get());
-        self.shared.metrics.certified.set(i64::try_from(height.get()).unwrap_or(i64::MAX));
+        self.shared.metrics.certified.set(clamped(height.get()));
         self.shared.certified.send_replace(head);
+
         if self.shared.state.at(height).is_err() {
             self.shared.apply.send(ApplyMsg::RestoreCertified);
         }
-        self.shared.mempool.send(BatchInput::Certified(height).into());
+        self.shared.mempool.send(BatchInput::Certified(height));
     }
 
     fn on_epoch_entered(&mut self, committee: Committee) {
         self.surplus = Surplus::default();
         let committee = Arc::new(committee);
         tracing::info!(event = "epoch", epoch = %committee.epoch, validators = committee.set.n());
+
         self.shared.committees.insert(Arc::clone(&committee));
-        self.shared.heartbeats.retain(&committee.set);
+        self.shared.handle.heartbeats.retain(&committee.set);
         self.shared.update_members(true);
         self.grace_ends = Some(Instant::now() + REMOVAL_GRACE);
-        self.shared.mempool.send(BatchInput::EpochStarted(committee).into());
+        self.shared.mempool.send(BatchInput::EpochStarted(committee));
     }
 
     /// Publishes the status for operators and health checks, at most once per [`STATUS_EVERY`].
@@ -404,8 +418,7 @@ impl ConsensusTask {
             return;
         }
         self.status_updated = Some(Instant::now());
-        let epoch = self.core.committee().epoch;
-        let view = self.core.view();
+
         let linked = self.shared.committees.links();
         let is_removed =
             self.grace_ends.is_none() && self.shared.committees.removal_of(&self.shared.key).is_some();
@@ -414,33 +427,42 @@ impl ConsensusTask {
         let needed = self.shared.needed_protocol.get().copied();
         let protocol = needed.unwrap_or(self.core.committee().protocol);
         let abstains = self.core.abstains();
+
         let metrics = &self.shared.metrics;
         metrics.protocol.set(protocol.into());
-        let is_too_old = needed.is_some() || self.shared.snapshots_too_new.load(Ordering::Relaxed);
+        let is_too_old = needed.is_some() || self.shared.handle.snapshots_too_new.load(Ordering::Relaxed);
         metrics.upgrade_needed.set(is_too_old.into());
         metrics.contradicted.set(gauge_of(self.diverged.or(self.core.contradicted())));
         metrics.abstaining.set(gauge_of(abstains));
+
         self.shared.status.send_if_modified(|status| {
             status.has_caught_up |= is_caught_up;
-            (status.protocol, status.abstains) = (protocol, abstains);
+            status.is_removed = is_removed;
+            status.protocol = protocol;
+            status.abstains = abstains;
+            status.highest_qc = Some(self.core.highest_qc());
+            status.decided_qc = Some(self.core.decided_qc());
+
             let state = match &status.state {
                 NodeState::Halted(reason) => NodeState::Halted(reason.clone()),
                 _ => obstacle.map_or(NodeState::Ready, NodeState::Waiting),
             };
-            let certified = self.core.certified();
-            let changed = (status.epoch, status.view, status.certified, &status.state)
-                != (epoch, view, certified, &state);
-            (status.epoch, status.view, status.certified) = (epoch, view, certified);
-            (status.state, status.is_removed) = (state, is_removed);
-            (status.highest_qc, status.decided_qc) =
-                (Some(self.core.highest_qc()), Some(self.core.decided_qc()));
-            changed
+
+            let mut changed = update(&mut status.state, state);
+            changed |= update(&mut status.epoch, self.core.committee().epoch);
+            changed |= update(&mut status.view, self.core.view());
+            changed | update(&mut status.certified, self.core.certified())
         });
     }
 }
 
+/// Sets a field, and returns whether its value has changed.
+fn update<T: PartialEq>(field: &mut T, value: T) -> bool {
+    std::mem::replace(field, value) != *field
+}
+
 fn gauge_of(height: Option<Height>) -> i64 {
-    height.map_or(0, |height| i64::try_from(height.get()).unwrap_or(i64::MAX))
+    height.map_or(0, |height| clamped(height.get()))
 }
 
 /// The timers of the core, one slot for each kind.

@@ -8,14 +8,15 @@
 //! thread, and the disk counts as full until the write succeeds.
 
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use cybermesh_mempool::DiskSpace;
+use cybermesh_metrics::clamped;
 use cybermesh_state::WaitForSpace;
-use prometheus::{IntGauge, Registry};
+use prometheus::Registry;
 
-use crate::metrics::register;
+use crate::locks::lock;
 
 /// The free space is measured, and a refused write is repeated, every 250 ms. A busy node writes a few MiB in
 /// that time.
@@ -50,12 +51,8 @@ struct Inner {
 }
 
 impl Disk {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn space(&self) -> DiskSpace {
-        self.lock().space
+        lock(&self.inner).space
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -64,7 +61,7 @@ impl Disk {
 
     /// Records that the disk had no space for a write.
     pub(crate) fn on_write_refused(&self) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         inner.space = DiskSpace::Full;
         inner.refused_at = Some(Instant::now());
     }
@@ -80,18 +77,18 @@ impl Disk {
 
     /// Ends all pauses.
     pub(crate) fn close(&self) {
-        self.lock().closed = true;
+        lock(&self.inner).closed = true;
         self.closing.notify_all();
     }
 
     /// Waits for one [`INTERVAL`], and returns whether the engine still runs.
     fn pause(&self) -> bool {
-        let waited = self.closing.wait_timeout_while(self.lock(), INTERVAL, |inner| !inner.closed);
+        let waited = self.closing.wait_timeout_while(lock(&self.inner), INTERVAL, |inner| !inner.closed);
         !waited.unwrap_or_else(PoisonError::into_inner).0.closed
     }
 
     pub(crate) fn on_reading(&self, reading: DiskReading) -> DiskSpace {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         if inner.refused_at.is_none() {
             inner.space = inner.space.after(reading.free, reading.reserve);
         }
@@ -101,18 +98,24 @@ impl Disk {
     }
 }
 
-fn gauge(registry: &Registry, name: &str, help: &str) -> prometheus::Result<IntGauge> {
-    register(registry, IntGauge::new(format!("cybermesh_disk_{name}"), help))
+cybermesh_metrics::metrics! {
+    struct SpaceMetrics("cybermesh_disk_") {
+        free: IntGauge = "free_bytes", "Free space on the disk of the data folder";
+        reserve: IntGauge = "reserve_bytes", "Free space below which the node refuses events";
+    }
 }
 
-fn state_gauge(registry: &Registry) -> prometheus::Result<IntGauge> {
-    let help = "0: ample space; 1: the node refuses events; 2: the node neither votes nor writes";
-    gauge(registry, "state", help)
+cybermesh_metrics::metrics! {
+    /// A node without an engine has only this metric of the disk.
+    struct StateMetric("cybermesh_disk_") {
+        state: IntGauge = "state",
+            "0: ample space; 1: the node refuses events; 2: the node neither votes nor writes";
+    }
 }
 
 /// Reports a full disk in the metrics of a node that has no space to start its engine.
-pub fn report_full_disk(registry: &Registry) -> prometheus::Result<()> {
-    state_gauge(registry).map(|state| state.set(DiskSpace::Full as i64))
+pub fn report_full_disk(registry: &Registry) {
+    StateMetric::new(registry).state.set(DiskSpace::Full as i64);
 }
 
 /// The state of the `disk` thread.
@@ -120,20 +123,14 @@ pub(crate) struct DiskMonitor {
     probe: DiskProbe,
     /// The last state of which the other threads were told.
     reported: DiskSpace,
-    free: IntGauge,
-    reserve: IntGauge,
-    state: IntGauge,
+    metrics: SpaceMetrics,
+    state: prometheus::IntGauge,
 }
 
 impl DiskMonitor {
-    pub(crate) fn new(probe: DiskProbe, registry: &Registry) -> Result<Self, prometheus::Error> {
-        Ok(Self {
-            probe,
-            reported: DiskSpace::Ample,
-            free: gauge(registry, "free_bytes", "Free space on the disk of the data folder")?,
-            reserve: gauge(registry, "reserve_bytes", "Free space below which the node refuses events")?,
-            state: state_gauge(registry)?,
-        })
+    pub(crate) fn new(probe: DiskProbe, registry: &Registry) -> Self {
+        let state = StateMetric::new(registry).state;
+        Self { probe, reported: DiskSpace::Ample, metrics: SpaceMetrics::new(registry), state }
     }
 
     /// Runs the thread until the engine stops or the disk cannot be measured.
@@ -147,6 +144,7 @@ impl DiskMonitor {
     pub(crate) fn measure(&mut self, disk: &Disk, on_change: impl Fn(DiskSpace)) -> io::Result<()> {
         let reading @ DiskReading { free, reserve } = (self.probe)()?;
         let space = disk.on_reading(reading);
+
         if space != self.reported {
             self.reported = space;
             on_change(space);
@@ -158,8 +156,9 @@ impl DiskMonitor {
                 None => tracing::info!(event = "disk_ample", free, reserve),
             }
         }
-        self.free.set(i64::try_from(free).unwrap_or(i64::MAX));
-        self.reserve.set(i64::try_from(reserve).unwrap_or(i64::MAX));
+
+        self.metrics.free.set(clamped(free));
+        self.metrics.reserve.set(clamped(reserve));
         self.state.set(space as i64);
         Ok(())
     }

@@ -62,7 +62,6 @@ pub struct EngineParts {
 /// A running engine.
 pub struct Engine {
     shared: Arc<Shared>,
-    handle: EngineHandle,
     threads: Vec<(&'static str, JoinHandle<()>)>,
 }
 
@@ -71,7 +70,8 @@ impl Engine {
     pub fn start(mut parts: EngineParts) -> Result<Self, EngineError> {
         let key = parts.signer.key_list().key(Algorithm::Ed25519).and_then(|key| key.try_into().ok());
         let key = Fixed(key.ok_or_else(|| EngineError::Start("the signer has no Ed25519 key".into()))?);
-        let metrics = Metrics::new(&parts.metrics)?;
+        let metrics = Metrics::new(&parts.metrics);
+
         let reader = parts.state.reader().clone();
         let recovery = Recovery {
             genesis: &parts.genesis,
@@ -83,6 +83,7 @@ impl Engine {
             payload: &parts.payload,
         };
         let Recovered { start, writer, committees } = recovery.read()?;
+
         let height = start.certified.as_ref().map_or(Height::ZERO, |pair| pair.0.height);
         parts.state.restore_from(height).map_err(EngineError::Restore)?;
         let head = |decision: Decision| CertifiedHead {
@@ -91,6 +92,7 @@ impl Engine {
             time_us: decision.time_us,
         };
         let certified = reader.decision(height)?.map(head);
+
         let shared = Arc::new(Shared::new(SharedParts {
             genesis: parts.genesis,
             signer: parts.signer,
@@ -103,16 +105,18 @@ impl Engine {
             certified,
         }));
         shared.update_members(false);
+
         let (core, effects) = Core::start(start);
         let consensus =
             ConsensusTask::new(Arc::clone(&shared), core, parts.record.0, writer, parts.on_recovered);
-        let handle = shared.handle();
-        let mempool = MempoolTask::new(Arc::clone(&shared), handle.clone());
+        let mempool = MempoolTask::new(Arc::clone(&shared));
+
         parts.state.on_full_disk(shared.disk.wait_for_space());
         shared.payload.on_full_disk(shared.disk.wait_for_space());
         let applier = Applier::new(Arc::clone(&shared), parts.state);
-        let pruner = Pruner::new(Arc::clone(&shared), parts.retention, &parts.metrics)?;
-        let mut engine = Self { shared, handle, threads: Vec::new() };
+        let pruner = Pruner::new(Arc::clone(&shared), parts.retention, &parts.metrics);
+
+        let mut engine = Self { shared, threads: Vec::new() };
         engine.watch_disk(parts.disk, &parts.metrics)?;
         engine.spawn("payload_writer", payload_writer::run)?;
         engine.spawn("apply", move |_| applier.run())?;
@@ -133,7 +137,7 @@ impl Engine {
 
     /// Measures the disk before any other thread writes, and starts the `disk` thread.
     fn watch_disk(&mut self, probe: DiskProbe, registry: &prometheus::Registry) -> Result<(), EngineError> {
-        let mut monitor = DiskMonitor::new(probe, registry)?;
+        let mut monitor = DiskMonitor::new(probe, registry);
         let failed = |error| format!("the free space of the disk cannot be measured: {error}");
         let measured = monitor.measure(&self.shared.disk, |space| self.shared.on_disk_changed(space));
         measured.map_err(|error| EngineError::Start(failed(error)))?;
@@ -163,8 +167,8 @@ impl Engine {
 
     /// Returns the handle for reading the chain and submitting items.
     #[must_use]
-    pub const fn handle(&self) -> &EngineHandle {
-        &self.handle
+    pub fn handle(&self) -> &EngineHandle {
+        &self.shared.handle
     }
 
     /// Returns the sink to which the network delivers its events.
@@ -178,6 +182,7 @@ impl Engine {
     /// Unwritten data is discarded as in a power loss. No sent message depends on such data.
     pub fn stop(self) {
         self.shared.close();
+
         let mut panicked = None;
         for (name, thread) in self.threads {
             if let Err(panic) = thread.join() {
@@ -185,6 +190,7 @@ impl Engine {
                 panicked.get_or_insert(panic);
             }
         }
+
         if let Some(panic) = panicked {
             std::panic::resume_unwind(panic);
         }

@@ -12,9 +12,6 @@ pub enum EngineError {
     /// The undo records do not lead back to the certified state.
     #[error("cannot restore the state of the certified height: {0}")]
     Restore(StateError),
-    /// The metrics could not be registered.
-    #[error("cannot start: metrics: {0}")]
-    Metrics(#[from] prometheus::Error),
     /// The stores are inconsistent, or another precondition of the start is not met.
     #[error("cannot start: {0}")]
     Start(String),

@@ -139,15 +139,6 @@ impl Rebuild {
         let store = if PayloadStore::is_origin_of(error) { Self::DamagedPayload } else { Self::DamagedState };
         error.is_corruption().then_some(store)
     }
-
-    /// Publishes this reason, unless the same or a graver reason is pending.
-    pub(crate) fn raise(self, pending: &watch::Sender<Option<Self>>) {
-        pending.send_if_modified(|pending| {
-            let is_graver = Some(self) > *pending;
-            *pending = Some(self).max(*pending);
-            is_graver
-        });
-    }
 }
 
 /// The confirmation that an item passed all admission checks, and that this node will try to get it decided.
@@ -233,28 +224,37 @@ impl EngineHandle {
         status: watch::Receiver<Status>,
         submissions: Submissions,
     ) -> Self {
-        let dropped = broadcast::channel(DROPPED_MAX).0;
-        let outcomes = broadcast::channel(OUTCOMES_MAX).0;
-        let rebuild = watch::Sender::new(None);
         Self {
             genesis,
             state,
             payload,
             certified,
             status,
-            rebuild,
+            rebuild: watch::Sender::new(None),
             snapshots_too_new: Arc::default(),
             signatures: Arc::new(Fast),
             heartbeats: Heartbeats::default(),
-            dropped,
-            outcomes,
+            dropped: broadcast::Sender::new(DROPPED_MAX),
+            outcomes: broadcast::Sender::new(OUTCOMES_MAX),
             submissions,
         }
     }
 
-    /// Asks the node to fetch a snapshot.
+    /// Asks the node to fetch a snapshot, unless the same or a graver reason is pending. The engine goes on meanwhile.
     pub fn request_rebuild(&self, reason: Rebuild) {
-        reason.raise(&self.rebuild);
+        self.rebuild.send_if_modified(|pending| {
+            let is_graver = Some(reason) > *pending;
+            *pending = Some(reason).max(*pending);
+            is_graver
+        });
+    }
+
+    /// Requests a snapshot if a read has met a damaged row, and returns the text of the error.
+    pub fn failed_read(&self, error: &StateError) -> String {
+        if let Some(reason) = Rebuild::after(error) {
+            self.request_rebuild(reason);
+        }
+        error.to_string()
     }
 
     /// Submits an item and waits until it is admitted or refused. If the future is dropped, the item may
@@ -355,8 +355,9 @@ impl Submissions {
         let bytes = submission.bytes.len() + SUBMISSION_BYTES;
         if self.unpurged.fetch_add(bytes, Ordering::Relaxed) + bytes > PURGE_EVERY {
             self.unpurged.store(bytes, Ordering::Relaxed);
-            self.queues.purge(PURGE_ABOVE, |one| !one.answer.is_closed());
+            self.queues.purge(PURGE_ABOVE, |queued| !queued.answer.is_closed());
         }
+
         if self.queues.offer(from, submission.bytes.len(), submission) {
             Ok(())
         } else if self.queues.is_closed() {

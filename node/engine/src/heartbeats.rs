@@ -4,11 +4,13 @@
 //! validator of the epochs that the engine knows at most, and does not survive a restart.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use cybermesh_proto::TimeUs;
 use cybermesh_proto::consensus::{Heartbeat, Validator, ValidatorSet};
 use cybermesh_proto::wire::Fixed;
+
+use crate::locks::lock;
 
 /// A relayed heartbeat may be 2 s ahead of the local clock. A later heartbeat may be a replay from before its author's
 /// clock was corrected.
@@ -22,20 +24,20 @@ impl Heartbeats {
     /// Returns the newest heartbeat of a validator.
     #[must_use]
     pub fn of(&self, validator: &Validator) -> Option<Heartbeat> {
-        self.lock().get(&validator.ed25519).cloned()
+        lock(&self.0).get(&validator.ed25519).cloned()
     }
 
     /// Stores a verified heartbeat that comes from its author. Its time may be earlier than that of the last one,
     /// because the author's clock may have been corrected.
     pub fn insert_direct(&self, author: &Validator, heartbeat: &Heartbeat) {
-        self.lock().insert(author.ed25519, heartbeat.clone());
+        lock(&self.0).insert(author.ed25519, heartbeat.clone());
     }
 
     /// Stores a verified heartbeat that another peer has relayed, unless it may be a replay.
     pub(crate) fn insert_relayed(&self, author: &Validator, heartbeat: &Heartbeat, now: TimeUs) {
-        let date = |one: &Heartbeat| (one.statement.epoch, one.statement.time_us);
+        let date = |beat: &Heartbeat| (beat.statement.epoch, beat.statement.time_us);
         let is_ahead = heartbeat.statement.time_us.get() > now.get().saturating_add(AHEAD_US_MAX);
-        let mut table = self.lock();
+        let mut table = lock(&self.0);
         if !is_ahead && table.get(&author.ed25519).is_none_or(|kept| date(kept) < date(heartbeat)) {
             table.insert(author.ed25519, heartbeat.clone());
         }
@@ -43,10 +45,6 @@ impl Heartbeats {
 
     /// Forgets the validators that have left.
     pub(crate) fn retain(&self, current: &ValidatorSet) {
-        self.lock().retain(|key, _| current.iter().any(|validator| validator.ed25519 == *key));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Fixed<32>, Heartbeat>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).retain(|key, _| current.iter().any(|validator| validator.ed25519 == *key));
     }
 }

@@ -16,6 +16,8 @@ use std::time::Instant;
 use cybermesh_proto::wire::Fixed;
 use prometheus::IntCounter;
 
+use crate::locks::lock;
+
 /// Each sender may queue 24 MiB, enough for all batches that an author may have in flight, or for 1,536 small
 /// messages.
 const QUEUE_BYTES_MAX: usize = 24 * 1024 * 1024;
@@ -73,6 +75,7 @@ impl<T, S: Ord> Inner<T, S> {
         if let Some(item) = self.internal.pop_front() {
             return Some(item);
         }
+
         let waiting = self.queues.values_mut().filter(|queue| !queue.waiting.is_empty());
         let queue = waiting.min_by_key(|queue| queue.served)?;
         let (bytes, item) = queue.waiting.pop_front()?;
@@ -90,11 +93,13 @@ impl<T, S: Ord> Inner<T, S> {
             let empty = self.queues.values().filter(|queue| queue.waiting.is_empty());
             self.served = empty.map(|queue| queue.served).fold(self.served, u64::max);
         }
+
         let served = self.served;
         if is_new {
             // A sender that was served more than others is remembered until the other senders have caught up.
             self.queues.retain(|_, queue| !queue.waiting.is_empty() || queue.served > served);
         }
+
         let queue = self.queues.entry(from).or_insert_with(|| SenderQueue {
             waiting: VecDeque::new(),
             bytes: 0,
@@ -122,10 +127,6 @@ impl<T, S: Ord> Mailbox<T, S> {
         Self { inner: Mutex::new(inner), item_cost, available: Condvar::new(), refused }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner<T, S>> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Releases the lock, and then wakes one waiting thread. The system call is skipped if no thread waits.
     fn wake(&self, inner: MutexGuard<'_, Inner<T, S>>) {
         let waits = inner.idle > 0;
@@ -136,36 +137,38 @@ impl<T, S: Ord> Mailbox<T, S> {
     }
 
     /// Enqueues an internal message. Only a closed mailbox discards the message.
-    pub(crate) fn send(&self, item: T) {
-        let mut inner = self.lock();
+    pub(crate) fn send(&self, item: impl Into<T>) {
+        let mut inner = lock(&self.inner);
         if !inner.closed {
-            inner.internal.push_back(item);
+            inner.internal.push_back(item.into());
             self.wake(inner);
         }
     }
 
     /// Enqueues an internal message that can wait for the next message, or for the deadline of the receiver. Waking a
     /// thread costs more than handling most messages.
-    pub(crate) fn send_quietly(&self, item: T) {
-        let mut inner = self.lock();
+    pub(crate) fn send_quietly(&self, item: impl Into<T>) {
+        let mut inner = lock(&self.inner);
         if !inner.closed {
-            inner.internal.push_back(item);
+            inner.internal.push_back(item.into());
         }
     }
 
     /// Enqueues an item of an untrusted sender. `bytes` is the size of the item or of its response. The
     /// function returns `false` if the item is refused.
     pub(crate) fn offer(&self, from: S, bytes: usize, item: T) -> bool {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         if inner.closed {
             return false;
         }
+
         let queue = inner.queue(from);
         let bytes = bytes + self.item_cost;
         if queue.bytes + bytes > QUEUE_BYTES_MAX {
             self.refused.inc();
             return false;
         }
+
         queue.bytes += bytes;
         queue.waiting.push_back((bytes, item));
         self.wake(inner);
@@ -174,13 +177,13 @@ impl<T, S: Ord> Mailbox<T, S> {
 
     /// Returns the next item without waiting.
     pub(crate) fn try_take(&self) -> Option<T> {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         if inner.closed { None } else { inner.next() }
     }
 
     /// Waits for the next item, or until the deadline.
     pub(crate) fn take(&self, until: Option<Instant>) -> Taken<T> {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         loop {
             if inner.closed {
                 return Taken::Closed;
@@ -188,10 +191,12 @@ impl<T, S: Ord> Mailbox<T, S> {
             if let Some(item) = inner.next() {
                 return Taken::Item(item);
             }
+
             let remaining = until.map(|until| until.saturating_duration_since(Instant::now()));
             if remaining.is_some_and(|remaining| remaining.is_zero()) {
                 return Taken::TimedOut;
             }
+
             inner.idle += 1;
             inner = match remaining {
                 None => self.available.wait(inner).unwrap_or_else(PoisonError::into_inner),
@@ -205,7 +210,7 @@ impl<T, S: Ord> Mailbox<T, S> {
 
     /// Discards all items, refuses new items, and wakes all waiting threads.
     pub(crate) fn close(&self) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         inner.closed = true;
         inner.internal.clear();
         inner.queues.clear();
@@ -215,7 +220,7 @@ impl<T, S: Ord> Mailbox<T, S> {
     /// Drops the unwanted offered items if all queues together exceed `tolerated` bytes. The function also
     /// frees the spare capacity of the queues.
     pub(crate) fn purge(&self, tolerated: usize, is_wanted: impl Fn(&T) -> bool) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         let total: usize = inner.queues.values().map(|queue| queue.bytes).sum();
         for queue in inner.queues.values_mut() {
             if total > tolerated {
@@ -230,16 +235,16 @@ impl<T, S: Ord> Mailbox<T, S> {
 
     /// Returns whether at least half of a sender's queue is free.
     pub(crate) fn is_half_free(&self, from: &S) -> bool {
-        self.lock().queues.get(from).is_none_or(|queue| queue.bytes <= QUEUE_BYTES_MAX / 2)
+        lock(&self.inner).queues.get(from).is_none_or(|queue| queue.bytes <= QUEUE_BYTES_MAX / 2)
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.lock().closed
+        lock(&self.inner).closed
     }
 
     /// Returns the number of queued items.
     pub(crate) fn depth(&self) -> usize {
-        let inner = self.lock();
+        let inner = lock(&self.inner);
         inner.internal.len() + inner.queues.values().map(|queue| queue.waiting.len()).sum::<usize>()
     }
 }
@@ -262,9 +267,9 @@ mod tests {
 
     #[test]
     fn internal_items_come_first_and_are_never_refused() {
-        let mailbox = mailbox();
+        let mailbox = mailbox::<u32>();
         assert!(mailbox.offer(HONEST, 0, 0));
-        (1..10_000).for_each(|item| mailbox.send(item));
+        (1..10_000_u32).for_each(|item| mailbox.send(item));
         assert_eq!(mailbox.depth(), 10_000);
         assert_eq!(all(&mailbox), (1..10_000).chain([0]).collect::<Vec<_>>());
     }
@@ -308,13 +313,13 @@ mod tests {
             assert!(mailbox.offer(connection, 0, "client"));
             assert!(mailbox.try_take().is_some());
         }
-        assert!(mailbox.lock().queues.len() <= QUEUES_KEPT);
+        assert!(lock(&mailbox.inner).queues.len() <= QUEUES_KEPT);
         assert_eq!(all(&mailbox), ["client"; 3]);
     }
 
     #[test]
     fn send_and_offer_wake_a_waiting_thread() {
-        let (there, back) = (mailbox(), mailbox());
+        let (there, back) = (mailbox::<u32>(), mailbox::<u32>());
         let minute = Some(Instant::now() + std::time::Duration::from_secs(60));
         let answered = std::thread::scope(|scope| {
             scope.spawn(|| {

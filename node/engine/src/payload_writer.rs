@@ -8,10 +8,12 @@ use std::time::{Duration, Instant};
 
 use cybermesh_consensus::Input;
 use cybermesh_mempool::{BatchData, Input as BatchInput};
+use cybermesh_proto::consensus::EpochChange;
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_proto::{BatchId, BlockId, Epoch, Height};
+use cybermesh_proto::{BatchId, BlockId, Height};
 use cybermesh_state::{Payload, StateError};
 
+use crate::locks::lock;
 use crate::mailbox::Taken;
 use crate::messages::PayloadWrite;
 use crate::shared::Shared;
@@ -28,8 +30,7 @@ const DELAY_MAX: Duration = Duration::from_millis(75);
 struct PendingWrite {
     batches: Vec<(BatchId, BatchData)>,
     blocks: Vec<(Height, BlockId, Vec<u8>)>,
-    /// An encoded epoch change, and the encoded certificate of its height.
-    epoch_change: Option<(Epoch, Vec<u8>, Height, Vec<u8>)>,
+    epoch_change: Option<Box<EpochChange>>,
     expired: Vec<BatchId>,
     bytes: usize,
 }
@@ -48,42 +49,44 @@ impl PendingWrite {
                 self.batches.push((id, data));
                 return false;
             }
-            PayloadWrite::Flush(id) => return self.batches.iter().any(|(one, _)| *one == id),
-            PayloadWrite::EpochChange(change) => {
-                let certificate = encode_canonical(&change.certificate);
-                let decision = &change.decision;
-                self.epoch_change =
-                    Some((decision.epoch, encode_canonical(&*change), decision.height, certificate));
-            }
+            PayloadWrite::Flush(id) => return self.batches.iter().any(|(held, _)| *held == id),
+            PayloadWrite::EpochChange(change) => self.epoch_change = Some(change),
             PayloadWrite::DeleteBatches(batches) => self.expired.extend(batches),
         }
         true
     }
 
     fn write(&self, shared: &Shared) -> Result<(), StateError> {
+        let encoded;
+        let certificate;
         let mut payloads = Vec::new();
         for (id, data) in &self.batches {
             payloads.push(Payload::Batch(data.batch().header.reg, *id, data.bytes()));
         }
         payloads.extend(self.blocks.iter().map(|(height, id, bytes)| Payload::Block(*height, *id, bytes)));
-        if let Some((epoch, change, height, certificate)) = &self.epoch_change {
+        if let Some(change) = self.epoch_change.as_deref() {
+            encoded = encode_canonical(change);
+            certificate = encode_canonical(&change.certificate);
             // The write is atomic, so a restart finds both or neither.
-            payloads
-                .extend([Payload::EpochChange(*epoch, change), Payload::Certificate(*height, certificate)]);
+            payloads.push(Payload::EpochChange(change.decision.epoch, &encoded));
+            payloads.push(Payload::Certificate(change.decision.height, &certificate));
         }
+
         let begin = Instant::now();
         if !payloads.is_empty() || shared.payload.has_deferred_certificates() {
             shared.payload.put(&payloads)?;
             shared.metrics.payload_sync.observe(begin.elapsed().as_secs_f64());
         }
+
         for (id, _) in &self.batches {
-            shared.unwritten.lock().remove(id);
-            shared.mempool.send(BatchInput::Written(*id).into());
+            lock(&shared.unwritten).remove(id);
+            shared.mempool.send(BatchInput::Written(*id));
         }
-        self.blocks.iter().for_each(|(_, id, _)| shared.consensus.send(Input::Stored(*id).into()));
+        self.blocks.iter().for_each(|(_, id, _)| shared.consensus.send(Input::Stored(*id)));
         if self.epoch_change.is_some() {
-            shared.consensus.send(Input::EpochChangeStored.into());
+            shared.consensus.send(Input::EpochChangeStored);
         }
+
         if self.expired.is_empty() { Ok(()) } else { shared.payload.drop_batches(&self.expired) }
     }
 }

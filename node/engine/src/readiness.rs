@@ -19,7 +19,7 @@ const BEHIND_GRACE: Duration = Duration::from_secs(1);
 const LISTEN_TIME: Duration = Duration::from_secs(5);
 
 /// The advice for a node whose program computes other results than the chain.
-pub(crate) const ROLL_BACK: &str = "stop it, install the right build, run `cybermesh rollback`, and start it again \
+pub(crate) const ROLL_BACK: &str = "stop it, install the right build, run `cybermesh node rollback`, and start it again \
     (see docs/operating/upgrades.md)";
 
 /// The time since which the node has been behind the chain.
@@ -38,7 +38,7 @@ impl Readiness {
         }
         let obstacle = self.first_obstacle(shared, core, linked)?;
         // The flag rests on the word of peers, so it explains an obstacle but never is one.
-        if shared.snapshots_too_new.load(Ordering::Relaxed) {
+        if shared.handle.snapshots_too_new.load(Ordering::Relaxed) {
             return Some("upgrade needed: the peers' snapshots are too new; install a newer release".into());
         }
         Some(obstacle)
@@ -54,12 +54,14 @@ impl Readiness {
                  and delete it from endpoints.json"
             ));
         }
+
         if let Some(outage) = shared.signer_outage() {
             return Some(outage);
         }
         if core.has_wrong_clock() {
             return Some("the node's clock is far from the clocks of the other validators".into());
         }
+
         let reached = reached(shared, core, linked);
         let needed = core.committee().set.q();
         if reached < needed {
@@ -67,6 +69,7 @@ impl Readiness {
                 "the node reaches {reached} of the {needed} validators that a quorum needs, counting itself"
             ));
         }
+
         if let Some(height) = core.contradicted() {
             return Some(format!(
                 "too many validators attest another result than this node at height {height}; compare the builds in \
@@ -79,6 +82,7 @@ impl Readiness {
                  to a peer that keeps all blocks, or to more validators for a snapshot"
             ));
         }
+
         if validator_index(core.committee(), &shared.key).is_none() {
             return Some("the node is not a validator in this epoch".into());
         }
@@ -88,9 +92,11 @@ impl Readiness {
         if core.is_fenced() {
             return Some("the node has lost its safety record, and votes once the other validators have passed its fence".into());
         }
+
         if self.is_behind(shared, core) {
             return Some("the node is catching up and cannot validate new blocks yet".into());
         }
+
         if !core.is_stalled() {
             return None;
         }

@@ -49,9 +49,11 @@ impl Recovery<'_> {
         let mut nonce = [0; 32];
         getrandom::fill(&mut nonce)
             .map_err(|cause| EngineError::Start(format!("getrandom failed: {cause}")))?;
+
         let mut start = Start::first(self.genesis, self.key, Fixed(nonce), clock::now());
         start.config = self.config.clone();
         start.lost_store = self.lost_store;
+
         let (record, writer) = Writer::open(&self.record.bytes);
         start.synced_generation = Generation(self.state.synced_generation()).max(writer.generation());
         let blocks = record.as_deref().map(tips).unwrap_or_default();
@@ -60,6 +62,7 @@ impl Recovery<'_> {
             None if self.record.first_boot => StoredRecord::FirstBoot,
             None => StoredRecord::Missing,
         };
+
         let committees = self.committees()?;
         if let Some(current) = committees.last() {
             start.committee = (**current).clone();
@@ -80,6 +83,7 @@ impl Recovery<'_> {
             let Some(old) = committees.last().filter(|_| epoch_change.decision.height <= newest) else {
                 break;
             };
+
             // A snapshot lacks the decisions of earlier epochs.
             let height = epoch_change.decision.height;
             if height >= self.state.oldest_decision()
@@ -87,6 +91,7 @@ impl Recovery<'_> {
             {
                 break;
             }
+
             committees.push(Arc::new(old.after(&epoch_change.decision, epoch_change.next)));
             epoch = epoch.next();
         }
@@ -101,12 +106,14 @@ impl Recovery<'_> {
         start.quarantines =
             quarantines.map(|&(validator, begin, end)| Quarantine { validator, begin, end }).collect();
         start.due = after.due;
+
         let Some(decision) = self.state.decision(newest.height)? else { return Ok(()) };
         let Some(header) = self.state.header(newest.height)? else { return Ok(()) };
         self.check_payload(&decision)?;
         start.applied = header;
         start.next = after.next.filter(|_| decision.epoch == start.committee.epoch);
         self.certified(start, newest.height)?;
+
         // An anchor can be older than the decisions of a snapshot. The core does not vote for such an anchor.
         let anchor = start.applied.anchor_height.max(self.state.oldest_decision());
         let decisions = self.decisions(anchor.next(), newest.height)?;
@@ -127,6 +134,7 @@ impl Recovery<'_> {
         } else {
             self.payload.contains_block(&newest.block)?
         };
+
         if is_current {
             return Ok(());
         }
@@ -152,6 +160,7 @@ impl Recovery<'_> {
             let Some(below) = height.get().checked_sub(1) else { break };
             highest = Height::new(below);
         }
+
         let certified = start.certified.as_ref().map_or(Height::ZERO, |pair| pair.0.height);
         start.uncertified = self.decisions(certified.next(), newest)?;
         Ok(())
@@ -167,6 +176,7 @@ impl Recovery<'_> {
     fn past(&self, applied: &Header, committee: &Committee) -> Result<Vec<Header>, EngineError> {
         let window = 2 * committee.set.n() as u64;
         let first = (applied.view.get() / window).saturating_sub(WINDOWS) * window;
+
         let mut headers = Vec::new();
         let mut next = Some(applied.clone());
         while let Some(header) = next.filter(|header| header.height > committee.root.height) {
@@ -183,6 +193,7 @@ impl Recovery<'_> {
     fn blocks_above(&self, height: Height, tips: Vec<BlockId>) -> Result<Vec<Arc<Block>>, EngineError> {
         let far = Height::new(height.get().saturating_add(BLOCKS_ABOVE_MAX as u64));
         let is_lost = self.lost_store || self.payload.certificate_from(far)?.is_some();
+
         let mut found = BTreeMap::new();
         for tip in tips {
             let mut next = tip;

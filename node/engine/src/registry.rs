@@ -10,6 +10,7 @@ use cybermesh_proto::consensus::Committee;
 use cybermesh_proto::genesis::AdministratorSet;
 use cybermesh_proto::{Epoch, Height, Kid};
 
+use crate::caches::CachedKey;
 use crate::shared::Shared;
 
 /// The registry up to the newest applied height. The result of a lookup at an older height never changes.
@@ -35,11 +36,12 @@ impl Registry for StateRegistry<'_> {
     }
 
     fn key(&self, kid: &Kid, reg: Height) -> Result<Option<Arc<KnownKey>>, Unreadable> {
-        if let Some(known) = self.shared.keys.get(kid, reg) {
-            return Ok(known);
+        if let Some(cached) = self.shared.keys.get(kid, reg) {
+            return Ok(cached.known);
         }
         let known = active_key_at(&self.shared.state, kid, reg).map_err(unreadable)?;
         let end = end_of(&self.shared.state, kid).map_err(unreadable)?;
+
         let known = known.map(|known| {
             Arc::new(KnownKey {
                 since: known.terms.from,
@@ -50,7 +52,7 @@ impl Registry for StateRegistry<'_> {
                 key_list: Arc::new(known.key_list),
             })
         });
-        self.shared.keys.insert(*kid, reg, (known.clone(), end));
+        self.shared.keys.insert(*kid, reg, CachedKey { known: known.clone(), end });
         Ok(known)
     }
 
@@ -93,9 +95,9 @@ mod tests {
         let (keys, kid) = (KeyCache::new(&node.shared.state), node.producer.key_list().kid());
         let [before, newest] = [0, 1].map(Height::new);
         // The newest height may have registered the key.
-        keys.insert(kid, before, (None, None));
+        keys.insert(kid, before, CachedKey::default());
         assert!(keys.get(&kid, newest).is_none(), "the lookup must miss the cache");
-        keys.insert(kid, newest, (None, None));
+        keys.insert(kid, newest, CachedKey::default());
         assert!(keys.get(&kid, newest).is_some());
     }
 }

@@ -52,6 +52,7 @@ pub fn certified_on_disk(state: &StateReader, payload: &PayloadStore) -> Result<
 /// Executes the newest certified blocks and the uncertified blocks again, from the highest down.
 pub fn replay(chain: &Chain, state: &StateReader, payload: &PayloadStore) -> Result<Replayed, StateError> {
     let certified = certified_on_disk(state, payload)?;
+
     let mut before = Rewind::new(state);
     let mut blocks = 0;
     let mut transactions = 0;
@@ -67,6 +68,7 @@ pub fn replay(chain: &Chain, state: &StateReader, payload: &PayloadStore) -> Res
         if height <= certified {
             transactions += stored.tx.size.get();
         }
+
         if height.get() <= certified.get() + HEIGHTS_MAX
             && Supported::by_this_program().contains(stored.protocol_version)
             && let Some(batches) = batches_of(height, state, payload)?
@@ -77,6 +79,7 @@ pub fn replay(chain: &Chain, state: &StateReader, payload: &PayloadStore) -> Res
             }
         }
     }
+
     Ok(match differs {
         None => Replayed::Equal(blocks),
         Some(height) if height <= certified => Replayed::CertifiedDiffers(height),
@@ -107,6 +110,7 @@ fn has_result(
     else {
         return Ok(false);
     };
+
     let height = Height::new(stored.height.get() - 1);
     let parent = Parent { height, decision: stored.previous, state_root: before.tree().root() };
     match apply(before, chain, &Fast, &parent, &header, &decoded).map_err(StateError::from) {

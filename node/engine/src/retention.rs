@@ -17,12 +17,11 @@ use cybermesh_consensus::retention::{Cut, Floors, History, ROUND_PAUSE, Retentio
 use cybermesh_mempool::DiskSpace;
 use cybermesh_proto::Height;
 use cybermesh_state::{Horizon, StateError};
-use prometheus::{Gauge, GaugeVec, Opts, Registry};
+use prometheus::Registry;
 
 use crate::clock;
 use crate::mailbox::Taken;
 use crate::messages::ApplyMsg;
-use crate::metrics::register;
 use crate::shared::Shared;
 
 /// The thread pauses for 5 ms between steps in the payload store, so that the payload writer gets its turn.
@@ -33,6 +32,15 @@ const SEGMENT_PAUSE: Duration = Duration::from_millis(50);
 const MERGE_PAUSE: Duration = Duration::from_secs(20);
 /// A restart and a rollback need the undo records from the certified height on. The replay check reads 256 earlier ones.
 const UNDO_HEIGHTS: u64 = 256;
+
+cybermesh_metrics::metrics! {
+    struct Metrics("cybermesh_storage_") {
+        bytes: Gauge = "bytes", "Size of the state store and the payload store";
+        bytes_max: Gauge = "max_bytes", "Size limit of the stores, or 0 without a limit";
+        oldest: GaugeVec = "oldest_height" by ["window"], "Oldest kept height, by window";
+        kept: GaugeVec = "kept_seconds" by ["window"], "Age of the oldest kept height, by window";
+    }
+}
 
 /// The state of the `retention` thread.
 pub(crate) struct Pruner {
@@ -45,24 +53,16 @@ pub(crate) struct Pruner {
     /// The last horizon.
     goal: Horizon,
     last_merge: Instant,
-    bytes: Gauge,
-    oldest: GaugeVec,
-    kept: GaugeVec,
+    metrics: Metrics,
 }
 
 impl Pruner {
     /// Creates the state and registers the metrics.
-    pub(crate) fn new(
-        shared: Arc<Shared>,
-        retention: Retention,
-        registry: &Registry,
-    ) -> prometheus::Result<Self> {
-        let gauge = |name: &str, help: &str| register(registry, Gauge::new(name, help));
-        let by_window =
-            |name: &str, help: &str| register(registry, GaugeVec::new(Opts::new(name, help), &["window"]));
-        gauge("cybermesh_storage_max_bytes", "Size limit of the stores, or 0 without a limit")?
-            .set(retention.bytes_max.unwrap_or(0) as f64);
-        Ok(Self {
+    pub(crate) fn new(shared: Arc<Shared>, retention: Retention, registry: &Registry) -> Self {
+        let metrics = Metrics::new(registry);
+        metrics.bytes_max.set(retention.bytes_max.unwrap_or(0) as f64);
+
+        Self {
             shared,
             retention,
             size_limit: SizeLimit::new(retention.bytes_max),
@@ -70,10 +70,8 @@ impl Pruner {
             last_step: Instant::now(),
             goal: Horizon { blocks: Height::ZERO, undo: Height::ZERO, journal: Height::ZERO },
             last_merge: Instant::now(),
-            bytes: gauge("cybermesh_storage_bytes", "Size of the state store and the payload store")?,
-            oldest: by_window("cybermesh_storage_oldest_height", "Oldest kept height, by window")?,
-            kept: by_window("cybermesh_storage_kept_seconds", "Age of the oldest kept height, by window")?,
-        })
+            metrics,
+        }
     }
 
     /// Runs the thread until the engine stops.
@@ -96,6 +94,7 @@ impl Pruner {
         if state.reclaim(payload, 2 * u64::from(chain.limits.registry_lag))? {
             return Ok(STEP_PAUSE);
         }
+
         let has_space = disk.space() == DiskSpace::Ample;
         let is_merging = state.merge_segments(has_space)?;
         if self.last_merge.elapsed() >= MERGE_PAUSE && has_space {
@@ -103,8 +102,10 @@ impl Pruner {
             payload.merge_small_files()?;
             self.last_merge = Instant::now();
         }
+
         let bytes = state.stored_bytes()? + payload.stored_bytes()?;
         self.update_metrics(bytes)?;
+
         // The size cannot react to a cut before the `apply` thread has reached its horizon.
         if let Some((certified, mut kept)) = self.history()?
             && kept.floors.blocks >= self.goal.blocks
@@ -133,6 +134,7 @@ impl Pruner {
         let (Some(header), Some(committee)) = (state.header(certified)?, committees.current()) else {
             return Ok(None);
         };
+
         // After a snapshot, the window of events begins with decisions that have no journal.
         let events = state.oldest_journal().min(state.oldest_decision().next()).min(state.oldest());
         let history = History {
@@ -148,12 +150,12 @@ impl Pruner {
 
     fn update_metrics(&self, bytes: u64) -> Result<(), StateError> {
         let state = &self.shared.state;
-        self.bytes.set(bytes as f64);
+        self.metrics.bytes.set(bytes as f64);
         let now = state.time_of(state.newest().height)?;
         for (window, floor) in [("blocks", state.oldest()), ("events", state.oldest_journal())] {
             let age = Duration::from_micros(now.get().saturating_sub(state.time_of(floor)?.get()));
-            self.oldest.with_label_values(&[window]).set(floor.get() as f64);
-            self.kept.with_label_values(&[window]).set(age.as_secs_f64());
+            self.metrics.oldest.with_label_values(&[window]).set(floor.get() as f64);
+            self.metrics.kept.with_label_values(&[window]).set(age.as_secs_f64());
         }
         Ok(())
     }
@@ -166,7 +168,7 @@ mod tests {
 
     fn pruner(node: &TestNode) -> Pruner {
         let retention = Retention { blocks: None, events: None, bytes_max: None, heights_min: 0 };
-        Pruner::new(Arc::clone(&node.shared), retention, &Registry::new()).unwrap()
+        Pruner::new(Arc::clone(&node.shared), retention, &Registry::new())
     }
 
     #[test]

@@ -17,7 +17,7 @@ use cybermesh_proto::{BatchId, Epoch, Height};
 use cybermesh_state::snapshot::read_piece;
 use cybermesh_state::{StateError, Version};
 
-use crate::handle::Rebuild;
+use crate::locks::lock;
 use crate::messages::MempoolMsg;
 use crate::pins::Pins;
 use crate::shared::Shared;
@@ -30,11 +30,12 @@ const UNDECIDED_MAX: usize = 1024;
 
 /// Sends a batch if it is stored or waits for the disk. The mempool holds the request for any other batch.
 pub(crate) fn batch(shared: &Shared, to: Peer, id: BatchId) {
-    let unwritten = shared.unwritten.lock().get(&id).map(|batch| batch.bytes().to_vec());
+    let unwritten = lock(&shared.unwritten).get(&id).map(|batch| batch.bytes().to_vec());
     let Some(bytes) = unwritten.or_else(|| shared.or_halt(shared.payload.batch(&id))?) else {
         shared.mempool.offer(shared.committees.key_of(to), 0, MempoolMsg::Requested(id, to));
         return;
     };
+
     let is_old_enough = |batch: Batch| shared.committees.may_read(to, batch.header.epoch);
     if shared.committees.may_follow(to) || decode_canonical(&bytes).is_ok_and(is_old_enough) {
         shared.network.send(Destination::Peer(to), Kind::Batch, bytes.into());
@@ -47,12 +48,14 @@ pub(crate) fn blocks(shared: &Shared, to: Peer, branch: &Branch) {
     let path = path(shared, branch).unwrap_or_default();
     let epoch =
         path.first().map(|block| block.header.epoch).filter(|epoch| shared.committees.may_read(to, *epoch));
+
     let mut bytes = 0;
     let of_epoch = path.into_iter().take_while(|block| Some(block.header.epoch) == epoch);
     let fitting = of_epoch.take_while(|block| {
         bytes += encode_canonical(block).len();
         bytes <= BLOCKS_BYTES
     });
+
     let answer = BlocksResponse(List::truncated(fitting));
     shared.network.send(Destination::Peer(to), Kind::BlocksResponse, encode_canonical(&answer).into());
 }
@@ -73,6 +76,7 @@ fn path(shared: &Shared, branch: &Branch) -> Option<Vec<Block>> {
             return None;
         }
     }
+
     let mut path = Vec::new();
     if top > branch.above {
         let decided = |height| match shared.state.decision(height) {
@@ -86,6 +90,7 @@ fn path(shared: &Shared, branch: &Branch) -> Option<Vec<Block>> {
             path.push(shared.block(decided(Height::new(height))?)?);
         }
     }
+
     let remaining = RESPONSE_BLOCKS_MAX.saturating_sub(path.len());
     path.extend(undecided.into_iter().rev().take(remaining));
     Some(path)
@@ -97,6 +102,7 @@ pub(crate) fn snapshot_piece(shared: &Shared, pins: &mut Pins, to: Peer, request
     let Some(peer) = shared.committees.key_of(to).filter(|_| shared.committees.may_follow(to)) else {
         return;
     };
+
     let version = match &request {
         SnapshotRequest::Head(_) => offered_version(shared, pins, peer),
         SnapshotRequest::Part(part) => {
@@ -106,15 +112,15 @@ pub(crate) fn snapshot_piece(shared: &Shared, pins: &mut Pins, to: Peer, request
         }
         SnapshotRequest::EpochChange(_) | SnapshotRequest::Blocks(_) => Ok(shared.state.current()),
     };
+
     let piece = version.and_then(|version| read_piece(&shared.state, &shared.payload, &version, &request));
     let piece = piece.inspect_err(|error| {
+        let cause = shared.handle.failed_read(error);
         if error.is_fatal() {
-            tracing::error!(event = "snapshot_unreadable", %error);
-        }
-        if let Some(reason) = Rebuild::after(error) {
-            shared.request_rebuild(reason);
+            tracing::error!(event = "snapshot_unreadable", error = %cause);
         }
     });
+
     let response = SnapshotResponse { request, piece: piece.ok() };
     shared.network.send(Destination::Peer(to), Kind::SnapshotResponse, encode_canonical(&response).into());
 }
@@ -126,6 +132,7 @@ fn offered_version(shared: &Shared, pins: &mut Pins, peer: Fixed<32>) -> Result<
     if pins.hold(peer, &newest, Instant::now()) {
         return Ok(newest);
     }
+
     let epoch_root = shared.committees.current().map_or(Height::ZERO, |committee| committee.root.height);
     let has_certificate =
         |height| matches!(shared.payload.certificate_to(height), Ok(Some((found, _))) if found == height);
@@ -176,7 +183,7 @@ mod tests {
         let new = node.batch(1, 2, &node.producer);
         let ids = [old, new].map(|batch| {
             let id = batch.get().header.id();
-            node.shared.unwritten.lock().insert(id, BatchData::Decided(batch));
+            lock(&node.shared.unwritten).insert(id, BatchData::Decided(batch));
             id
         });
         let answers = |peer| {

@@ -1,12 +1,13 @@
 //! The state that the threads share, and the handling of fatal errors.
 
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
 use cybermesh_consensus::codec::Committees as _;
 use cybermesh_consensus::{Input, ToSign};
 use cybermesh_keys::Signer;
 use cybermesh_mempool::{DiskSpace, Input as BatchInput, Rules};
+use cybermesh_metrics::clamped;
 use cybermesh_model::chain::Chain;
 use cybermesh_proto::consensus::Heartbeat;
 use cybermesh_proto::genesis::TrustedGenesis;
@@ -22,7 +23,6 @@ use crate::clock;
 use crate::committees::Committees;
 use crate::disk::Disk;
 use crate::handle::{CertifiedHead, EngineHandle, NodeState, Rebuild, Status, Submissions};
-use crate::heartbeats::Heartbeats;
 use crate::mailbox::{ITEM_COST, Mailbox, Sender};
 use crate::messages::{ApplyMsg, ConsensusMsg, MempoolMsg, PayloadWrite, WorkerTask};
 use crate::metrics::Metrics;
@@ -46,7 +46,6 @@ pub(crate) struct Shared {
     pub(crate) keys: KeyCache,
     /// The verifier for signatures of validators.
     pub(crate) signatures: Arc<SignatureCache>,
-    pub(crate) heartbeats: Heartbeats,
     pub(crate) metrics: Metrics,
 
     pub(crate) submissions: Submissions,
@@ -64,10 +63,10 @@ pub(crate) struct Shared {
 
     pub(crate) certified: watch::Sender<CertifiedHead>,
     pub(crate) status: watch::Sender<Status>,
-    pub(crate) rebuild: watch::Sender<Option<Rebuild>>,
+    /// The handle of the API, with the channels through which the threads answer it.
+    pub(crate) handle: EngineHandle,
     /// The active protocol version, once this program has met one that it cannot run. The node then only serves.
     pub(crate) needed_protocol: OnceLock<u32>,
-    pub(crate) snapshots_too_new: Arc<AtomicBool>,
     /// The newest generation of the safety record whose sync has returned.
     pub(crate) synced: AtomicU64,
 }
@@ -90,21 +89,35 @@ impl Shared {
     pub(crate) fn new(parts: SharedParts) -> Self {
         // The genesis is the head until the first decision is certified.
         let decision = DecisionHash(parts.genesis.chain().0);
-        let head = parts.certified.unwrap_or(CertifiedHead {
-            height: Height::ZERO,
-            decision,
-            time_us: TimeUs::ZERO,
-        });
+        let first = CertifiedHead { height: Height::ZERO, decision, time_us: TimeUs::ZERO };
+        let head = parts.certified.unwrap_or(first);
         let status = Status {
             epoch: parts.committees.newest(),
             protocol: parts.committees.current().map_or(0, |committee| committee.protocol),
             applied: parts.state.newest().height,
             ..Status::new(NodeState::Waiting("the node is starting".into()))
         };
+
         // The gauge starts at the recovered height, so monitoring does not see a drop to zero.
-        parts.metrics.certified.set(i64::try_from(head.height.get()).unwrap_or(i64::MAX));
+        parts.metrics.certified.set(clamped(head.height.get()));
+
         let dropped = parts.metrics.dropped.clone();
         let dropped = |queue: &str| dropped.with_label_values(&[queue]);
+        let submissions = Submissions::new(dropped("admission"));
+        let certified = watch::Sender::new(head);
+        let status = watch::Sender::new(status);
+        let signatures = Arc::new(SignatureCache::default());
+
+        let mut handle = EngineHandle::new(
+            Arc::clone(&parts.genesis),
+            parts.state.clone(),
+            Arc::clone(&parts.payload),
+            certified.subscribe(),
+            status.subscribe(),
+            submissions.clone(),
+        );
+        handle.signatures = signatures.clone();
+
         Self {
             chain: Chain::new(&parts.genesis).with_threads(hashing_threads()),
             rules: Rules::new(&parts.genesis),
@@ -120,10 +133,9 @@ impl Shared {
             disk: Arc::default(),
             unwritten: UnwrittenBatches::default(),
             batch_cache: BatchCache::default(),
-            signatures: Arc::default(),
-            heartbeats: Heartbeats::default(),
+            signatures,
             metrics: parts.metrics,
-            submissions: Submissions::new(dropped("admission")),
+            submissions,
             consensus: Mailbox::with_item_cost(ITEM_COST, dropped("consensus")),
             signing: Mailbox::new(dropped("consensus")),
             workers: Mailbox::new(dropped("workers")),
@@ -133,30 +145,10 @@ impl Shared {
             apply: Mailbox::new(dropped("apply")),
             retention: Mailbox::new(dropped("retention")),
             timed: TimedBlocks::new(dropped("telemetry")),
-            certified: watch::Sender::new(head),
-            status: watch::Sender::new(status),
-            rebuild: watch::Sender::new(None),
+            certified,
+            status,
+            handle,
             needed_protocol: OnceLock::new(),
-            snapshots_too_new: Arc::default(),
-        }
-    }
-
-    /// Creates a handle with new subscriptions.
-    pub(crate) fn handle(&self) -> EngineHandle {
-        let handle = EngineHandle::new(
-            Arc::clone(&self.genesis),
-            self.state.clone(),
-            Arc::clone(&self.payload),
-            self.certified.subscribe(),
-            self.status.subscribe(),
-            self.submissions.clone(),
-        );
-        EngineHandle {
-            rebuild: self.rebuild.clone(),
-            snapshots_too_new: Arc::clone(&self.snapshots_too_new),
-            signatures: self.signatures.clone(),
-            heartbeats: self.heartbeats.clone(),
-            ..handle
         }
     }
 
@@ -200,26 +192,21 @@ impl Shared {
         let Some(committee) = self.committees.of(heartbeat.statement.epoch) else { return };
         let Ok(author) = committee.set.get(heartbeat.author) else { return };
         if is_from_author {
-            self.heartbeats.insert_direct(author, heartbeat);
+            self.handle.heartbeats.insert_direct(author, heartbeat);
         } else {
-            self.heartbeats.insert_relayed(author, heartbeat, clock::now());
+            self.handle.heartbeats.insert_relayed(author, heartbeat, clock::now());
         }
     }
 
     /// Notifies the threads that do not poll the condition of the disk.
     pub(crate) fn on_disk_changed(&self, space: DiskSpace) {
-        self.mempool.send(BatchInput::Disk(space).into());
+        self.mempool.send(BatchInput::Disk(space));
         self.apply.send(ApplyMsg::PayloadStored);
     }
 
     /// Offers the workers a task that a peer caused.
     pub(crate) fn offer_task(&self, from: Peer, task: WorkerTask) {
         self.workers.offer(self.committees.key_of(from), task.bytes(), task);
-    }
-
-    /// Asks the node to fetch a snapshot. The engine goes on meanwhile.
-    pub(crate) fn request_rebuild(&self, reason: Rebuild) {
-        reason.raise(&self.rebuild);
     }
 
     /// Halts the engine and publishes the reason. The node sends no further messages, but keeps its links. Use [`Self::or_halt`]
@@ -255,8 +242,9 @@ impl Shared {
             Ok(value) => return Some(value),
             Err(error) => error,
         };
+
         match Rebuild::after(&error) {
-            Some(reason) => self.request_rebuild(reason),
+            Some(reason) => self.handle.request_rebuild(reason),
             None if error.is_fatal() => end_process(&error),
             None => {}
         }

@@ -31,13 +31,16 @@ pub(crate) fn run(shared: &Shared) {
             Taken::TimedOut => None,
             Taken::Closed => return,
         };
+
         for statement in first.into_iter().chain(std::iter::from_fn(|| shared.signing.try_take())) {
             waiting.retain(|older| !replaces(&statement, older));
             waiting.push_back(statement);
         }
+
         // The core drops the same attestations, and its collection window bounds the others.
         let certified = shared.certified_height();
         waiting.retain(|statement| !matches!(statement, ToSign::Attestation(old) if old.height < certified));
+
         let Some(statement) = waiting.front() else { continue };
         match sign(shared, statement.clone()) {
             Ok(signed) => {
@@ -46,7 +49,7 @@ pub(crate) fn run(shared: &Shared) {
                     tracing::info!(event = "signer_recovered");
                 }
                 if let Some(signed) = signed {
-                    shared.consensus.send(Input::Signed(Box::new(signed)).into());
+                    shared.consensus.send(Input::Signed(Box::new(signed)));
                 }
             }
             Err(error) if !has_failed => {
@@ -70,14 +73,14 @@ fn replaces(newer: &ToSign, older: &ToSign) -> bool {
 /// Signs a statement. The result is `None` if the node is no validator of the statement's epoch.
 pub(crate) fn sign(shared: &Shared, statement: ToSign) -> Result<Option<SignedStatement>, SignError> {
     Ok(match statement {
-        ToSign::Proposal(one) => signed(shared, one)?.map(SignedStatement::Proposal),
-        ToSign::Vote(one) => signed(shared, one)?.map(SignedStatement::Vote),
-        ToSign::Timeout(one) => signed(shared, one)?.map(SignedStatement::Timeout),
-        ToSign::Attestation(one) => signed(shared, one)?.map(SignedStatement::Attestation),
-        ToSign::Heartbeat(one) => signed(shared, one)?
+        ToSign::Proposal(unsigned) => signed(shared, unsigned)?.map(SignedStatement::Proposal),
+        ToSign::Vote(unsigned) => signed(shared, unsigned)?.map(SignedStatement::Vote),
+        ToSign::Timeout(unsigned) => signed(shared, unsigned)?.map(SignedStatement::Timeout),
+        ToSign::Attestation(unsigned) => signed(shared, unsigned)?.map(SignedStatement::Attestation),
+        ToSign::Heartbeat(unsigned) => signed(shared, unsigned)?
             .inspect(|own| shared.keep_heartbeat(own, true))
             .map(SignedStatement::Heartbeat),
-        ToSign::RecoveryReport(one) => signed(shared, one)?.map(SignedStatement::RecoveryReport),
+        ToSign::RecoveryReport(unsigned) => signed(shared, unsigned)?.map(SignedStatement::RecoveryReport),
     })
 }
 

@@ -61,6 +61,7 @@ pub(crate) fn check(
         (None, Some(bundle)) => bundle_outcome(state, bundle, now_ms, fresh)?,
         (None, None) => (outcome(state, item)?, None),
     };
+
     let Some(code) = code else { return Ok(Spent::No) };
     for (id, index) in item.ids().iter().zip(0..=u8::MAX) {
         if !state.has_final_outcome(id)? {
@@ -110,6 +111,7 @@ fn outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>, Stat
             let tenant = operator.map(|kid| tenant_of(state, &kid)).transpose()?.flatten();
             // The answer must not tell an operator what the operators of another tenant have redriven.
             let is_foreign = tenant.as_ref() != Some(&event.tenant);
+
             let producer = ProducerId { tenant: &event.tenant, kid: origin.producer() };
             let key = keys::redriven(producer, event.stream, event.seq);
             let tried = if is_foreign { None } else { read::<Redriven>(state, &key)? };
@@ -184,6 +186,7 @@ fn repeated_outcome(
     if is_foreign {
         return Ok(Some(Code::AuthzDenyTenant));
     }
+
     let height = match &signed.redrive().proof {
         Some(Proof::Rejection(proof)) => Height::new(proof.history_size),
         Some(Proof::Gap(proof)) => Height::new(proof.height.saturating_add(1)),

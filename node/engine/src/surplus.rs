@@ -39,6 +39,7 @@ impl Surplus {
         let Some(sender) = sender.filter(|key| set.iter().any(|member| member.libp2p == *key)) else {
             return vec![raw];
         };
+
         let is_author = |author| set.get(author).is_ok_and(|member| member.libp2p == sender);
         let claim = match raw.kind {
             Kind::Vote => {
@@ -66,10 +67,12 @@ impl Surplus {
             }
             return [Kind::Vote, Kind::Attestation].into_iter().filter_map(postponed).chain([raw]).collect();
         };
+
         let (newest, postponed) = self.0.entry((sender, raw.kind)).or_default();
         if view <= *newest {
             return postponed.take().into_iter().chain([raw]).collect();
         }
+
         *newest = view;
         if is_surplus {
             *postponed = Some(raw);

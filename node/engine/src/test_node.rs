@@ -94,7 +94,7 @@ impl TestNode {
             committees,
             state: state.reader().clone(),
             payload: Arc::new(payload),
-            metrics: Metrics::new(&prometheus::Registry::new()).unwrap(),
+            metrics: Metrics::new(&prometheus::Registry::new()),
             certified: None,
             genesis,
         });
@@ -219,7 +219,7 @@ fn stores(home: &Path, genesis: &TrustedGenesis) -> (PayloadStore, StateStore) {
     let state = home.join("state");
     let first = GenesisState::new(genesis).unwrap();
     let block = genesis.genesis().first_header().id();
-    let first = InitialState { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };
+    let first = InitialState { writes: &first.writes, tree: &first.tree, block };
     PayloadStore::create(&payload, &owner, &memory).unwrap();
     StateStore::create(&state, &owner, &memory, &first).unwrap();
     let payload = PayloadStore::open(&payload, &owner, &memory).unwrap();

@@ -16,8 +16,9 @@ use cybermesh_consensus::codec::{self, Committees as _, Inbound, decode_and_veri
 use cybermesh_consensus::{Input, Message};
 use cybermesh_keys::Fast;
 use cybermesh_mempool::{CheckError, Input as BatchInput};
+use cybermesh_metrics::clamped;
 use cybermesh_proto::consensus::{Batch, BatchHeader};
-use cybermesh_proto::network::{MessageAcceptance, NetworkEvent, RawMessage};
+use cybermesh_proto::network::{MessageAcceptance, MessageId, NetworkEvent, RawMessage};
 use cybermesh_proto::peer::{Kind, Transport};
 use cybermesh_proto::wire::{Verified, decode_canonical};
 use cybermesh_proto::{BatchId, Code, Refusal};
@@ -45,7 +46,7 @@ impl InboundSink {
             NetworkEvent::Connected(peer, key) => {
                 shared.committees.on_connected(peer, key);
                 if let Some(index) = shared.committees.index_of(peer, shared.committees.newest()) {
-                    shared.consensus.send(Input::Reconnected(index).into());
+                    shared.consensus.send(Input::Reconnected(index));
                 }
             }
             NetworkEvent::Disconnected(peer) => shared.committees.on_disconnected(peer),
@@ -58,11 +59,9 @@ impl InboundSink {
         // A node that is too old only answers requests. A heartbeat of an older epoch asks for the epoch change.
         let requests = [Kind::SyncRequest, Kind::SnapshotRequest, Kind::Heartbeat];
         if !requests.contains(&raw.kind) && shared.needed_protocol.get().is_some() {
-            if let Some(id) = raw.gossip_id {
-                shared.network.report_validation(id, MessageAcceptance::Ignore);
-            }
-            return;
+            return report(shared, raw.gossip_id, MessageAcceptance::Ignore);
         }
+
         if raw.kind.transport() == Transport::Payload {
             return shared.offer_task(raw.from, WorkerTask::Verify(raw));
         }
@@ -72,15 +71,19 @@ impl InboundSink {
             shared.snapshots.offer(from, Kind::SnapshotResponse.bytes_max(), raw);
             return;
         }
+
         let gossip_id = raw.gossip_id;
-        if !shared.consensus.offer(
-            (from, gossip_id.is_some()),
-            raw.bytes.len(),
-            ConsensusMsg::Unverified(raw),
-        ) && let Some(id) = gossip_id
-        {
-            shared.network.report_validation(id, MessageAcceptance::Ignore);
+        let queue = (from, gossip_id.is_some());
+        if !shared.consensus.offer(queue, raw.bytes.len(), ConsensusMsg::Unverified(raw)) {
+            report(shared, gossip_id, MessageAcceptance::Ignore);
         }
+    }
+}
+
+/// Tells the network the result of a message, if that was gossiped.
+fn report(shared: &Shared, gossip_id: Option<MessageId>, acceptance: MessageAcceptance) {
+    if let Some(id) = gossip_id {
+        shared.network.report_validation(id, acceptance);
     }
 }
 
@@ -89,25 +92,20 @@ impl InboundSink {
 pub(crate) fn verify_small(
     shared: &Shared,
     raw: &RawMessage,
-    forwards: impl FnOnce(&Message) -> bool,
+    mut forwards: impl FnMut(&Message) -> bool,
 ) -> Option<Input> {
     let input = decode_small(shared, raw);
     let acceptance = match &input {
         Err(refusal) => reject(shared, raw, refusal),
         Ok(Some(Input::Message { message, .. } | Input::Relayed { message, .. }))
-            if raw.gossip_id.is_some() =>
+            if raw.gossip_id.is_some() && forwards(message) =>
         {
-            if forwards(message) {
-                MessageAcceptance::Accept
-            } else {
-                MessageAcceptance::Ignore
-            }
+            MessageAcceptance::Accept
         }
         Ok(_) => MessageAcceptance::Ignore,
     };
-    if let Some(gossip_id) = raw.gossip_id {
-        shared.network.report_validation(gossip_id, acceptance);
-    }
+
+    report(shared, raw.gossip_id, acceptance);
     input.ok()?
 }
 
@@ -117,11 +115,12 @@ fn decode_small(shared: &Shared, raw: &RawMessage) -> Result<Option<Input>, Refu
     let sender = |epoch| shared.committees.index_of(from, epoch);
     let current_sender = || sender(shared.committees.newest());
     let input = |message| codec::input(from, message, sender);
+
     Ok(match decode_and_verify(raw.kind, &raw.bytes, &shared.committees, &*shared.signatures) {
-        Inbound::Message(Message::Heartbeat(one)) => {
-            let sender = sender(one.get().statement.epoch);
-            shared.keep_heartbeat(one.get(), sender == Some(one.get().author));
-            Some(input(Message::Heartbeat(one)))
+        Inbound::Message(Message::Heartbeat(heartbeat)) => {
+            let sender = sender(heartbeat.get().statement.epoch);
+            shared.keep_heartbeat(heartbeat.get(), sender == Some(heartbeat.get().author));
+            Some(input(Message::Heartbeat(heartbeat)))
         }
         Inbound::Message(message) => Some(input(message)),
         Inbound::Relayed(message) => Some(Input::Relayed { from, message }),
@@ -149,6 +148,7 @@ fn decode_small(shared: &Shared, raw: &RawMessage) -> Result<Option<Input>, Refu
 /// Counts and logs an invalid message, and has its sender penalized.
 fn reject(shared: &Shared, raw: &RawMessage, refusal: &Refusal) -> MessageAcceptance {
     shared.metrics.refused.with_label_values(&[raw.kind.name(), refusal.code.name()]).inc();
+
     // The engine does not know the peer's versions, so it cannot tell a newer format from a false claim of one.
     let may_be_newer = matches!(refusal.code, Code::ProtocolTooNew | Code::WireVersion);
     if may_be_newer || shared.needed_protocol.get().is_some() {
@@ -156,6 +156,7 @@ fn reject(shared: &Shared, raw: &RawMessage, refusal: &Refusal) -> MessageAccept
         tracing::warn!(event = "refused", from = raw.from.0, kind = raw.kind.name(), refusal = %refusal);
         return MessageAcceptance::Ignore;
     }
+
     tracing::warn!(event = "refused", from = raw.from.0, kind = raw.kind.name(), refusal = %refusal);
     // For gossip, the network penalizes the peer when it gets the `Reject`.
     if raw.gossip_id.is_none() {
@@ -183,7 +184,7 @@ pub(crate) fn run_snapshots(shared: &Shared) {
     let mut pins = Pins::default();
     loop {
         pins.expire(shared.state.oldest(), Instant::now());
-        shared.metrics.pins.set(i64::try_from(pins.heights().len()).unwrap_or(i64::MAX));
+        shared.metrics.pins.set(clamped(pins.heights().len()));
         match shared.snapshots.take(Some(Instant::now() + EXPIRE_PINS_EVERY)) {
             Taken::Item(raw) => match decode_canonical(&raw.bytes) {
                 Ok(request) => serve::snapshot_piece(shared, &mut pins, raw.from, request),
@@ -215,13 +216,15 @@ fn check_batch(shared: &Shared, batch: Arc<Verified<Batch>>) {
     let begin = Instant::now();
     let checked = registry.checker().check_batch(Verified::clone(&batch));
     shared.metrics.check.observe(begin.elapsed().as_secs_f64());
+
     match checked {
-        Ok(checked) => shared.mempool.send(BatchInput::CheckPassed(Arc::new(checked)).into()),
-        Err(CheckError::Wait(_)) => shared.mempool.send(BatchInput::CheckDeferred(batch).into()),
+        Ok(checked) => shared.mempool.send(BatchInput::CheckPassed(Arc::new(checked))),
+        Err(CheckError::Wait(_)) => shared.mempool.send(BatchInput::CheckDeferred(batch)),
         Err(CheckError::Refused(refusal)) => {
             let BatchHeader { author, epoch, .. } = batch.get().header;
             shared.metrics.refused.with_label_values(&["batch", refusal.code.name()]).inc();
             tracing::warn!(event = "batch_refused", author = %author, refusal = %refusal);
+
             // The penalty goes to the author, because the delivering peer may not have checked the items. Age
             // and epoch errors depend on the progress of this node, so they carry no penalty.
             let depends_on_progress =
@@ -232,7 +235,7 @@ fn check_batch(shared: &Shared, batch: Arc<Verified<Batch>>) {
             {
                 shared.network.penalize(author);
             }
-            shared.mempool.send(BatchInput::CheckFailed(id).into());
+            shared.mempool.send(BatchInput::CheckFailed(id));
         }
         Err(CheckError::Unreadable(reason)) => shared.halt(reason.0),
     }
@@ -242,7 +245,7 @@ fn reload(shared: &Shared, id: BatchId) {
     let stored = shared.or_halt(shared.payload.batch(&id)).flatten();
     match stored.map(|bytes| decode_and_verify(Kind::Batch, &bytes, &shared.committees, &Fast)) {
         Some(Inbound::Batch(batch)) => check_batch(shared, batch),
-        _ => shared.mempool.send(BatchInput::CheckFailed(id).into()),
+        _ => shared.mempool.send(BatchInput::CheckFailed(id)),
     }
 }
 
@@ -253,7 +256,7 @@ mod tests {
     use cybermesh_keys::sign_statement;
     use cybermesh_proto::consensus::{Committee, Decision, HeartbeatStatement, VoteStatement};
     use cybermesh_proto::keys::Algorithm;
-    use cybermesh_proto::network::{MessageId, Peer};
+    use cybermesh_proto::network::Peer;
     use cybermesh_proto::wire::encode_canonical;
     use cybermesh_proto::{BlockId, DecisionHash, Epoch, Height, TimeUs, ValidatorIndex, View};
 
@@ -325,7 +328,7 @@ mod tests {
         let kept_after = |from, time_us| {
             let raw = RawMessage { from: Peer(from), ..heartbeat(&node, time_us) };
             verify_small(&node.shared, &raw, |_| true);
-            node.shared.heartbeats.of(author).unwrap().statement.time_us.get()
+            node.shared.handle.heartbeats.of(author).unwrap().statement.time_us.get()
         };
         let next_day = crate::clock::now().get() + 86_400_000_000;
         assert_eq!(kept_after(2, 9), 9);
@@ -333,8 +336,8 @@ mod tests {
         assert_eq!(kept_after(1, next_day), next_day);
         assert_eq!(kept_after(1, 20), 20, "the author's clock was corrected");
         assert_eq!(kept_after(2, next_day), 20, "replayed from before the correction");
-        node.shared.heartbeats.retain(&cybermesh_fixtures::cluster::set_of(&node.members[2..]));
-        assert!(node.shared.heartbeats.of(author).is_none(), "the validator has left");
+        node.shared.handle.heartbeats.retain(&cybermesh_fixtures::cluster::set_of(&node.members[2..]));
+        assert!(node.shared.handle.heartbeats.of(author).is_none(), "the validator has left");
     }
 
     #[test]

@@ -290,7 +290,7 @@ fn node_that_a_quorum_contradicts_halts_with_the_remedy_and_still_reports_its_li
         let other = AttestationStatement::of(&Decision { time_us: newest.time_us.next(), ..newest });
         (1..4).for_each(|author| cluster.attest(author, other.clone()));
         cluster.poll_until(|| node.status.borrow().refusal().is_some()).await;
-        assert!(node.status.borrow().refusal().unwrap().note.contains("`cybermesh rollback`"));
+        assert!(node.status.borrow().refusal().unwrap().note.contains("`cybermesh node rollback`"));
 
         assert_eq!(node.status.borrow().linked.len(), 3);
         cluster.link(0, 3, false);

@@ -46,6 +46,7 @@ impl Download {
             self.asked.push((wanted, now + TAKE_OVER));
             return Some(request);
         }
+
         let (wanted, free_at) = self.asked.iter_mut().min_by_key(|(_, free_at)| *free_at)?;
         if now < *free_at {
             return None;
@@ -74,6 +75,7 @@ impl Download {
         };
         let part = self.asked[index].0.check(part)?;
         self.asked.swap_remove(index);
+
         for next in part.next() {
             if next.request().is_for_rows() {
                 self.waiting.push_back(next.clone());
@@ -81,6 +83,7 @@ impl Download {
                 self.waiting.push_front(next.clone());
             }
         }
+
         self.rows_fetched += part.rows().len() as u64;
         for (_, entry) in part.entries() {
             self.rows_known = self.rows_known.saturating_add(entry.rows);

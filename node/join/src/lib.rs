@@ -30,8 +30,8 @@
 //! }
 //! ```
 
+mod donor;
 mod download;
 mod machine;
-mod source;
 
 pub use machine::{Config, Effect, Input, Join, PEERS_MAX, TICK};

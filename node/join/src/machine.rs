@@ -13,8 +13,8 @@ use cybermesh_proto::wire::{Fixed, decode_canonical};
 use cybermesh_proto::{Code, Height, Refusal};
 use cybermesh_verify::{HeadVerifier, VerifiedHead, VerifiedPart};
 
+use crate::donor::Donor;
 use crate::download::Download;
-use crate::source::Source;
 
 /// The interval of [`Input::Tick`].
 pub const TICK: Duration = Duration::from_millis(250);
@@ -91,7 +91,7 @@ pub struct Join {
     /// The discarded head with the most epoch changes. A peer therefore cannot take back a proven epoch.
     discarded: HeadVerifier,
     /// The peers by network key, so that a new link does not lift a bar.
-    sources: BTreeMap<Fixed<32>, Source>,
+    donors: BTreeMap<Fixed<32>, Donor>,
     phase: Phase,
     /// The number of attempts that ended because the peers no longer served their height.
     pruned: u64,
@@ -107,7 +107,7 @@ impl Join {
             own_ends: known.into_iter().map(|epoch_change| epoch_change.decision).collect(),
             blank: HeadVerifier::new(genesis),
             discarded: HeadVerifier::new(genesis),
-            sources: BTreeMap::new(),
+            donors: BTreeMap::new(),
             phase: Phase::Heads { deadline: None },
             pruned: 0,
             now: 0,
@@ -119,16 +119,18 @@ impl Join {
         if matches!(self.phase, Phase::Ended) {
             return Vec::new();
         }
+
         let mut result = None;
         match input {
             Input::Connected(link, key) => self.on_connected(link, key),
             Input::Disconnected(link) => {
-                let closed = self.sources.values_mut().filter(|source| source.link == Some(link));
-                closed.for_each(|source| source.set_link(None));
+                let closed = self.donors.values_mut().filter(|donor| donor.link == Some(link));
+                closed.for_each(|donor| donor.set_link(None));
             }
             Input::Response(link, bytes) => result = self.on_response(link, &bytes, signatures),
             Input::Tick => self.now += 1,
         }
+
         let transition = self.advance();
         // Requests come first, so the peers work while the driver writes.
         self.requests().into_iter().chain(result).chain(transition).collect()
@@ -148,71 +150,74 @@ impl Join {
     }
 
     fn on_connected(&mut self, link: Peer, key: Fixed<32>) {
-        if self.sources.len() < PEERS_MAX || self.sources.contains_key(&key) {
-            self.sources.entry(key).or_insert_with(|| Source::new(self.blank.clone())).set_link(Some(link));
+        if self.donors.len() < PEERS_MAX || self.donors.contains_key(&key) {
+            self.donors.entry(key).or_insert_with(|| Donor::new(self.blank.clone())).set_link(Some(link));
         }
     }
 
     fn on_response(&mut self, link: Peer, bytes: &[u8], signatures: &dyn SignatureCheck) -> Option<Effect> {
-        let key = *self.sources.iter().find(|(_, one)| one.link == Some(link) && one.open.is_some())?.0;
-        let mut source = self.sources.remove(&key)?;
-        let effect = self.accept(key, &mut source, bytes, signatures).unwrap_or_else(|refusal| {
-            source.barred = true;
-            source.cancel();
-            self.discard_head(&mut source);
+        let key = *self.donors.iter().find(|(_, donor)| donor.link == Some(link) && donor.open.is_some())?.0;
+        let mut donor = self.donors.remove(&key)?;
+        let effect = self.accept(key, &mut donor, bytes, signatures).unwrap_or_else(|refusal| {
+            donor.barred = true;
+            donor.cancel();
+            self.discard_head(&mut donor);
             Some(Effect::Penalize(link, refusal))
         });
-        self.sources.insert(key, source);
+        self.donors.insert(key, donor);
         effect
     }
 
-    /// Verifies a response. An error means that the source is faulty.
+    /// Verifies a response. An error means that the donor is faulty.
     fn accept(
         &mut self,
         key: Fixed<32>,
-        source: &mut Source,
+        donor: &mut Donor,
         bytes: &[u8],
         signatures: &dyn SignatureCheck,
     ) -> Result<Option<Effect>, Refusal> {
         let SnapshotResponse { request, piece } = decode_canonical(bytes)?;
-        if !source.answered(&request, self.now) {
+        if !donor.answered(&request, self.now) {
             return Ok(None);
         }
+
         match (request, piece, &mut self.phase) {
             (SnapshotRequest::Part(request), Some(SnapshotPiece::Part(part)), Phase::Parts(download)) => {
                 return Ok(download.accept(key, &request, part)?.map(|part| Effect::Rows(Box::new(part))));
             }
-            (_, Some(piece), _) => return self.accept_head_piece(source, piece, signatures),
+            (_, Some(piece), _) => return self.accept_head_piece(donor, piece, signatures),
             (SnapshotRequest::Part(request), None, Phase::Parts(download)) => {
                 download.refuse(&request, self.now);
                 // A higher head came too late for the choice, and its sender has pruned the chosen height. The
                 // peers keep their heads, so each peer can cause only one new choice.
                 let chosen = download.head.decision().height;
-                if source.failures == 0 && source.head.certified().is_some_and(|late| late.height > chosen) {
-                    self.sources.values_mut().filter(|other| other.has_head()).for_each(Source::cancel);
+                if donor.failures == 0 && donor.head.certified().is_some_and(|late| late.height > chosen) {
+                    self.donors.values_mut().filter(|other| other.has_head()).for_each(Donor::cancel);
                     self.phase = Phase::Heads { deadline: Some(self.now) };
                 }
             }
-            (_, None, _) => self.discard_head(source),
+            (_, None, _) => self.discard_head(donor),
         }
-        source.rest(self.now);
+        donor.rest(self.now);
         Ok(None)
     }
 
     fn accept_head_piece(
         &mut self,
-        source: &mut Source,
+        donor: &mut Donor,
         piece: SnapshotPiece,
         signatures: &dyn SignatureCheck,
     ) -> Result<Option<Effect>, Refusal> {
-        source.head.accept(piece, signatures)?;
-        let newest_end = source.head.epoch_changes().last().map(|epoch_change| &epoch_change.decision);
-        if newest_end.into_iter().chain(source.head.certified()).any(|one| self.contradicts_own_past(one)) {
-            source.head = self.blank.clone();
+        donor.head.accept(piece, signatures)?;
+        let newest_end = donor.head.epoch_changes().last().map(|epoch_change| &epoch_change.decision);
+        let mut claimed = newest_end.into_iter().chain(donor.head.certified());
+        if claimed.any(|decision| self.contradicts_own_past(decision)) {
+            donor.head = self.blank.clone();
             let note = "the head contradicts an epoch change in this node's store";
             return Err(Refusal::new(Code::ReceiptEpochChangeFork, note));
         }
-        let compared = self.heads().try_for_each(|other| source.head.check_same_past(other));
+
+        let compared = self.heads().try_for_each(|other| donor.head.check_same_past(other));
         if compared.is_err() {
             self.phase = Phase::Ended;
         }
@@ -225,7 +230,7 @@ impl Join {
     }
 
     fn heads(&self) -> impl Iterator<Item = &HeadVerifier> {
-        self.sources.values().map(|source| &source.head).chain([&self.discarded])
+        self.donors.values().map(|donor| &donor.head).chain([&self.discarded])
     }
 
     /// Returns the number of epochs that are known to have ended.
@@ -233,8 +238,8 @@ impl Join {
         self.heads().map(|head| head.epoch_changes().len()).fold(self.own_ends.len(), usize::max)
     }
 
-    fn discard_head(&mut self, source: &mut Source) {
-        let head = std::mem::replace(&mut source.head, self.blank.clone());
+    fn discard_head(&mut self, donor: &mut Donor) {
+        let head = std::mem::replace(&mut donor.head, self.blank.clone());
         if head.epoch_changes().len() > self.discarded.epoch_changes().len() {
             self.discarded = head;
         }
@@ -254,9 +259,8 @@ impl Join {
                 self.pruned += u64::from(is_pruned);
                 if is_pruned {
                     let chosen = Some(download.head.decision());
-                    for source in self.sources.values_mut().filter(|source| source.head.certified() == chosen)
-                    {
-                        source.failures += 1;
+                    for donor in self.donors.values_mut().filter(|donor| donor.head.certified() == chosen) {
+                        donor.failures += 1;
                     }
                 }
                 if is_retired || is_pruned {
@@ -270,26 +274,29 @@ impl Join {
 
     /// Chooses a head once all peers have answered or the deadline has passed.
     fn choose(&mut self, deadline: Option<u64>) -> Option<Effect> {
-        let complete: Vec<_> = self.sources.values().filter(|source| source.has_head()).collect();
-        let peers = self.config.peers.max(self.sources.len());
+        let complete: Vec<_> = self.donors.values().filter(|donor| donor.has_head()).collect();
+        let peers = self.config.peers.max(self.donors.len());
         // Liars can offer the heads of an earlier and smaller set, so f is at least a third of the peers.
-        let liars = complete.iter().map(|source| source.head.committee().set.f()).max()?.max(peers / 3);
+        let liars = complete.iter().map(|donor| donor.head.committee().set.f()).max()?.max(peers / 3);
         let wait = if complete.len() > liars { GRACE } else { PATIENCE };
+
         // Each epoch change costs a round trip, so a long past gives the other peers more time.
         let ended = self.ended_epochs();
         let deadline = deadline.unwrap_or(u64::MAX).min(self.now + wait + ended as u64);
         self.phase = Phase::Heads { deadline: Some(deadline) };
+
         let is_due = self.now >= deadline;
         if !is_due && complete.len() < peers {
             return None;
         }
-        let current = complete.into_iter().filter(|source| source.head.epoch_changes().len() == ended);
+
+        let current = complete.into_iter().filter(|donor| donor.head.epoch_changes().len() == ended);
         // A peer that offers the highest head and withholds its parts must not win every choice.
-        let best = current.max_by_key(|source| {
-            let height = source.head.certified().map(|decision| decision.height);
-            (height > Some(self.config.above), Reverse(source.failures), height)
+        let best = current.max_by_key(|donor| {
+            let height = donor.head.certified().map(|decision| decision.height);
+            (height > Some(self.config.above), Reverse(donor.failures), height)
         });
-        match best.and_then(|source| source.head.clone().finish()) {
+        match best.and_then(|donor| donor.head.clone().finish()) {
             Some(head) if head.decision().height <= self.config.above => {
                 self.phase = Phase::Ended;
                 Some(Effect::Unneeded)
@@ -309,12 +316,12 @@ impl Join {
 
     /// Asks for new heads. A peer that is still sending its head goes on.
     fn begin_again(&mut self) {
-        let mut sources = std::mem::take(&mut self.sources);
-        for source in sources.values_mut().filter(|source| source.has_head()) {
-            source.cancel();
-            self.discard_head(source);
+        let mut donors = std::mem::take(&mut self.donors);
+        for donor in donors.values_mut().filter(|donor| donor.has_head()) {
+            donor.cancel();
+            self.discard_head(donor);
         }
-        self.sources = sources;
+        self.donors = donors;
         self.phase = Phase::Heads { deadline: None };
     }
 
@@ -324,12 +331,13 @@ impl Join {
             Phase::Parts(download) => Some(download),
             Phase::Ended => return Vec::new(),
         };
+
         let now = self.now;
         // The peer that has waited longest chooses first, so refusing peers cannot keep a range to themselves.
-        let mut sources: Vec<_> = self.sources.values_mut().collect();
-        sources.sort_by_key(|source| source.send_at);
+        let mut donors: Vec<_> = self.donors.values_mut().collect();
+        donors.sort_by_key(|donor| donor.send_at);
         let mut part = || download.as_mut()?.assign(now).map(SnapshotRequest::Part);
-        let requests = sources.into_iter().filter_map(|source| source.poll(now, &mut part));
+        let requests = donors.into_iter().filter_map(|donor| donor.poll(now, &mut part));
         requests.map(|(link, request)| Effect::Send(link, request)).collect()
     }
 }

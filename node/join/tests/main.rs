@@ -13,6 +13,7 @@ use cybermesh_executor::tree::TreeView as _;
 use cybermesh_executor::tree::memory::MemoryStore;
 use cybermesh_fixtures::chain::Chain;
 use cybermesh_fixtures::cluster::{genesis, members};
+use cybermesh_fixtures::merkle::tile_of;
 use cybermesh_join::{Config, Effect, Input, Join};
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_proto::consensus::EpochChange;
@@ -72,7 +73,7 @@ impl Past {
                     [id.0].into_iter().chain(chain.blocks.iter().map(|block| block.decision.hash().0));
                 let leaves: Vec<_> = hashes.map(|hash| leaf_hash(hash.as_bytes())).collect();
                 let Ok(head) = SnapshotHead::new(newest.decision, newest.certificate, |_, span| {
-                    Ok::<_, Infallible>(span.of_leaves(&leaves))
+                    Ok::<_, Infallible>(tile_of(span, &leaves))
                 });
                 SnapshotPiece::Head(Box::new(head))
             }

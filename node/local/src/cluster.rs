@@ -9,23 +9,25 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 
 use cybermesh_api::pb;
 use cybermesh_bridge::{inbound_topics, outbound_topics};
-use cybermesh_client::{Channels, Client, Endpoint, Endpoints, OwnProducer};
-use cybermesh_kafka::EmbeddedBroker;
-use cybermesh_proto::event::Demand;
+use cybermesh_client::{Channels, Client, Endpoint, Endpoints};
+use cybermesh_kafka::{EmbeddedBroker, KafkaError};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::{ChainId, Code};
-use cybermesh_server::home::{Cluster, ClusterPlan, CreatedNode, NodePlan, ProducerPlan, make_cluster};
+use cybermesh_server::home::{ClusterPlan, NodePlan, make_cluster};
 use cybermesh_service::Failure;
 use cybermesh_service::tls::TlsSettings;
 
 use crate::bridge::LocalBridge;
+use crate::client_folder::endpoints;
 
+/// The tenant of `dev` and of compose.
+pub(crate) const TENANT: &str = "acme";
 /// The enrolled agent's home in the folder of `cybermesh dev`.
 pub const AGENT_HOME: &str = "agent";
 /// The ticket's file in the folder of `cybermesh dev`.
 pub const AGENT_TICKET: &str = "agent.ticket";
 /// The first producer of `dev` and of compose, whose critical anomalies the ready policy blocks.
-pub const DETECTOR: &str = "detector";
+pub(crate) const DETECTOR: &str = "detector";
 /// The producer with whose key the gateway signs by default.
 pub const SENSOR: &str = "sensor";
 /// That producer's key file in a cluster's folder.
@@ -34,8 +36,6 @@ pub const SENSOR_KEY: &str = "producers/sensor.key";
 pub const SERVICE_KEY: &str = "service.key";
 /// The file in a node's home that receives the node's output.
 const LOG_FILE: &str = "node.log";
-/// The nodes keep only 256 MiB free, because the disk of a laptop is often nearly full.
-const RESERVE_MIB: u64 = 256;
 /// Each node reserves 10 ports.
 const PORTS_PER_NODE: u16 = 10;
 /// A node uses four of its ports, and its bridge the fifth.
@@ -72,10 +72,8 @@ pub struct LocalCluster {
     pub producers: Vec<PathBuf>,
     /// The settings for connections to the nodes, with the client certificate if the nodes use TLS.
     pub channels: Channels,
-    /// The folder of the client certificate, relative to the cluster's folder.
-    tls: Option<PathBuf>,
-    /// The address of the embedded broker, if the cluster uses that broker.
-    embedded: Option<String>,
+    /// The endpoints of the plan, with the embedded broker if the cluster uses it.
+    planned: Endpoints,
     program: PathBuf,
 }
 
@@ -83,77 +81,52 @@ impl LocalCluster {
     /// Creates the homes of a cluster without starting the nodes. `program` is the path of the `cybermesh`
     /// binary.
     pub fn make(folder: &Path, program: &Path, plan: &ClusterPlan) -> Result<Self, Failure> {
-        Self::new(folder, program, make_cluster(folder, plan)?)
+        Self::open(folder, program, plan, make_cluster(folder, plan)?.genesis)
     }
 
-    fn new(folder: &Path, program: &Path, cluster: Cluster) -> Result<Self, Failure> {
-        let Cluster { genesis, nodes, administrators, producers, client } = cluster;
-        let certificate = client.as_ref().map(|client| TlsSettings::in_directory(&folder.join(client)));
+    /// Opens the cluster that was made from `plan`.
+    pub(crate) fn open(
+        folder: &Path,
+        program: &Path,
+        plan: &ClusterPlan,
+        genesis: TrustedGenesis,
+    ) -> Result<Self, Failure> {
+        let planned = endpoints(plan, &genesis, Vec::new());
+        let certificate = planned.tls.as_ref().map(|client| TlsSettings::in_directory(&folder.join(client)));
         let channels = Channels::new(certificate.as_ref())
             .map_err(|refusal| Failure::caused("the client certificate cannot be used", refusal))?;
-        let node = |created: CreatedNode| LocalNode {
-            plan: created.node,
-            home: created.home,
-            starts: 0,
-            child: None,
-        };
-        let bridges = nodes
-            .iter()
-            .enumerate()
-            .map(|(index, created)| LocalBridge::new(folder, index, &created.node))
-            .collect();
-        Ok(Self {
+
+        let mut cluster = Self {
             folder: folder.to_owned(),
             chain: genesis.chain(),
             genesis,
-            nodes: nodes.into_iter().map(node).collect(),
-            bridges,
-            administrators,
-            producers,
+            nodes: Vec::new(),
+            bridges: Vec::new(),
+            administrators: plan.administrator_files(folder),
+            producers: plan.producers.iter().map(|producer| folder.join(producer.file())).collect(),
             channels,
-            tls: client,
-            embedded: None,
+            planned,
             program: program.to_owned(),
-        })
-    }
-
-    /// Opens the cluster on loopback that was made from `plan`. If `broker` is given, the bridges use it.
-    pub fn open(
-        folder: &Path,
-        genesis: TrustedGenesis,
-        plan: ClusterPlan,
-        broker: Option<&EmbeddedBroker>,
-    ) -> Result<Self, Failure> {
-        let administrators = (1..=plan.administrators.count)
-            .map(|number| folder.join(format!("administrators/admin-{number}.key")))
-            .collect();
-        let producers =
-            plan.producers.iter().map(|key| folder.join(format!("producers/{}.key", key.name))).collect();
-        let nodes = plan.nodes.into_iter().map(|node| CreatedNode { home: folder.join(&node.name), node });
-        let made = Cluster { genesis, nodes: nodes.collect(), administrators, producers, client: None };
-
-        let mut cluster = Self::new(folder, &current_exe()?, made)?;
-        if let Some(broker) = broker {
-            let topics = [inbound_topics(&cluster.genesis), outbound_topics(&cluster.genesis)].concat();
-            broker.create(&topics).map_err(|error| {
-                Failure::setup(
-                    Code::ConfigHome,
-                    "cannot create topics on the embedded broker",
-                    error.to_string(),
-                )
-            })?;
-            cluster.embedded = Some(broker.address());
-            for bridge in &mut cluster.bridges {
-                bridge.arguments.push("--embedded".to_owned());
-            }
+        };
+        for node in &plan.nodes {
+            cluster.join(node.clone(), folder.join(&node.name));
         }
         Ok(cluster)
+    }
+
+    /// Creates the chain's topics on an embedded broker, and makes the bridges use that broker.
+    pub(crate) fn use_broker(&mut self, broker: &EmbeddedBroker) -> Result<(), KafkaError> {
+        self.planned.brokers = vec![broker.address()];
+        for bridge in &mut self.bridges {
+            bridge.arguments.push("--embedded".to_owned());
+        }
+        broker.create(&[inbound_topics(&self.genesis), outbound_topics(&self.genesis)].concat())
     }
 
     /// Returns the address of the embedded broker.
     #[must_use]
     pub fn broker(&self) -> Option<&str> {
-        self.embedded.as_deref()
+        self.planned.brokers.first().map(String::as_str)
     }
 
     /// Describes the first node that is not ready or has no certified block, for a sentence with "waiting for".
@@ -171,7 +144,7 @@ impl LocalCluster {
     }
 
     /// Describes a process that would make the start fail. The nodes of a killed parent need a moment to exit.
-    pub fn obstacle(&self) -> Option<String> {
+    pub(crate) fn obstacle(&self) -> Option<String> {
         for node in &self.nodes {
             if File::open(node.log_file()).is_ok_and(|log_file| log_file.try_lock().is_err()) {
                 return Some(format!("{} of the last run to exit", node.plan.name));
@@ -220,14 +193,6 @@ impl LocalCluster {
         child.wait().map(drop)
     }
 
-    /// Kills all nodes at once and waits for the processes to exit.
-    pub fn kill_all(&mut self) -> io::Result<()> {
-        for child in self.nodes.iter_mut().filter_map(|node| node.child.as_mut()) {
-            child.kill()?;
-        }
-        (0..self.nodes.len()).try_for_each(|index| self.kill(index))
-    }
-
     /// Adds an existing home of this chain to the cluster, and returns the node's index.
     pub fn join(&mut self, plan: NodePlan, home: PathBuf) -> usize {
         self.bridges.push(LocalBridge::new(&self.folder, self.nodes.len(), &plan));
@@ -250,10 +215,7 @@ impl LocalCluster {
     /// Returns the addresses of the nodes and the broker.
     #[must_use]
     pub fn endpoints(&self) -> Endpoints {
-        let nodes = self.nodes.iter().map(LocalNode::endpoint).collect();
-        let brokers = self.broker().map(str::to_owned).into_iter().collect();
-        let producer = first_producer(&self.genesis, &self.producers);
-        Endpoints { genesis: self.chain, nodes, brokers, tls: self.tls.clone(), producer }
+        Endpoints { nodes: self.nodes.iter().map(LocalNode::endpoint).collect(), ..self.planned.clone() }
     }
 
     /// Returns the settings with which a command reaches the nodes.
@@ -283,6 +245,11 @@ impl LocalNode {
     #[must_use]
     pub fn log_file(&self) -> PathBuf {
         self.home.join(LOG_FILE)
+    }
+
+    /// Returns the log, or an empty text if the file cannot be read.
+    pub(crate) fn log(&self) -> String {
+        std::fs::read_to_string(self.log_file()).unwrap_or_default()
     }
 
     fn endpoint(&self) -> Endpoint {
@@ -321,42 +288,16 @@ impl Drop for LocalCluster {
     }
 }
 
-/// Returns the producer of a new cluster's first key file.
-pub fn first_producer(genesis: &TrustedGenesis, files: &[PathBuf]) -> Option<OwnProducer> {
-    let name = files.first()?.file_stem()?;
-    let registered = genesis.genesis().registry.iter().find(|key| name == key.subject.as_str())?;
-    Some(OwnProducer {
-        tenant: registered.tenant.to_string(),
-        key: format!("producers/{}.key", registered.subject).into(),
-    })
-}
-
 /// Creates a temporary folder that other users cannot enter, whatever the umask is.
-pub fn private_tempdir() -> io::Result<tempfile::TempDir> {
+pub(crate) fn private_tempdir() -> io::Result<tempfile::TempDir> {
     tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir()
 }
 
 /// Returns the path of the running binary.
-pub fn current_exe() -> Result<PathBuf, Failure> {
+pub(crate) fn current_exe() -> Result<PathBuf, Failure> {
     std::env::current_exe().map_err(|error| {
         Failure::setup(Code::ConfigHome, "cannot find the path of the running binary", error.to_string())
     })
-}
-
-/// Returns the plan of `cybermesh dev`, with an operator, a sensor and four detectors of two tenants.
-/// `demand` sets the required signatures.
-pub fn dev_plan(nodes: u16, first_port: u16, demand: Demand) -> ClusterPlan {
-    let mut plan = ClusterPlan::local(nodes, first_port);
-    plan.settings.push(("storage.reserve_mib".to_owned(), RESERVE_MIB.to_string()));
-    let detector = |name: &str, tenant: &str| ProducerPlan { demand, ..ProducerPlan::detector(name, tenant) };
-    let producers = vec![
-        detector(DETECTOR, "acme").in_groups(&["anomalies"]),
-        detector("edge-1", "acme").in_groups(&["sshd"]),
-        detector("edge-2", "acme").in_groups(&["zeek"]),
-        detector("mail-1", "globex"),
-        detector(SENSOR, "acme").in_groups(&crate::presets::SENSOR_GROUPS),
-    ];
-    ClusterPlan { producers, operator_tenant: Some("acme".to_owned()), ..plan }
 }
 
 /// Returns the first port of a free loopback range for `nodes` nodes, at or above `preferred`. Another

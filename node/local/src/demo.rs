@@ -40,6 +40,7 @@ pub async fn demo(cluster: &mut LocalCluster) -> Result<(), Failure> {
     files::create(&cluster.folder.join(LOG), b"")?;
     let gateway = format!("gateway --suricata {LOG} --home-network 192.168.0.0/16");
     let _gateway = spawn(cluster, Command::new(&program), &gateway)?;
+
     let _agent = if let Some(host) = &host {
         println!(
             "  the server has a network namespace of its own, so the firewall of this machine stays as it is"
@@ -72,19 +73,21 @@ pub async fn demo(cluster: &mut LocalCluster) -> Result<(), Failure> {
     let leader = newest.map_or(0, |block| block.header.proposer.as_usize());
     let name = cluster.nodes.get(leader).map(|node| node.plan.name.clone()).unwrap_or_default();
     let mut survivor = client(cluster, usize::from(leader == 0)).await?;
+
     let killed = Instant::now();
     cluster.kill(leader).map_err(|error| Failure::file(&cluster.folder, &error))?;
     println!("  {name} is down, and Suricata logs an attack from {SECOND_ATTACKER}");
     attack(cluster, &mut survivor, SECOND_ATTACKER).await?;
     println!("  {} ms later the other validators have certified the rule", killed.elapsed().as_millis());
     show_block(cluster, host.as_mut(), SECOND_ATTACKER).await?;
+
     cluster.start(leader)?;
     until("the restarted node", async || Ok(cluster.unready().await.is_none().then_some(()))).await?;
     println!("  {name} has restarted and takes part again");
 
     println!("\n6 ▸ The receipt of the first alert is verified offline, against the genesis hash alone");
-    run(cluster, &format!("receipt save {event} --out event.cmr")).await?;
-    run(cluster, &format!("verify receipt event.cmr --genesis {} --producer {SENSOR_KEY}.pub", cluster.chain))
+    run(cluster, &format!("proof save {event} --out event.cmr")).await?;
+    run(cluster, &format!("proof verify event.cmr --genesis {} --producer {SENSOR_KEY}.pub", cluster.chain))
         .await
 }
 
@@ -103,6 +106,7 @@ async fn attack(cluster: &LocalCluster, client: &mut Client, attacker: Ipv4Addr)
     let log = cluster.folder.join(LOG);
     let subject = attacker.to_string();
     let mut last: Option<Instant> = None;
+
     until("a rule", async || {
         let rules =
             client.read(|state| state.rules(None, &|rule| rule.subject.value.as_str() == subject)).await?;
@@ -125,7 +129,7 @@ async fn show_block(
     host: Option<&mut Host>,
     attacker: Ipv4Addr,
 ) -> Result<(), Failure> {
-    output(cluster, &format!("rule coverage {attacker} --wait {}s", TIMEOUT.as_secs())).await?;
+    output(cluster, &format!("rule explain --coverage {attacker} --wait {}s", TIMEOUT.as_secs())).await?;
     let Some(host) = host else {
         let list = cluster.folder.join(LIST);
         println!("  $ cat {LIST}");
@@ -165,7 +169,7 @@ async fn until<T>(
 }
 
 /// Returns the failure of a step of the demo.
-pub fn failed(why: &str) -> Failure {
+pub(crate) fn failed(why: &str) -> Failure {
     Failure::unhealthy(
         format!("the demo has failed: {why}"),
         "run it with --dir, and read node.log in each home",
@@ -191,7 +195,7 @@ fn spawn(cluster: &LocalCluster, program: Command, line: &str) -> Result<Child, 
 }
 
 /// Runs a command, and returns its output.
-pub async fn output(cluster: &LocalCluster, line: &str) -> Result<String, Failure> {
+pub(crate) async fn output(cluster: &LocalCluster, line: &str) -> Result<String, Failure> {
     let done = in_cluster(cluster, Command::new(current_exe()?), line).output().await;
     let done = done.map_err(|error| failed(&format!("`{line}` cannot start: {error}")))?;
     let text = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
@@ -199,7 +203,7 @@ pub async fn output(cluster: &LocalCluster, line: &str) -> Result<String, Failur
 }
 
 /// Prints a command and its output.
-pub async fn run(cluster: &LocalCluster, line: &str) -> Result<(), Failure> {
+pub(crate) async fn run(cluster: &LocalCluster, line: &str) -> Result<(), Failure> {
     println!("  $ cybermesh {line}");
     print_indented(&output(cluster, line).await?);
     Ok(())

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use crate::cluster::private_tempdir;
 
 /// The address of the web server.
-pub const SERVER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 168, 0, 5)), 80);
+pub(crate) const SERVER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 168, 0, 5)), 80);
 /// A visitor waits 1 s. The kernel completes a local handshake at once, unless it drops the packets.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The path of most users lacks the folders of `ip` and `nft`.
@@ -27,14 +27,14 @@ const SETUP: &str = r#"ip link set lo up; ip route add local 0.0.0.0/0 dev lo; n
 nsenter --version >/dev/null; exec "$0" dev --demo-host "$1""#;
 
 /// The process in the namespace, which ends with this value.
-pub struct Host {
+pub(crate) struct Host {
     process: Child,
     _sockets: TempDir,
 }
 
 impl Host {
     /// Fails if this machine allows no namespaces, or lacks a program.
-    pub async fn start(program: &Path, nodes: &[SocketAddr]) -> io::Result<Self> {
+    pub(crate) async fn start(program: &Path, nodes: &[SocketAddr]) -> io::Result<Self> {
         let sockets = private_tempdir()?;
         for node in nodes.iter().copied() {
             let listener = UnixListener::bind(sockets.path().join(node.to_string()))?;
@@ -53,7 +53,7 @@ impl Host {
     }
 
     /// Returns a command that runs `program` on the host.
-    pub fn command(&self, program: &Path) -> Command {
+    pub(crate) fn command(&self, program: &Path) -> Command {
         let mut command = Command::new("nsenter");
         let target = self.process.id().unwrap_or_default().to_string();
         command.args(["--preserve-credentials", "-U", "-n", "-t", &target]).arg(program).env("PATH", PATH);
@@ -61,7 +61,7 @@ impl Host {
     }
 
     /// Returns whether `visitor` can connect to the web server.
-    pub async fn serves(&mut self, visitor: Ipv4Addr) -> io::Result<bool> {
+    pub(crate) async fn serves(&mut self, visitor: Ipv4Addr) -> io::Result<bool> {
         let Child { stdin: Some(questions), stdout: Some(answers), .. } = &mut self.process else {
             return Err(io::ErrorKind::BrokenPipe.into());
         };
@@ -70,7 +70,7 @@ impl Host {
     }
 }
 
-/// Runs inside the namespace, and answers [`Host::serves`] until standard input ends.
+/// Runs inside the namespace, and answers the demo's questions about visitors until standard input ends.
 pub async fn run(sockets: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(sockets)? {
         let entry = entry?;
@@ -81,6 +81,7 @@ pub async fn run(sockets: &Path) -> io::Result<()> {
             }
         });
     }
+
     let _server = TcpListener::bind(SERVER).await?;
     let mut visitor = [0; 4];
     // The relays run on the runtime's other threads while this one waits.

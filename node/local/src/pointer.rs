@@ -38,7 +38,12 @@ fn prepare() -> io::Result<PathBuf> {
 /// able to create it again.
 pub fn temporary_folder() -> io::Result<tempfile::TempDir> {
     let private = fs::Permissions::from_mode(0o700);
-    tempfile::Builder::new().prefix("dev-").permissions(private).tempdir_in(prepare()?.with_file_name(""))
+    let mut builder = tempfile::Builder::new();
+    builder.prefix("dev-").permissions(private);
+    // A user without a state folder leaves no pointer either, so no command finds the fallback by itself.
+    prepare()
+        .and_then(|pointer| builder.tempdir_in(pointer.with_file_name("")))
+        .or_else(|_| builder.tempdir())
 }
 
 /// Points to `cluster` for as long as the returned file is open.
@@ -75,6 +80,7 @@ fn read(pointer: &Path, own: u32, caller: Option<u32>) -> io::Result<Option<Path
         Err(TryLockError::WouldBlock) => {}
         Err(TryLockError::Error(error)) => return Err(error),
     }
+
     let check = |path: &Path, found: fs::Metadata, is_ancestor: bool| {
         let is_trusted = found.uid() == own || Some(found.uid()) == caller;
         if is_trusted && (found.mode() & OTHERS_WRITE == 0 || is_ancestor && found.mode() & STICKY != 0) {
@@ -88,6 +94,7 @@ fn read(pointer: &Path, own: u32, caller: Option<u32>) -> io::Result<Option<Path
         };
         Err(io::Error::other(format!("another user can change {path}; {remedy}")))
     };
+
     check(pointer, file.metadata()?, false)?;
     let cluster = PathBuf::from(io::read_to_string((&file).take(POINTER_BYTES_MAX))?);
     check(&cluster, fs::symlink_metadata(&cluster)?, false)?;
@@ -124,7 +131,7 @@ mod tests {
 
     #[test]
     fn root_follows_only_the_callers_own_pointer_to_a_safe_folder() {
-        let folder = crate::private_tempdir().unwrap();
+        let folder = crate::cluster::private_tempdir().unwrap();
         let above = folder.path().canonicalize().unwrap();
         let (pointer, link, cluster) = (above.join("dev"), above.join("link"), above.join("cluster"));
         DirBuilder::new().mode(0o700).create(&cluster).unwrap();

@@ -1,12 +1,18 @@
 //! The ready policies: one for each of the gateway's presets, one for anomalies, and one for the score.
 
+use cybermesh_model::policy::Policy;
+use cybermesh_service::Failure;
+
+/// The name that stands for all ready policies.
+pub const ALL: &str = "all";
+
 /// The name of each policy, which is also the group of its keys, with its YAML.
 pub const POLICIES: &[(&str, &str)] = &[
     ("suricata", include_str!("../../../deploy/policies/suricata.yaml")),
     ("zeek", include_str!("../../../deploy/policies/zeek.yaml")),
     ("wazuh", include_str!("../../../deploy/policies/wazuh.yaml")),
     ("falco", include_str!("../../../deploy/policies/falco.yaml")),
-    ("sshd", include_str!("../../../deploy/policies/ssh.yaml")),
+    ("sshd", include_str!("../../../deploy/policies/sshd.yaml")),
     ("fail2ban", include_str!("../../../deploy/policies/fail2ban.yaml")),
     ("crowdsec", include_str!("../../../deploy/policies/crowdsec.yaml")),
     ("ocsf", include_str!("../../../deploy/policies/ocsf.yaml")),
@@ -17,6 +23,18 @@ pub const POLICIES: &[(&str, &str)] = &[
 /// The groups of the sensor of `dev` and of compose, which may try every preset.
 pub const SENSOR_GROUPS: [&str; 8] =
     ["crowdsec", "fail2ban", "falco", "ocsf", "sshd", "suricata", "wazuh", "zeek"];
+
+/// Returns the ready policies that a name stands for: one, all or none.
+pub fn policies(name: &str) -> Result<Vec<Policy>, Failure> {
+    let named = POLICIES.iter().filter(|(preset, _)| name == *preset || name == ALL);
+    named.map(|(_, text)| parse(text)).collect()
+}
+
+/// Parses a policy that is part of the program.
+pub(crate) fn parse(text: &str) -> Result<Policy, Failure> {
+    let file = cybermesh_policy::parse(text);
+    Ok(file.map_err(|error| Failure::usage(error.message, "report this bug in a ready policy"))?.policy)
+}
 
 #[cfg(test)]
 mod tests {

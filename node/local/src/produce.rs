@@ -1,12 +1,16 @@
 //! An in-process producer that numbers and signs events.
 
-use cybermesh_client::draft_bundle;
+use std::path::Path;
+
+use cybermesh_client::{Client, draft_bundle, next_seq, tenant_of_key};
 use cybermesh_keys::{KeySet, SignError, Signer as _};
+use cybermesh_model::rows::ProducerId;
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::signature_list;
+use cybermesh_service::Failure;
 use prost::Message as _;
 
 // A command that numbers events itself writes to a stream of its own. On a shared stream the command would
@@ -14,8 +18,6 @@ use prost::Message as _;
 
 /// The stream of `cybermesh bench`.
 pub const BENCH_STREAM: u32 = u32::MAX;
-/// The stream of `cybermesh rule` and `cybermesh event judge`.
-pub const OPERATOR_STREAM: u32 = u32::MAX - 1;
 
 /// The algorithms with which a producer signs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum, serde::Serialize, serde::Deserialize)]
@@ -103,4 +105,18 @@ impl Producer {
         };
         Ok(draft.assemble(signature_list(self.keys.key_list().kid(), signatures)))
     }
+}
+
+/// Builds a producer for the keys from `file`. The tenant and the next sequence number of `stream` come from
+/// the chain.
+pub async fn registered(
+    client: &mut Client,
+    key_set: KeySet,
+    file: &Path,
+    stream: u32,
+) -> Result<Producer, Failure> {
+    let tenant = tenant_of_key(client, &key_set, file).await?;
+    let seq = next_seq(client, ProducerId { tenant: &tenant, kid: key_set.key_list().kid() }, stream).await?;
+    let network = client.light_client().genesis().genesis().network.as_str();
+    Ok(Producer { seq, ..Producer::new(key_set, network, &tenant) })
 }

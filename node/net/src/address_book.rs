@@ -150,6 +150,7 @@ impl AddressBook {
         if message.len() > MESSAGE_BYTES_MAX {
             return vec![Outcome::Malformed];
         }
+
         let mut outcomes = Vec::new();
         for bytes in message.chunks(ANNOUNCEMENT_BYTES) {
             let outcome = match Announcement::decode(bytes) {
@@ -182,12 +183,14 @@ impl AddressBook {
         if entry.is_some_and(|entry| entry.announcement == *announcement) {
             return Err(Outcome::Known);
         }
+
         if is_future(*time_ms, now_ms) {
             return Err(Outcome::Future);
         }
         if is_expired(*time_ms, now_ms) || *time_ms < self.next_time(author, now_ms) {
             return Err(Outcome::Old);
         }
+
         let announceable: Vec<_> = addresses.iter().filter(|at| self.is_announceable(**at)).collect();
         if announceable.is_empty() {
             return Err(Outcome::LocalAddress);
@@ -196,6 +199,7 @@ impl AddressBook {
         if *author != self.own && !announceable.iter().any(|at| self.allowed_ips.allows(at.ip())) {
             return Err(Outcome::NotAllowed);
         }
+
         if entry.is_some_and(|entry| entry.debt > (CHANGES_MAX - 1) * TICKS_PER_CHANGE) {
             return Err(Outcome::TooFrequent);
         }
@@ -219,6 +223,7 @@ impl AddressBook {
         let debt = self.entries.get(&author).map_or(0, |entry| entry.debt) + cost;
         self.entries.insert(author, Entry { announcement, debt });
         self.changed.insert(author);
+
         if self.entries.len() > ENTRIES_MAX {
             let former = self.entries.iter().filter(|(author, _)| !self.members.contains(*author));
             let oldest =
@@ -244,6 +249,7 @@ impl AddressBook {
             own_addresses.iter().copied().filter(|at| self.is_announceable(*at)).collect();
         // If not all addresses fit, the allowed ones are the most likely to be dialled.
         addresses.sort_by_key(|at| !self.allowed_ips.allows(at.ip()));
+
         let is_current = self.entries.get(&self.own).is_some_and(|Entry { announcement, .. }| {
             let is_due = now_ms.saturating_sub(announcement.time_ms) >= REFRESH_MS;
             announcement.lists(&addresses) && !is_due && !is_future(announcement.time_ms, now_ms)

@@ -47,10 +47,12 @@ fn prefix(text: &str) -> Option<IpNet> {
         Ok(address) => IpNet::from(address),
         Err(_) => text.parse().ok()?,
     };
+
     // `10.0.0.1/8` may be meant as one host, and would allow millions.
     if prefix != prefix.trunc() {
         return None;
     }
+
     match (prefix, prefix.addr().to_canonical()) {
         (IpNet::V6(_), IpAddr::V4(mapped)) => {
             Ipv4Net::new(mapped, prefix.prefix_len().checked_sub(MAPPED_BITS)?).ok().map(IpNet::V4)

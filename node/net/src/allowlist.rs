@@ -70,6 +70,11 @@ struct LastError {
 }
 
 impl Lists {
+    fn all(&self) -> BTreeMap<PeerId, AllowedPeer> {
+        let listed = self.members.keys().chain(self.removed.keys()).chain(&self.observers).chain(&self.known);
+        listed.filter_map(|peer| Some((*peer, self.entry(peer)?))).collect()
+    }
+
     fn entry(&self, peer: &PeerId) -> Option<AllowedPeer> {
         if let Some(member) = self.members.get(peer) {
             return Some(AllowedPeer::Member(member.clone()));
@@ -100,7 +105,10 @@ impl PeerAllowlist {
         let named =
             members.iter().filter_map(|member| Some((peer_id(&member.network)?, Arc::new(member.clone()))));
         let removed = removed.iter().filter_map(|former| Some((peer_id(&former.key)?, former.may_link)));
-        self.change(|lists| (lists.members, lists.removed) = (named.collect(), removed.collect()))
+        self.change(|lists| {
+            lists.members = named.collect();
+            lists.removed = removed.collect();
+        })
     }
 
     /// Enables or disables the fallback. The function returns the peers whose links must close, or `None` if
@@ -120,6 +128,7 @@ impl PeerAllowlist {
         let before = lists.all();
         change(&mut lists);
         let after = lists.all();
+
         let Lists { banned, greeted, error, .. } = &mut *lists;
         banned.retain(|peer, _| after.contains_key(peer));
         greeted.retain(|peer, _| after.contains_key(peer));
@@ -188,12 +197,5 @@ impl PeerAllowlist {
 
     pub(crate) fn last_error(&self, peer: &PeerId) -> Option<LinkError> {
         self.lists().error.get(peer).map(|last| last.error)
-    }
-}
-
-impl Lists {
-    fn all(&self) -> BTreeMap<PeerId, AllowedPeer> {
-        let listed = self.members.keys().chain(self.removed.keys()).chain(&self.observers).chain(&self.known);
-        listed.filter_map(|peer| Some((*peer, self.entry(peer)?))).collect()
     }
 }

@@ -67,6 +67,7 @@ impl Announcement {
         let addresses = slots.as_chunks::<ADDRESS_BYTES>().0.iter().map(|&[ip @ .., high, low]| {
             SocketAddr::new(Ipv6Addr::from(ip).to_canonical(), u16::from_be_bytes([high, low]))
         });
+
         let announcement = Self {
             author: Fixed(*author),
             time_ms: u64::from_be_bytes(*time),
@@ -115,6 +116,7 @@ pub fn is_announceable(address: SocketAddr) -> bool {
         },
         ip => ip,
     };
+
     let is_local = match ip {
         // `::` and `::1` arrive here as 0.0.0.0 and 0.0.0.1.
         IpAddr::V4(ip) => matches!(ip.octets(), [0, ..]) || ip.is_link_local() || ip.is_broadcast(),

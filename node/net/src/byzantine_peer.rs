@@ -147,7 +147,7 @@ fn peer_of(program: Program, protocol: &'static str) -> Swarm<RawWriter> {
         signing: Arc::default(),
         allowlist,
         require_post_quantum: true,
-        metrics: Metrics::new(&Registry::new()).unwrap(),
+        metrics: Metrics::new(&Registry::new()),
     };
     let handshake = Handshake::new(&identity, Arc::new(config)).unwrap();
     swarm(&identity, handshake, AllowedIps::default(), raw_writer(protocol))

@@ -125,6 +125,7 @@ impl Dialer {
         });
         let Some((at, peer)) = next.min() else { return std::future::pending().await };
         wait_until(at).await;
+
         let Some(entry) = self.entries.get_mut(&peer) else { return (peer, Vec::new()) };
         entry.state = DialState::Dialing(Instant::now());
         if entry.is_resolving || entry.endpoints.iter().all(|endpoint| endpoint.socket_address().is_some()) {

@@ -36,7 +36,4 @@ pub enum NetError {
         /// The error of the component.
         reason: String,
     },
-    /// A metric cannot be registered, most likely because another network is registered there.
-    #[error("metrics: {0}")]
-    Metrics(#[from] prometheus::Error),
 }

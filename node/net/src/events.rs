@@ -12,7 +12,7 @@ use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::Fixed;
 use tokio::sync::{Notify, mpsc};
 
-use crate::link::Lane;
+use crate::lane::Lane;
 
 /// The channel takes 256 direct messages, enough for several views of 31 members. A message has about 4 KiB,
 /// at most 1.25 MiB.
@@ -41,10 +41,6 @@ pub(crate) struct EventSender {
     gossip: mpsc::Sender<NetworkEvent>,
 }
 
-/// The [`EventReceiver`] was dropped.
-#[derive(Debug)]
-pub(crate) struct ReceiverDropped;
-
 /// Undelivered link events. A peer has at most two, because `Disconnected` cancels an undelivered
 /// `Connected`.
 #[derive(Default)]
@@ -55,20 +51,11 @@ struct LinkEvents {
 
 pub(crate) fn event_channel() -> (EventSender, EventReceiver) {
     let link_events = Arc::new(LinkEvents::default());
-    let (small, small_rx) = mpsc::channel(SMALL_MAX);
-    let (payload, payload_rx) = mpsc::channel(PAYLOAD_MAX);
-    let (gossip, gossip_rx) = mpsc::channel(GOSSIP_MAX);
-    let sender = EventSender { link_events: link_events.clone(), small, payload, gossip };
-    (
-        sender,
-        EventReceiver {
-            link_events,
-            small: small_rx,
-            payload: payload_rx,
-            gossip: gossip_rx,
-            deferred: None,
-        },
-    )
+    let (to_small, small) = mpsc::channel(SMALL_MAX);
+    let (to_payload, payload) = mpsc::channel(PAYLOAD_MAX);
+    let (to_gossip, gossip) = mpsc::channel(GOSSIP_MAX);
+    let receiver = EventReceiver { link_events: link_events.clone(), small, payload, gossip, deferred: None };
+    (EventSender { link_events, small: to_small, payload: to_payload, gossip: to_gossip }, receiver)
 }
 
 impl EventReceiver {
@@ -76,11 +63,8 @@ impl EventReceiver {
     /// cancel safe.
     pub async fn next(&mut self) -> Option<NetworkEvent> {
         loop {
-            if let Some(link_events) = self.link_events.take() {
-                return Some(link_events);
-            }
-            if let Some(message) = self.deferred.take() {
-                return Some(message);
+            if let Some(event) = self.link_events.take().or_else(|| self.deferred.take()) {
+                return Some(event);
             }
             tokio::select! {
                 biased;
@@ -116,22 +100,13 @@ impl EventSender {
         self.link_events.push(NetworkEvent::Disconnected(peer));
     }
 
-    /// Enqueues a direct message, waiting while its channel is full.
-    pub(crate) async fn put(
-        &self,
-        lane: Lane,
-        from: Peer,
-        kind: Kind,
-        bytes: Vec<u8>,
-    ) -> Result<(), ReceiverDropped> {
-        let channel = match lane {
+    /// Enqueues a direct message, waiting while its channel is full. The function returns `false` if the receiver is gone.
+    pub(crate) async fn put(&self, from: Peer, kind: Kind, bytes: Vec<u8>) -> bool {
+        let channel = match Lane::of(kind) {
             Lane::Small => &self.small,
             Lane::Payload => &self.payload,
         };
-        channel
-            .send(NetworkEvent::Message(RawMessage { from, kind, bytes, gossip_id: None }))
-            .await
-            .map_err(|_| ReceiverDropped)
+        channel.send(NetworkEvent::Message(RawMessage { from, kind, bytes, gossip_id: None })).await.is_ok()
     }
 
     /// Enqueues a gossiped message. The function returns `false` if the channel is full, because the swarm
@@ -150,6 +125,7 @@ impl LinkEvents {
             (NetworkEvent::Connected(peer, _), NetworkEvent::Disconnected(gone)) => peer == gone,
             _ => false,
         });
+
         match unseen {
             Some(index) => drop(waiting.remove(index)),
             None => waiting.push_back(event),
@@ -178,7 +154,7 @@ mod tests {
     #[tokio::test]
     async fn connected_event_overtakes_queued_messages() {
         let (sender, mut events) = event_channel();
-        sender.put(Lane::Small, Peer(1), Kind::Vote, vec![1]).await.unwrap();
+        assert!(sender.put(Peer(1), Kind::Vote, vec![1]).await);
         push(&sender, 1);
         assert_eq!(events.next().await, Some(connected(1)));
         assert!(matches!(events.next().await, Some(NetworkEvent::Message(..))));
@@ -201,9 +177,9 @@ mod tests {
     async fn full_payload_lane_does_not_block_votes() {
         let (sender, mut events) = event_channel();
         for _ in 0..PAYLOAD_MAX {
-            sender.put(Lane::Payload, Peer(1), Kind::Batch, vec![0]).await.unwrap();
+            assert!(sender.put(Peer(1), Kind::Batch, vec![0]).await);
         }
-        sender.put(Lane::Small, Peer(1), Kind::Vote, vec![1]).await.unwrap();
+        assert!(sender.put(Peer(1), Kind::Vote, vec![1]).await);
         let mut kinds = Vec::new();
         while !kinds.contains(&Kind::Vote) {
             let Some(NetworkEvent::Message(RawMessage { kind, .. })) = events.next().await else {

@@ -84,7 +84,7 @@ impl Directory {
 #[derive(Clone)]
 pub struct NetworkHandle {
     pub(crate) commands: mpsc::Sender<Command>,
-    pub(crate) members: Arc<watch::Sender<Membership>>,
+    pub(crate) members: watch::Sender<Membership>,
     pub(crate) peer_table: watch::Receiver<PeerTable>,
     pub(crate) directory: Arc<Directory>,
     pub(crate) metrics: Metrics,
@@ -96,6 +96,7 @@ impl Network for NetworkHandle {
             self.metrics.dropped(kind, "too_long");
             return;
         }
+
         let sent = match to {
             Destination::All => {
                 let gossip = kind.transport() == Transport::Gossip;
@@ -166,7 +167,7 @@ impl NetworkHandle {
 
     fn command(&self, command: Command) {
         if self.commands.try_send(command).is_err() {
-            self.metrics.command_dropped();
+            self.metrics.commands_dropped.inc();
         }
     }
 }

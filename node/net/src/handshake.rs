@@ -138,6 +138,7 @@ impl Handshake {
             self.config.allowlist.record_success(peer, KeyExchange::of(stream.get_ref().1), program);
             Ok((peer, BufWriter::with_capacity(SOCKET_BUFFER, stream)))
         };
+
         let outcome = timeout(HANDSHAKE_TIMEOUT, handshake).await.unwrap_or(Err(HandshakeError::TimedOut));
         if let Err(error) = &outcome {
             let by = if matches!(error, HandshakeError::RefusedByPeer(_)) { "peer" } else { "us" };
@@ -158,15 +159,12 @@ impl Handshake {
 
 impl HandshakeConfig {
     /// Exchanges greeting, proof and result with the peer, and returns the peer's program.
-    async fn authenticate<C>(
+    async fn authenticate<C: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: &mut TlsStream<C>,
         peer: PeerId,
         side: Side,
-    ) -> Result<Program, HandshakeError>
-    where
-        C: AsyncRead + AsyncWrite + Unpin,
-    {
+    ) -> Result<Program, HandshakeError> {
         let key_exchange = KeyExchange::of(stream.get_ref().1);
         let channel = channel(stream)?;
         send(stream, &greeting(self.chain, &self.program)).await?;
@@ -174,31 +172,27 @@ impl HandshakeConfig {
         stream.read_exact(&mut bytes).await?;
 
         let (chain, program) = parse_greeting(&bytes).unzip();
-        let checked = self.precheck(peer, chain, key_exchange);
-        let (own, other) = match &checked {
-            Ok((_, key)) => {
-                let chain = self.chain;
-                let here = self.network_key;
-                let there = *key;
-                let own = HandshakeStatement { side, chain, signer: here, verifier: there, channel };
-                let other =
-                    HandshakeStatement { side: side.other(), chain, signer: there, verifier: here, channel };
-                (encode_proof(0, &self.sign(own).await), Some(other))
+        let (entry, key) = match self.precheck(peer, chain, key_exchange) {
+            Ok(checked) => checked,
+            Err(code) => {
+                send(stream, &encode_proof(code.number(), &[])).await?;
+                // Closing with an unread proof could reset the connection and lose the refusal code.
+                drop(read_proof(stream).await);
+                return Err(HandshakeError::Refused(code));
             }
-            Err(code) => (encode_proof(code.number(), &[]), None),
         };
-        send(stream, &own).await?;
-        // The proof of a refused peer is read too. Closing with unread data could reset the connection and
-        // lose the refusal code.
-        let received = read_proof(stream).await;
-        let (entry, _) = checked.map_err(HandshakeError::Refused)?;
-        let (code, signature) = received?;
+
+        let own =
+            HandshakeStatement { side, chain: self.chain, signer: self.network_key, verifier: key, channel };
+        let proof = encode_proof(0, &self.sign(own).await);
+        send(stream, &proof).await?;
+        let (code, signature) = read_proof(stream).await?;
         refused_by_peer(code)?;
 
-        let result = match (&entry, other) {
-            (AllowedPeer::Member(member), Some(claim)) => claim.verify(member, &signature),
-            (AllowedPeer::Observer | AllowedPeer::Removed, _) => Ok(()),
-            (AllowedPeer::Member(_), None) => Err(Code::PeerHandshake),
+        let other = HandshakeStatement { side: side.other(), signer: key, verifier: self.network_key, ..own };
+        let result = match &entry {
+            AllowedPeer::Member(member) => other.verify(member, &signature),
+            AllowedPeer::Observer | AllowedPeer::Removed => Ok(()),
         };
         send(stream, &result.err().map_or(0, Code::number).to_be_bytes()).await?;
         let code = read_u16(stream).await?;
@@ -298,10 +292,7 @@ impl UpgradeInfo for Handshake {
 
 type HandshakeFuture<C> = Pin<Box<dyn Future<Output = Result<(PeerId, Secured<C>), HandshakeError>> + Send>>;
 
-impl<C> InboundConnectionUpgrade<C> for Handshake
-where
-    C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
+impl<C: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrade<C> for Handshake {
     type Output = (PeerId, Secured<C>);
     type Error = HandshakeError;
     type Future = HandshakeFuture<C>;
@@ -312,10 +303,7 @@ where
     }
 }
 
-impl<C> OutboundConnectionUpgrade<C> for Handshake
-where
-    C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
+impl<C: AsyncRead + AsyncWrite + Send + Unpin + 'static> OutboundConnectionUpgrade<C> for Handshake {
     type Output = (PeerId, Secured<C>);
     type Error = HandshakeError;
     type Future = HandshakeFuture<C>;

@@ -65,14 +65,15 @@ mod error;
 mod events;
 mod handle;
 mod handshake;
+mod lane;
 mod link;
 mod metrics;
 mod peer;
 mod score;
 mod send_queue;
 mod settings;
-pub mod start;
-pub mod swarm_task;
+mod start;
+mod swarm_task;
 
 pub use allowed_ips::AllowedIps;
 pub use announcement::is_announceable;

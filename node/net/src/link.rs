@@ -7,7 +7,6 @@ mod state;
 mod tasks;
 
 pub(crate) use close_timeout::CloseTimeout;
-pub(crate) use frame::{Lane, Violation};
 pub(crate) use handler::{Event as StreamEvent, HandlerEvent, Streams};
 pub(crate) use state::{Connection, Link};
 pub(crate) use tasks::{Reader, StreamEnd, StreamKey, Writer};

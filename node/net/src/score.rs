@@ -57,10 +57,12 @@ impl PeerScore {
         if before == 0.0 {
             self.bans = 0;
         }
-        (self.points, self.at) = (before + points, now);
+        self.points = before + points;
+        self.at = now;
         if self.points < BANNED {
             return None;
         }
+
         let ban = FIRST_BAN.saturating_mul(2_u32.saturating_pow(self.bans)).min(LONGEST_BAN);
         self.bans = self.bans.saturating_add(1);
         // The penalty drops to the graylist threshold, so a single further message does not cause the next

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use cybermesh_proto::peer::Kind;
 use tokio::sync::Notify;
 
-use crate::link::Lane;
+use crate::lane::Lane;
 use crate::metrics::Metrics;
 
 /// The kind and bytes of a message. The send queues of all recipients share the bytes.
@@ -87,10 +87,7 @@ impl SendQueue {
 
 impl Queue {
     fn new(lane: Lane, capacity: Capacity, metrics: &Metrics) -> Self {
-        let waiting = Mutex::default();
-        let arrived = Notify::new();
-        let metrics = metrics.clone();
-        Self { lane, capacity, waiting, arrived, metrics }
+        Self { lane, capacity, waiting: Mutex::default(), arrived: Notify::new(), metrics: metrics.clone() }
     }
 
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
@@ -111,6 +108,7 @@ impl Queue {
             waiting.bytes -= old.len();
             self.metrics.waiting(self.lane, -1);
         }
+
         waiting.bytes += bytes.len();
         waiting.messages.push_back((kind, bytes));
         drop(waiting);
@@ -141,7 +139,7 @@ mod tests {
     use super::*;
 
     fn queue(lane: Lane) -> Queue {
-        let metrics = Metrics::new(&prometheus::Registry::new()).unwrap();
+        let metrics = Metrics::new(&prometheus::Registry::new());
         Queue::new(lane, Capacity { messages: 3, bytes: 8 }, &metrics)
     }
 

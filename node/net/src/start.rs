@@ -1,6 +1,6 @@
 //! Builds the libp2p transport and spawns the swarm task.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ use crate::metrics::Metrics;
 use crate::peer::{network_key, peer_id};
 use crate::settings::HostPort;
 use crate::swarm_task::connection_limiter::ConnectionLimiter;
-use crate::swarm_task::{AddressExchange, Behaviour, PastPeers, PendingValidations, PublishedIds, SwarmTask};
+use crate::swarm_task::{AddressExchange, Behaviour, PendingValidations, SwarmTask};
 use crate::{AllowedIps, EventReceiver, Member, NetError, NetworkHandle, PeerAddress, Settings};
 
 /// Connecting may take 10 s. The handshake times out a little earlier, because its error is more specific.
@@ -55,6 +55,7 @@ pub fn start(
     if std::env::var_os("SSLKEYLOGFILE").is_some() {
         return Err(NetError::KeyLog);
     }
+
     let identity = Keypair::ed25519_from_bytes(settings.network_key).map_err(|_| own_key())?;
     let own = identity.public().to_peer_id();
     let known = settings.known.iter().map(parse_peer).collect::<Result<Vec<_>, NetError>>()?;
@@ -62,7 +63,7 @@ pub fn start(
         return Err(NetError::Key(wrong.name.clone()));
     }
 
-    let metrics = Metrics::new(registry)?;
+    let metrics = Metrics::new(registry);
     let allowlist = Arc::new(PeerAllowlist::new(&settings.observers, known.iter().map(|(peer, _)| *peer)));
     let config = HandshakeConfig {
         chain: settings.chain,
@@ -79,6 +80,7 @@ pub fn start(
     for address in settings.listen {
         listen(&mut swarm, address)?;
     }
+
     let key = identity.try_into_ed25519().map_err(|_| own_key())?;
     let book =
         AddressBook::new(settings.chain, key, settings.allowed_ips.clone(), settings.announce_loopback);
@@ -90,6 +92,7 @@ pub fn start(
     members_rx.mark_changed();
     let (peer_table, peer_table_rx) = watch::channel(PeerTable::default());
     let directory = Arc::new(Directory::default());
+
     let mut swarm_task = SwarmTask {
         own,
         protocol_max: settings.program.supported.max,
@@ -101,9 +104,9 @@ pub fn start(
         links: BTreeMap::new(),
         next: 1,
         scores: BTreeMap::new(),
-        past_peers: PastPeers::default(),
+        past_peers: VecDeque::new(),
         validations: PendingValidations::default(),
-        published: PublishedIds::default(),
+        published: VecDeque::new(),
         listening: Vec::new(),
         tasks: JoinSet::new(),
         sender,
@@ -115,13 +118,11 @@ pub fn start(
         peer_table,
         metrics: metrics.clone(),
     };
+
     swarm_task.restore_addresses();
     // The task needs no join handle, because its end closes the event channels.
     tokio::spawn(swarm_task.run());
-    Ok((
-        NetworkHandle { commands, members: Arc::new(members), peer_table: peer_table_rx, directory, metrics },
-        events,
-    ))
+    Ok((NetworkHandle { commands, members, peer_table: peer_table_rx, directory, metrics }, events))
 }
 
 /// Builds a swarm over TCP, the handshake and yamux.

@@ -9,17 +9,18 @@ mod connections;
 mod gossip;
 mod topics;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cybermesh_proto::network::Peer;
 use futures::StreamExt as _;
 use libp2p::connection_limits::{self, ConnectionLimits};
 use libp2p::swarm::{NetworkBehaviour, SwarmEvent};
-use libp2p::{PeerId, Swarm, memory_connection_limits, ping};
+use libp2p::{PeerId, Swarm, gossipsub, memory_connection_limits, ping};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::{JoinError, JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::allowlist::{AllowedPeer, PeerAllowlist};
@@ -30,13 +31,11 @@ use crate::link::{Link, StreamEnd, Streams};
 use crate::metrics::Metrics;
 use crate::peer::network_key;
 use crate::score::PeerScore;
-use crate::settings::HostPort;
 use crate::{AllowedIps, LinkState, NetError, PeerRole, PeerState};
 use gossip::Gossip;
 
 pub(crate) use addresses::AddressExchange;
-pub(crate) use connections::PastPeers;
-pub(crate) use gossip::{PendingValidations, PublishedIds};
+pub(crate) use gossip::PendingValidations;
 
 /// Once per second the task decays penalties, closes replaced connections and publishes the peer table.
 const TICK: Duration = Duration::from_secs(1);
@@ -59,9 +58,11 @@ pub(crate) struct SwarmTask {
     pub next: u32,
     /// The score of each listed peer that has ever been connected.
     pub scores: BTreeMap<PeerId, PeerScore>,
-    pub past_peers: PastPeers,
+    /// The peers of closed links, newest first. A penalty can arrive after its link has closed.
+    pub past_peers: VecDeque<(Peer, PeerId)>,
     pub validations: PendingValidations,
-    pub published: PublishedIds,
+    /// The ids that this node has published, newest first. Gossipsub would refuse each duplicate with a warning.
+    pub published: VecDeque<gossipsub::MessageId>,
     pub listening: Vec<SocketAddr>,
     pub tasks: JoinSet<TaskResult>,
     pub sender: EventSender,
@@ -84,69 +85,42 @@ pub(crate) enum TaskResult {
     Resolved(PeerId, Vec<SocketAddr>),
 }
 
-/// The reason why the swarm task stops.
-enum StopReason {
-    /// A handle requested the stop and awaits a reply, or the last handle was dropped.
-    Requested(Option<oneshot::Sender<()>>),
-    /// A task panicked. The whole network stops, because a partial failure would go unnoticed.
-    TaskPanicked(JoinError),
-}
-
-/// An event that wakes the swarm task.
-enum Wakeup {
-    Swarm(SwarmEvent<BehaviourEvent>),
-    Command(Option<Command>),
-    Members,
-    TaskResult(Result<TaskResult, JoinError>),
-    Dial(PeerId, Vec<HostPort>),
-    Tick,
-}
-
 impl SwarmTask {
     /// Runs until a handle requests a stop or the last handle is dropped.
     pub(crate) async fn run(mut self) {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let reason = loop {
-            let wakeup = tokio::select! {
-                event = self.swarm.select_next_some() => Wakeup::Swarm(event),
-                command = self.commands.recv() => Wakeup::Command(command),
-                Ok(()) = self.members.changed() => Wakeup::Members,
-                Some(done) = self.tasks.join_next() => Wakeup::TaskResult(done),
-                (peer, names) = self.dialer.due() => Wakeup::Dial(peer, names),
-                _ = ticks.tick() => Wakeup::Tick,
-            };
-            if let Err(reason) = self.handle(wakeup) {
-                break reason;
+
+        let reply = loop {
+            tokio::select! {
+                event = self.swarm.select_next_some() => self.on_swarm(event),
+                command = self.commands.recv() => match command {
+                    None => break None,
+                    Some(Command::Stop(reply)) => break Some(reply),
+                    Some(Command::Publish(kind, bytes)) => self.publish(kind, &bytes),
+                    Some(Command::ReportValidation(id, acceptance)) => self.report_validation(id, acceptance),
+                    Some(Command::Penalize(number)) => self.penalize_link(number),
+                    Some(Command::AcceptConfigured(accept)) => {
+                        self.accepts_configured = accept;
+                        self.update_fallback(Instant::now());
+                    }
+                },
+                Ok(()) = self.members.changed() => self.on_members(),
+                Some(done) = self.tasks.join_next() => match done {
+                    Ok(TaskResult::Stream(end)) => self.on_stream_end(end),
+                    Ok(TaskResult::Resolved(peer, addresses)) => self.dialer.resolved(&peer, addresses),
+                    // A panic stops the whole network, because a partial failure would go unnoticed.
+                    Err(error) => {
+                        tracing::error!(event = "network_broken", %error);
+                        break None;
+                    }
+                },
+                (peer, names) = self.dialer.due() => self.dial(peer, names),
+                _ = ticks.tick() => self.on_tick(),
             }
         };
-        self.shut_down(reason).await;
-    }
 
-    fn handle(&mut self, wakeup: Wakeup) -> Result<(), StopReason> {
-        match wakeup {
-            Wakeup::Swarm(event) => self.on_swarm(event),
-            Wakeup::Command(None) => return Err(StopReason::Requested(None)),
-            Wakeup::Command(Some(Command::Stop(answer))) => return Err(StopReason::Requested(Some(answer))),
-            Wakeup::Command(Some(Command::Publish(kind, bytes))) => self.publish(kind, &bytes),
-            Wakeup::Command(Some(Command::ReportValidation(gossip_id, acceptance))) => {
-                self.report_validation(gossip_id, acceptance)
-            }
-            Wakeup::Command(Some(Command::Penalize(number))) => self.penalize_link(number),
-            Wakeup::Command(Some(Command::AcceptConfigured(accept))) => {
-                self.accepts_configured = accept;
-                self.update_fallback(Instant::now());
-            }
-            Wakeup::Members => self.on_members(),
-            Wakeup::TaskResult(Err(error)) => return Err(StopReason::TaskPanicked(error)),
-            Wakeup::TaskResult(Ok(TaskResult::Stream(result))) => self.on_stream_end(result),
-            Wakeup::TaskResult(Ok(TaskResult::Resolved(peer, addresses))) => {
-                self.dialer.resolved(&peer, addresses)
-            }
-            Wakeup::Dial(peer, names) => self.dial(peer, names),
-            Wakeup::Tick => self.on_tick(),
-        }
-        Ok(())
+        self.shut_down(reply).await;
     }
 
     fn on_swarm(&mut self, event: SwarmEvent<BehaviourEvent>) {
@@ -184,10 +158,9 @@ impl SwarmTask {
     fn update_fallback(&mut self, now: Instant) {
         let linked = self.links.values().filter(|link| link.role == PeerRole::Member).count();
         let faulty = self.allowlist.members().saturating_sub(1) / 3;
-        let isolated_since =
-            if linked > faulty { None } else { Some(*self.isolated_since.get_or_insert(now)) };
-        self.isolated_since = isolated_since;
-        let is_isolated = isolated_since.is_some_and(|since| now >= since + FALLBACK_AFTER);
+        self.isolated_since = if linked > faulty { None } else { self.isolated_since.or(Some(now)) };
+
+        let is_isolated = self.isolated_since.is_some_and(|since| now >= since + FALLBACK_AFTER);
         let enabled = is_isolated || self.accepts_configured;
         if let Some(changed) = self.allowlist.set_fallback(enabled) {
             tracing::info!(event = "peer_fallback", enabled);
@@ -198,16 +171,12 @@ impl SwarmTask {
     fn on_tick(&mut self) {
         let now = Instant::now();
         self.update_fallback(now);
-        let lower = |peer: &PeerId| self.own < *peer;
-        let surplus: Vec<_> = self
-            .links
-            .iter()
-            .filter(|(peer, _)| lower(peer))
-            .flat_map(|(_, link)| link.surplus(now))
-            .collect();
-        for connection in surplus {
+
+        let higher = self.links.values().filter(|link| self.own < link.peer);
+        for connection in higher.flat_map(|link| link.surplus(now)) {
             self.swarm.close_connection(connection);
         }
+
         self.renew_gossip_scores(now);
         self.spread_addresses();
         self.publish_peer_table();
@@ -229,6 +198,7 @@ impl SwarmTask {
             AllowedPeer::Member(member) => member.name.clone(),
             AllowedPeer::Observer | AllowedPeer::Removed => key.to_string().chars().take(12).collect(),
         };
+
         let link = self.links.get(peer).map(|link| LinkState {
             number: link.number,
             key_exchange: link.key_exchange,
@@ -237,6 +207,7 @@ impl SwarmTask {
             round_trip: link.round_trip,
             program: self.allowlist.program(peer),
         });
+
         Some(PeerState {
             name,
             key,
@@ -249,17 +220,17 @@ impl SwarmTask {
     }
 
     /// Closes all sockets before replying, so the caller can bind the same address again.
-    async fn shut_down(self, reason: StopReason) {
+    async fn shut_down(self, reply: Option<oneshot::Sender<()>>) {
         let Self { swarm, mut tasks, links, directory, .. } = self;
         drop(swarm);
         for link in links.into_values() {
             directory.remove(link.number);
         }
         tasks.shutdown().await;
-        match reason {
-            StopReason::Requested(None) => {}
-            StopReason::Requested(Some(answer)) => drop(answer.send(())),
-            StopReason::TaskPanicked(error) => tracing::error!(event = "network_broken", %error),
+
+        if let Some(reply) = reply {
+            // The caller may no longer be waiting.
+            reply.send(()).unwrap_or_default();
         }
     }
 }

@@ -17,7 +17,6 @@
 //! loopback nor limited by that list leaves them out.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -77,10 +76,12 @@ pub async fn serve(
     if !names_tenants {
         tracing::warn!(event = "tenant_metrics_hidden", remedy = "list your Prometheus in admin.allowed_ips");
     }
+
     let mut router = routes(registry, names_tenants, readiness);
     if is_loopback {
-        router = router.layer(from_fn_with_state(("admin.listen", recorder), check_host_header));
+        router = router.layer(from_fn_with_state(recorder, check_host_header));
     }
+
     tokio::select! {
         () = metrics::serve(listener, router, |from| !filter.blocks(from)) => {}
         () = stop => {}
@@ -115,11 +116,13 @@ async fn ready(State(Readiness { status, peers, join, .. }): State<Readiness>) -
     let status = status.borrow().clone();
     let missing = peers().into_iter().map(peer_reply).filter(|peer| peer.link.is_none());
     let missing: BTreeMap<_, _> = missing.map(|peer| (peer.name, peer.last_error)).collect();
+
     let (code, word, reason) = match status.state {
         NodeState::Ready => (StatusCode::OK, "ready", None),
         NodeState::Waiting(reason) => (StatusCode::SERVICE_UNAVAILABLE, "waiting", Some(reason)),
         NodeState::Halted(reason) => (StatusCode::SERVICE_UNAVAILABLE, "halted", Some(reason)),
     };
+
     let answer = json!({
         "state": word,
         "reason": reason,
@@ -138,12 +141,8 @@ async fn ready(State(Readiness { status, peers, join, .. }): State<Readiness>) -
 }
 
 /// Runs [`check_host`] as a layer.
-async fn check_host_header(
-    State((listener, recorder)): State<(&'static str, Recorder)>,
-    request: Request,
-    next: Next,
-) -> Response {
+async fn check_host_header(State(recorder): State<Recorder>, request: Request, next: Next) -> Response {
     let Err(refusal) = check_host(request.headers()) else { return next.run(request).await };
-    recorder.refused(listener, Ipv4Addr::LOCALHOST.into(), refusal.clone());
+    recorder.refused("admin.listen", Ipv4Addr::LOCALHOST.into(), refusal.clone());
     Problem::from(refusal).into_response()
 }

@@ -23,6 +23,9 @@ use tempfile::{NamedTempFile, TempPath};
 /// The first line of a file, with the version of the file format.
 const MAGIC: &[u8; 21] = b"cybermesh snapshot 1\n";
 
+/// Receives the name of the current step, and the number of rows that the step has done.
+pub type OnProgress<'a> = &'a mut dyn FnMut(&'static str, u64);
+
 /// A snapshot file whose head is verified. The parts are verified as they are read.
 pub struct SnapshotFile {
     frames: Frames,
@@ -43,6 +46,7 @@ impl SnapshotFile {
     pub fn read(path: &Path, file: File, copy: Option<File>, trusted: ChainId) -> Result<Self, Failure> {
         let mut frames = Frames::open(path, file, copy)?;
         let genesis = frames.genesis(trusted)?;
+
         let mut verifier = HeadVerifier::new(&genesis);
         while verifier.wanted().is_some() {
             verifier.accept(frames.piece()?, &PureRust).map_err(|refusal| match refusal.code {
@@ -50,6 +54,7 @@ impl SnapshotFile {
                 _ => frames.damaged(refusal.note),
             })?;
         }
+
         let head = verifier.finish().ok_or_else(|| frames.damaged("the head is incomplete"))?;
         let wanted = vec![WantedPart::first(head.decision())];
         Ok(Self { frames, genesis, head, wanted })
@@ -67,6 +72,22 @@ impl SnapshotFile {
         &self.head
     }
 
+    /// Passes each verified part to `take`, and returns the number of rows. The call succeeds only if the file is complete.
+    pub fn for_each_part(
+        &mut self,
+        step: &'static str,
+        progress: OnProgress<'_>,
+        mut take: impl FnMut(&VerifiedPart) -> Result<(), Failure>,
+    ) -> Result<u64, Failure> {
+        let mut rows = 0;
+        while let Some(part) = self.next_part()? {
+            take(&part)?;
+            rows += part.rows().len() as u64;
+            progress(step, rows);
+        }
+        Ok(rows)
+    }
+
     /// Returns the next part. `None` means that the whole file is verified.
     pub fn next_part(&mut self) -> Result<Option<VerifiedPart>, Failure> {
         let Some(wanted) = self.wanted.pop() else {
@@ -81,7 +102,7 @@ impl SnapshotFile {
 }
 
 /// Verifies a piece that must be the requested part.
-pub fn check_part(wanted: &WantedPart, piece: SnapshotPiece) -> Result<VerifiedPart, Refusal> {
+pub(crate) fn check_part(wanted: &WantedPart, piece: SnapshotPiece) -> Result<VerifiedPart, Refusal> {
     match piece {
         SnapshotPiece::Part(part) => wanted.check(part),
         _ => Err(Refusal::new(Code::SnapshotFalse, "the piece is not a part")),
@@ -103,11 +124,12 @@ impl Frames {
             let note = "no byte has arrived; in a pipe, the program before this one has probably failed";
             return Err(frames.refused(Code::SnapshotDamaged, "is empty", note));
         }
+
         if start.starts_with(b"age-encryption.org") || start.starts_with(b"-----BEGIN AGE") {
-            let note =
-                "decrypt it in a pipe: `age --decrypt --identity KEY FILE | cybermesh snapshot verify -`";
+            let note = "decrypt it in a pipe: `age --decrypt --identity KEY FILE | cybermesh proof verify --snapshot -`";
             return Err(frames.refused(Code::SnapshotFormat, "is encrypted with age", note));
         }
+
         // A file that ends within the first line fails at the next read, as a cut file.
         if !MAGIC.starts_with(&start) {
             let note = "the first line is not `cybermesh snapshot 1`";
@@ -125,6 +147,7 @@ impl Frames {
                 self.refused(Code::SnapshotFormat, "is not a snapshot of this version", refusal.note)
             });
         }
+
         // An altered genesis has another hash too, but the head does not name that hash.
         if !matches!(self.piece()?, SnapshotPiece::Head(head) if head.decision.chain == found) {
             return Err(self.damaged("the genesis does not match the head"));

@@ -1,28 +1,36 @@
-//! `cybermesh agent list|show|remove|tickets`: the proven rows of agents and tickets.
+//! `cybermesh agent list|remove`: the proven rows of agents and tickets.
 
 use clap::Args;
+use cybermesh_agent::{AFTER_REMOVAL, END_BLOCKS};
 use cybermesh_answers::json::names::reachability;
-use cybermesh_answers::{ms, pb, plural};
-use cybermesh_client::{Client, read_row};
-use cybermesh_model::rows::{AgentRow, Space, TicketRow, keys};
+use cybermesh_answers::{Error, State, ms, pb, plural};
+use cybermesh_client::prefix::Prefix;
+use cybermesh_client::{Cluster, lookup};
+use cybermesh_model::rows::TicketRow;
+use cybermesh_proto::Digest;
 use cybermesh_proto::access::ALL_TENANTS;
-use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::message::pb::control::v1::RemoveAgent;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
-use cybermesh_proto::scope::{binds, is_agent_path};
+use cybermesh_proto::message::pb::control::v1::{RemoveAgent, WithdrawTicket};
+use cybermesh_proto::scope::is_agent_path;
 use cybermesh_service::Failure;
 use cybermesh_service::time::{format_duration, utc_from_ms};
 use cybermesh_terminal::Answer;
 use cybermesh_terminal::answer::shown;
 
-use crate::gov::Signing;
 use crate::shared::agent_rows::{joined, with_attributes, with_enforcement};
+use crate::shared::motion::Signing;
 use crate::shared::nodes::{NodeArgs, as_of, with_proof};
 use crate::shared::rule_rows::parse_scope;
 
 #[derive(Args)]
-pub(crate) struct List {
-    /// List only this scope. By default, the list has every tenant that you may read.
+pub(super) struct List {
+    /// Show only this agent, such as acme/edge/fra-7, in detail.
+    #[arg(value_parser = parse_path, conflicts_with_all = ["scope", "tickets"])]
+    path: Option<String>,
+    /// List the tickets instead of the agents.
+    #[arg(long)]
+    tickets: bool,
+    /// List only this scope, instead of all that you may read.
     #[arg(long, value_parser = parse_scope)]
     scope: Option<String>,
     #[command(flatten)]
@@ -30,19 +38,18 @@ pub(crate) struct List {
 }
 
 #[derive(Args)]
-pub(crate) struct Show {
+pub(super) struct Remove {
     /// The agent's path, such as acme/edge/fra-7.
-    #[arg(value_parser = parse_path)]
-    path: String,
-    #[command(flatten)]
-    nodes: NodeArgs,
-}
-
-#[derive(Args)]
-pub(crate) struct Remove {
-    /// The agent's path, such as acme/edge/fra-7.
-    #[arg(value_parser = parse_path)]
-    path: String,
+    #[arg(value_parser = parse_path, required_unless_present = "ticket")]
+    path: Option<String>,
+    /// Withdraw the ticket with this file or id instead.
+    ///
+    /// No further agent can then enrol with it. `agent list --tickets` shows the ids.
+    #[arg(long, conflicts_with = "path")]
+    ticket: Option<String>,
+    /// Also remove all agents that have enrolled with the ticket.
+    #[arg(long, conflicts_with = "path")]
+    with_agents: bool,
     #[command(flatten)]
     signing: Signing,
 }
@@ -55,9 +62,19 @@ fn parse_path(text: &str) -> Result<String, &'static str> {
     }
 }
 
-pub(crate) async fn agents(List { scope, nodes }: &List) -> Result<Answer, Failure> {
-    let tenant = scope.clone().unwrap_or_default();
-    let list = nodes.find()?.ask(pb::ListAgentsRequest { tenant, ..Default::default() }).await?;
+pub(super) async fn list(List { path, tickets, scope, nodes }: &List) -> Result<Answer, Failure> {
+    let cluster = nodes.find()?;
+    match path {
+        Some(path) => show(&cluster, path).await,
+        None if *tickets => cluster.read(|state| list_tickets(state, scope.as_deref())).await,
+        None => list_agents(&cluster, scope.as_deref()).await,
+    }
+}
+
+async fn list_agents(cluster: &Cluster, scope: Option<&str>) -> Result<Answer, Failure> {
+    let tenant = scope.unwrap_or_default().to_owned();
+    let list = cluster.ask(pb::ListAgentsRequest { tenant, ..Default::default() }).await?;
+
     let mut headline = plural(list.agents.len(), "agent");
     for state in [pb::Reachability::Stale, pb::Reachability::Unreachable] {
         let count = list.agents.iter().filter(|agent| agent.reachability() == state).count();
@@ -83,25 +100,16 @@ pub(crate) async fn agents(List { scope, nodes }: &List) -> Result<Answer, Failu
             shown(last.and_then(|last| last.paused_until).filter(|until| Some(*until) > now)),
         ]
     });
-    Ok(with_proof(answer, list.as_of.as_ref(), scope.as_deref()).of(&list))
+    Ok(with_proof(answer, list.as_of.as_ref(), scope).of(&list))
 }
 
-pub(crate) async fn tickets(List { scope, nodes }: &List) -> Result<Answer, Failure> {
-    let scope = scope.as_deref().filter(|scope| *scope != ALL_TENANTS);
-    let read = |state: &mut cybermesh_answers::State<'_>| {
-        let mut tickets = Vec::<TicketRow>::new();
-        for tenant in state.tenants(Space::Tickets, scope)? {
-            tickets.extend(state.rows(&tenant)?);
-        }
-        tickets.retain(|ticket| scope.is_none_or(|scope| binds(scope, ticket.scope.as_str())));
-        tickets.sort_by_key(|ticket| (ticket.scope.clone(), ticket.expires_ms));
+fn list_tickets(state: &mut State<'_>, scope: Option<&str>) -> Result<Answer, Error> {
+    let scope = scope.filter(|scope| *scope != ALL_TENANTS);
+    let tickets = lookup::tickets(state, scope)?;
 
-        let lines = tickets.iter().map(|ticket| ticket_line(ticket, state.now_ms)).collect();
-        let answer =
-            with_proof(Answer::new(plural(tickets.len(), "ticket")), state.as_of(&[]).as_ref(), scope);
-        Ok(answer.table("tickets", &["scope", "state", "used", "enrols until", "peers", "id"], lines))
-    };
-    nodes.find()?.read(read).await
+    let lines = tickets.iter().map(|ticket| ticket_line(ticket, state.now_ms)).collect();
+    let answer = with_proof(Answer::new(plural(tickets.len(), "ticket")), state.as_of(&[]).as_ref(), scope);
+    Ok(answer.table("tickets", &["scope", "state", "used", "enrols until", "peers", "id"], lines))
 }
 
 fn ticket_line(ticket: &TicketRow, now_ms: u64) -> Vec<String> {
@@ -124,17 +132,8 @@ fn ticket_line(ticket: &TicketRow, now_ms: u64) -> Vec<String> {
     ]
 }
 
-async fn find(client: &mut Client, path: &str) -> Result<(Decision, AgentRow), Failure> {
-    let row = client.row(keys::agent(path), 0).await?;
-    let Some(value) = row.proof.value else {
-        let what = format!("no agent has the path {path} at height {}", row.decision.height);
-        return Err(Failure::not_found(what).with_remedy("`cybermesh agent list` shows all paths"));
-    };
-    Ok((row.decision, read_row(value.as_slice())?))
-}
-
-pub(crate) async fn show(Show { path, nodes }: &Show) -> Result<Answer, Failure> {
-    let (decision, agent) = nodes.find()?.query(async |mut client| find(&mut client, path).await).await?;
+async fn show(cluster: &Cluster, path: &str) -> Result<Answer, Failure> {
+    let (decision, agent) = cluster.query(async |mut client| client.existing_agent(path).await).await?;
     let agent = pb::Agent::from(&agent);
     let last = agent.last.as_ref();
     let answer = Answer::new(format!("agent {path} is {}", reachability::of(agent.reachability)))
@@ -148,13 +147,33 @@ pub(crate) async fn show(Show { path, nodes }: &Show) -> Result<Answer, Failure>
         .of(&agent))
 }
 
-pub(crate) async fn remove(Remove { path, signing }: &Remove) -> Result<Answer, Failure> {
+/// Returns the id of the ticket with this file, or with this start of its id.
+async fn ticket_id(cluster: &Cluster, text: &str) -> Result<Digest, Failure> {
+    if Prefix::parse(text).is_none() {
+        return Ok(super::ticket::id_in_file(text)?.0);
+    }
+
+    let prefix = Prefix::parse_long(text).map_err(|remedy| Failure::usage("the id is too short", remedy))?;
+    if let Some(id) = prefix.whole() {
+        return Ok(id);
+    }
+    let tickets = cluster.read(|state| lookup::tickets(state, None)).await?;
+    prefix.pick("ticket", tickets.iter().map(|ticket| ticket.kid.0))
+}
+
+pub(super) async fn remove(arguments: &Remove) -> Result<Answer, Failure> {
+    let Remove { path, ticket, with_agents, signing } = arguments;
     let cluster = signing.nodes.find()?;
     let mut client = cluster.client().await?;
-    let (_, agent) = find(&mut client, path).await?;
-    let request = RemoveAgent { path: path.clone(), kid: agent.peer.kid.0.as_bytes().to_vec() };
-    signing
-        .approve(&cluster, &mut client, Action::RemoveAgent(request))
-        .await
-        .map(super::with_remaining_blocks)
+    let action = if let Some(path) = path {
+        let (_, agent) = client.existing_agent(path).await?;
+        Action::RemoveAgent(RemoveAgent { path: path.clone(), kid: agent.peer.kid.0.as_bytes().to_vec() })
+    } else {
+        let kid = ticket_id(&cluster, ticket.as_deref().unwrap_or_default()).await?.as_bytes().to_vec();
+        Action::WithdrawTicket(WithdrawTicket { kid, with_agents: *with_agents })
+    };
+
+    let answer = signing.approve(&cluster, &mut client, action).await?;
+    let removes_agents = path.is_some() || *with_agents;
+    Ok(answer.optional("warning", removes_agents.then(|| format!("{AFTER_REMOVAL}; {END_BLOCKS}"))))
 }

@@ -6,17 +6,16 @@ pub(crate) mod ticket;
 use std::sync::atomic::Ordering;
 
 use clap::{Args, Subcommand};
-use cybermesh_agent::{AFTER_REMOVAL, END_BLOCKS, HostCommand, RunArgs};
+use cybermesh_agent::{HostCommand, RunArgs};
 use cybermesh_local::{AGENT_HOME, pointer};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
-use cybermesh_terminal::Answer;
 use cybermesh_terminal::answer::{IS_LOG, note_dev};
+use cybermesh_terminal::{Answer, Format};
 
-pub(crate) use crate::dev::prepare::{enrol_first, first_ticket, prepare};
-
+/// Enforce the rules on this host, and manage tickets and agents.
 #[derive(Args)]
-pub(crate) struct Agent {
+pub(crate) struct Arguments {
     #[command(flatten)]
     run: RunArgs,
     #[command(subcommand)]
@@ -27,25 +26,22 @@ pub(crate) struct Agent {
 enum Command {
     #[command(flatten)]
     Host(HostCommand),
-    /// Make a ticket, with which hosts enrol their agents. A quorum of administrators must sign.
+    /// Make a ticket, with which hosts enrol their agents.
     ///
+    /// A quorum of administrators must sign.
     /// The ticket is a secret. It names the nodes of endpoints.json and their CA, and works once the chain has applied the change.
     Ticket(ticket::Issue),
-    /// List the tickets, with the proof that none is missing.
-    Tickets(fleet::List),
-    /// Withdraw a ticket, so that no further agent can enrol with it. One administrator suffices.
-    Withdraw(ticket::Withdraw),
-    /// List the agents, with the proof that none is missing.
-    List(fleet::List),
-    /// Show an agent's record and its last acknowledgement.
-    Show(fleet::Show),
-    /// Remove an agent, and revoke its key. One administrator suffices.
+    /// List the agents or the tickets, or show one agent.
     ///
-    /// The host keeps each of its rules until that rule expires. Another agent can then take the path.
+    /// A list comes with the proof that none is missing.
+    List(fleet::List),
+    /// Remove an agent and revoke its key, or withdraw a ticket.
+    ///
+    /// One administrator suffices. The host keeps each of its rules until that rule expires. Another agent can then take the path.
     Remove(fleet::Remove),
 }
 
-pub(crate) fn run(Agent { mut run, command }: Agent) -> Result<Answer, Failure> {
+pub(crate) fn run(Arguments { mut run, command }: Arguments, _format: Format) -> Result<Answer, Failure> {
     if matches!(command, None | Some(Command::Host(_))) && run.names_no_agent() {
         // The working directory does not count, because another user's files there would steer root.
         IS_LOG.store(command.is_none(), Ordering::Relaxed);
@@ -54,6 +50,7 @@ pub(crate) fn run(Agent { mut run, command }: Agent) -> Result<Answer, Failure> 
         run.home =
             cluster.map(|folder| folder.join(AGENT_HOME)).filter(|home| home.try_exists().unwrap_or(true));
     }
+
     match &command {
         None => cybermesh_agent::run(run).map(|()| Answer::empty()),
         Some(Command::Host(command)) => {
@@ -62,15 +59,7 @@ pub(crate) fn run(Agent { mut run, command }: Agent) -> Result<Answer, Failure> 
             Ok(report.fields.into_iter().fold(answer, |answer, (name, text)| answer.field(name, text)))
         }
         Some(Command::Ticket(arguments)) => block_on(ticket::issue(arguments)),
-        Some(Command::Tickets(list)) => block_on(fleet::tickets(list)),
-        Some(Command::Withdraw(arguments)) => block_on(ticket::withdraw(arguments)),
-        Some(Command::List(list)) => block_on(fleet::agents(list)),
-        Some(Command::Show(arguments)) => block_on(fleet::show(arguments)),
+        Some(Command::List(list)) => block_on(fleet::list(list)),
         Some(Command::Remove(arguments)) => block_on(fleet::remove(arguments)),
     }
-}
-
-/// Adds what a removal leaves on the hosts.
-fn with_remaining_blocks(answer: Answer) -> Answer {
-    answer.field("warning", format!("{AFTER_REMOVAL}; {END_BLOCKS}"))
 }

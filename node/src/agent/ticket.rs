@@ -1,4 +1,4 @@
-//! `cybermesh agent ticket|withdraw`.
+//! `cybermesh agent ticket`.
 //!
 //! The names, addresses and CA in a ticket come from the administrator's own settings, and never from a node. An agent signs a
 //! node's name into its login, so a node that could choose its name could use that login at another node.
@@ -10,19 +10,16 @@ use clap::Args;
 use cybermesh_agent::{SecretKey, Ticket, TicketInfo, TicketNode};
 use cybermesh_client::{Endpoint, is_loopback};
 use cybermesh_model::rows::Space;
+use cybermesh_proto::Kid;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::message::TICKET_AGENTS_MAX;
-use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
-use cybermesh_proto::message::pb::control::v1::{IssueTicket, WithdrawTicket};
 use cybermesh_proto::scope::is_agent_path;
-use cybermesh_proto::wire::encode_canonical;
-use cybermesh_proto::{Digest, Kid};
 use cybermesh_server::config::{Host, Setting as _};
-use cybermesh_service::time::{duration_ms, now_ms};
+use cybermesh_service::time::duration_ms;
 use cybermesh_service::{Failure, files};
 use cybermesh_terminal::Answer;
 
-use crate::gov::Signing;
+use crate::shared::motion::Signing;
 use crate::shared::rule_rows::parse_scope;
 
 /// The file of the CA may have 64 KiB, which fit dozens of certificates.
@@ -30,36 +27,29 @@ const AUTHORITY_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Args)]
 pub(crate) struct Issue {
-    /// The tenant or path below which the agents enrol, such as acme/edge.
+    /// Tenant or path of the agents, such as acme/edge.
     #[arg(long, value_parser = parse_ticket_scope)]
     scope: String,
     /// Number of agents that may enrol, at most 4096.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(TICKET_AGENTS_MAX)))]
     count: u32,
-    /// Time in which agents may enrol, such as 12h or 7d. Enrolled agents stay.
+    /// Time in which agents may enrol, such as 12h or 7d.
+    ///
+    /// Enrolled agents stay.
     #[arg(long, value_parser = duration_ms)]
     ttl: u64,
     /// Let the ticket's agents read each other's paths, public keys and attributes.
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     peers: bool,
     /// The addresses at which the hosts reach a node, if endpoints.json has others (repeatable). Without endpoints.json, the
     /// option names the nodes.
-    #[arg(long, value_name = "NAME=GRPC,HTTP", value_parser = parse_node)]
+    #[arg(long, value_name = "NAME=GRPC,HTTP", value_parser = parse_node, hide_short_help = true)]
     node_address: Vec<TicketNode>,
-    /// New file for the ticket (mode 0600). By default, the command shows the ticket once.
+    /// New file for the ticket (mode 0600).
+    ///
+    /// By default, the command shows the ticket once.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    #[command(flatten)]
-    signing: Signing,
-}
-
-#[derive(Args)]
-pub(crate) struct Withdraw {
-    /// The ticket's file, or its id from `agent tickets`.
-    ticket: String,
-    /// Also remove all agents that have enrolled with the ticket.
-    #[arg(long)]
-    with_agents: bool,
     #[command(flatten)]
     signing: Signing,
 }
@@ -92,6 +82,7 @@ pub(crate) async fn issue(arguments: &Issue) -> Result<Answer, Failure> {
     let (listed, authority) = signing.nodes.listed(&cluster)?;
     let nodes = nodes(&listed, node_address)?;
     let authority = authority.as_deref().map(read_authority).transpose()?;
+
     let mut client = cluster.client().await?;
     let decision = client
         .read(|state| state.tenants(Space::Tickets, Some(scope)).map(|_| state.decision.clone()))
@@ -106,11 +97,12 @@ pub(crate) async fn issue(arguments: &Issue) -> Result<Answer, Failure> {
         nodes,
         authority,
     })?;
+
     // The file exists before the change is submitted, so that an interrupted command loses no ticket that the chain accepts.
     if let Some(file) = out {
-        save(file, &ticket)?;
+        ticket.save(file)?;
     }
-    let change = signing.approve(&cluster, &mut client, action(&ticket, *count, *ttl)).await;
+    let change = signing.approve(&cluster, &mut client, ticket.action(*count, *ttl)).await;
     if change.is_err()
         && let Some(file) = out
         && let Err(error) = std::fs::remove_file(file)
@@ -122,15 +114,14 @@ pub(crate) async fn issue(arguments: &Issue) -> Result<Answer, Failure> {
 
 fn describe(answer: Answer, ticket: &Ticket, file: Option<&Path>) -> Answer {
     let nodes = &ticket.info.nodes;
+    let join = |file: &Path| format!("cybermesh agent --join {} --nftables", file.display());
     let mut answer = match file {
-        Some(file) => answer
-            .field("ticket file", file.display().to_string())
-            .field("on each host", format!("cybermesh agent --join {} --nftables", file.display())),
-        None => answer.field("ticket", ticket.to_string()).field(
-            "on each host",
-            "store the ticket in a FILE, and run cybermesh agent --join FILE --nftables",
-        ),
+        Some(file) => answer.field("ticket file", file.to_string_lossy()).field("on each host", join(file)),
+        None => answer
+            .field("ticket", ticket.to_string())
+            .field("on each host", format!("store the ticket in a FILE, and run {}", join("FILE".as_ref()))),
     };
+
     if nodes.iter().all(|node| is_loopback(&node.grpc)) {
         answer = answer
             .field("note", "all nodes are on loopback, so other hosts need a ticket with --node-address");
@@ -140,7 +131,7 @@ fn describe(answer: Answer, ticket: &Ticket, file: Option<&Path>) -> Answer {
 }
 
 /// Returns the listed nodes with their `given` addresses, or the given nodes if none is listed.
-pub(crate) fn nodes(listed: &[Endpoint], given: &[TicketNode]) -> Result<Vec<TicketNode>, Failure> {
+fn nodes(listed: &[Endpoint], given: &[TicketNode]) -> Result<Vec<TicketNode>, Failure> {
     if let Some(name) = repeated(listed.iter().map(|node| &node.name)) {
         return Err(Failure::usage(
             format!("endpoints.json lists {name} twice"),
@@ -150,6 +141,7 @@ pub(crate) fn nodes(listed: &[Endpoint], given: &[TicketNode]) -> Result<Vec<Tic
     if let Some(name) = repeated(given.iter().map(|node| &node.name)) {
         return Err(Failure::usage(format!("--node-address names {name} twice"), "name each node once"));
     }
+
     if listed.is_empty() {
         let remedy =
             "set CYBERMESH_HOME to the folder of endpoints.json, or give --node-address for each node";
@@ -164,6 +156,7 @@ pub(crate) fn nodes(listed: &[Endpoint], given: &[TicketNode]) -> Result<Vec<Tic
         let remedy = format!("use one of {}, or add the node to that file", names.join(", "));
         return Err(Failure::usage(format!("endpoints.json has no node {}", unknown.name), remedy));
     }
+
     let mut nodes = Vec::new();
     for Endpoint { name, grpc, http, .. } in listed {
         nodes.push(match (given.iter().find(|node| node.name == *name), http) {
@@ -193,44 +186,16 @@ fn read_authority(file: &Path) -> Result<String, Failure> {
     Ok(text)
 }
 
-pub(crate) fn new_ticket(info: TicketInfo) -> Result<Ticket, Failure> {
+fn new_ticket(info: TicketInfo) -> Result<Ticket, Failure> {
     Ticket::new(info, SecretKey::generate()?).map_err(|refusal| {
         let remedy = "correct endpoints.json or --node-address; nodes on other machines need TLS, and their CA as --tls-authority";
         Failure::usage(format!("no agent could use this ticket: {}", refusal.note), remedy)
     })
 }
 
-pub(crate) fn save(file: &Path, ticket: &Ticket) -> Result<(), Failure> {
-    files::create_private(file, format!("{ticket}\n").as_bytes())
-}
-
-/// Returns the change that registers a ticket.
-pub(crate) fn action(ticket: &Ticket, count: u32, ttl_ms: u64) -> Action {
-    Action::IssueTicket(IssueTicket {
-        key_list: encode_canonical(ticket.key.key_list()),
-        scope: ticket.info.scope.clone(),
-        count,
-        expires_at_ms: now_ms().saturating_add(ttl_ms),
-        peers: ticket.info.peers,
-    })
-}
-
-pub(crate) async fn withdraw(
-    Withdraw { ticket, with_agents, signing }: &Withdraw,
-) -> Result<Answer, Failure> {
-    let request = WithdrawTicket { kid: id_of(ticket)?.0.as_bytes().to_vec(), with_agents: *with_agents };
-    let cluster = signing.nodes.find()?;
-    let answer =
-        signing.approve(&cluster, &mut cluster.client().await?, Action::WithdrawTicket(request)).await?;
-    Ok(if *with_agents { super::with_remaining_blocks(answer) } else { answer })
-}
-
-/// Parses a ticket's id, or reads it from the ticket's file.
-fn id_of(text: &str) -> Result<Kid, Failure> {
-    if let Some(digest) = Digest::from_hex(text) {
-        return Ok(Kid(digest));
-    }
-    let remedy = "name the ticket's file, or give all 64 digits of its id from `cybermesh agent tickets`";
+/// Reads a ticket's id from the ticket's file.
+pub(super) fn id_in_file(text: &str) -> Result<Kid, Failure> {
+    let remedy = "name the ticket's file, or give its id from `cybermesh agent list --tickets`";
     // The error for a missing file would quote the secret.
     if text.parse::<Ticket>().is_ok() {
         return Err(Failure::usage("a ticket is a secret, and other users can read a command line", remedy));

@@ -7,30 +7,16 @@ use clap::{Args, ValueEnum};
 use cybermesh_answers::plural;
 use cybermesh_node_api::audit::Record;
 use cybermesh_service::{Failure, files};
-use cybermesh_terminal::Answer;
 use cybermesh_terminal::table::csv_cell;
+use cybermesh_terminal::{Answer, progress};
 use serde_json::json;
 
 use super::ocsf;
-use super::sources::Selection;
+use super::sources::{Selection, attach};
 
 /// The columns of a CSV file, which are also the fields of a JSON line.
-const COLUMNS: [&str; 14] = [
-    "log",
-    "index",
-    "at",
-    "kind",
-    "listener",
-    "from",
-    "principal",
-    "method",
-    "object",
-    "tenant",
-    "result",
-    "reason",
-    "height",
-    "count",
-];
+const HEADER: &str =
+    "log,index,at,kind,listener,from,principal,method,object,tenant,result,reason,height,count";
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Format {
@@ -43,18 +29,18 @@ enum Format {
 }
 
 #[derive(Args)]
-pub(crate) struct Export {
-    /// The format of the export.
+pub(super) struct Export {
+    /// Format.
     #[arg(long, value_enum, default_value_t = Format::Json)]
     format: Format,
-    /// The new file (mode 0600), or - for standard output.
+    /// The new file (mode 0600), or - for stdout.
     #[arg(long, value_name = "FILE", default_value = "-")]
     out: PathBuf,
     #[command(flatten)]
     selection: Selection,
 }
 
-pub(crate) fn run(Export { format, out, selection }: &Export) -> Result<Answer, Failure> {
+pub(super) fn run(Export { format, out, selection }: &Export) -> Result<Answer, Failure> {
     let failed = |error: io::Error| Failure::file(out, &error);
     let is_stdout = out == Path::new("-");
     let target: Box<dyn Write> = if is_stdout {
@@ -64,25 +50,24 @@ pub(crate) fn run(Export { format, out, selection }: &Export) -> Result<Answer, 
     };
     let mut target = BufWriter::new(target);
     if *format == Format::Csv {
-        write!(target, "{}\r\n", COLUMNS.join(",")).map_err(failed)?;
+        write!(target, "{HEADER}\r\n").map_err(failed)?;
     }
+
     let mut lines = 0_u64;
     let notes = selection.read(|log, record| {
         lines += 1;
         target.write_all(line(*format, log, &record).as_bytes()).map_err(failed)
     })?;
     target.flush().map_err(failed)?;
+
     if !is_stdout {
-        return Ok(notes.attach(Answer::new(format!(
-            "wrote {} to {}",
-            plural(lines, "line"),
-            out.display()
-        ))));
+        let headline = format!("wrote {} to {}", plural(lines, "line"), out.display());
+        return Ok(attach(notes, Answer::new(headline)));
     }
-    for note in notes.lines() {
-        eprintln!("note: {note}");
+    for [log, text] in &notes.notes {
+        progress::suspend(|| eprintln!("note: {log}: {text}"));
     }
-    Ok(notes.attach(Answer::empty()))
+    Ok(attach(notes, Answer::empty()))
 }
 
 fn line(format: Format, log: &str, record: &Record) -> String {
@@ -96,7 +81,7 @@ fn line(format: Format, log: &str, record: &Record) -> String {
         Format::Ocsf => format!("{}\n", ocsf::event(log, record)),
         Format::Csv => {
             let fields = fields();
-            format!("{}\r\n", COLUMNS.map(|column| csv_cell(&fields[column])).join(","))
+            Vec::from_iter(HEADER.split(',').map(|column| csv_cell(&fields[column]))).join(",") + "\r\n"
         }
     }
 }
@@ -130,6 +115,7 @@ mod tests {
     fn csv_has_every_field_of_json() {
         let object: Value = serde_json::from_str(&line(Format::Json, "node-1", &Record::default())).unwrap();
         let fields = object.as_object().unwrap();
-        assert!(fields.len() == COLUMNS.len() && COLUMNS.iter().all(|column| fields.contains_key(*column)));
+        let columns = Vec::from_iter(HEADER.split(','));
+        assert!(fields.len() == columns.len() && columns.iter().all(|column| fields.contains_key(*column)));
     }
 }

@@ -1,52 +1,56 @@
 //! `cybermesh audit follow`: runs the auditor, once or in rounds.
 
-use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use cybermesh_auditor::{Options, follow};
+use cybermesh_auditor::{Options, Policy, follow, read_memory};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::{duration_ms, now_ms};
-use cybermesh_terminal::{Answer, Format};
+use cybermesh_terminal::{Answer, Format, progress};
 
-use crate::proof::verify::{read_memory, read_policy};
 use crate::shared::nodes::{NodeArgs, as_of};
 
 /// Even an idle chain decides blocks, so a newest decision that is an hour old means a frozen chain.
 const AGE_MS_MAX: u64 = 3_600_000;
 
 #[derive(Args)]
-pub(crate) struct Follow {
+pub(super) struct Follow {
     /// The auditor's folder. The first run creates it.
     dir: PathBuf,
-    /// From now on, also keep the records. A height waits until all its records are there.
+    /// From now on, also keep the records.
+    ///
+    /// A height waits until all its records are there.
     #[arg(long)]
     records: bool,
-    /// Accept only the records that this client may read, such as one tenant's.
+    /// Accept only the records that this client may read.
     #[arg(long)]
     part: bool,
     /// End the origin of a new log key with /NUMBER, so that witnesses can begin anew after a lost key or a gap.
-    #[arg(long, value_name = "NUMBER")]
+    #[arg(long, value_name = "NUMBER", hide_short_help = true)]
     origin_suffix: Option<u16>,
-    /// Collect cosignatures from the witnesses in this file (C2SP tlog-policy).
+    /// Collect cosignatures from the witnesses in this file.
+    ///
+    /// The file is a C2SP tlog-policy.
     #[arg(long, value_name = "POLICY")]
     witnesses: Option<PathBuf>,
     /// Stay, and pause this long between rounds, such as 1m.
     #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
     every: Option<u64>,
-    /// Begin an empty folder at the newest height, because the first heights are pruned. It proves nothing older.
+    /// Begin at the newest height, if the first ones are pruned.
+    ///
+    /// The folder must be empty, and proves nothing older.
     #[arg(long)]
     late: bool,
-    /// Trust the epoch changes in this file of `verify receipt --memory`.
-    #[arg(long, value_name = "FILE")]
+    /// Trust the epoch changes in this file of `proof verify --memory`.
+    #[arg(long, value_name = "FILE", hide_short_help = true)]
     memory: Option<PathBuf>,
     #[command(flatten)]
     nodes: NodeArgs,
 }
 
-pub(crate) fn run(arguments: &Follow, format: Format) -> Result<Answer, Failure> {
+pub(super) fn run(arguments: &Follow, format: Format) -> Result<Answer, Failure> {
     let Some(pause_ms) = arguments.every else { return round(arguments, true) };
     let mut is_first = true;
     loop {
@@ -64,9 +68,11 @@ fn round(arguments: &Follow, is_first: bool) -> Result<Answer, Failure> {
         part: arguments.part,
         origin_suffix: arguments.origin_suffix,
         late: arguments.late,
-        witnesses: arguments.witnesses.as_deref().map(read_policy).transpose()?,
+        witnesses: arguments.witnesses.as_deref().map(Policy::read).transpose()?,
         memory: arguments.memory.as_ref().map(|path| read_memory(path, cluster.chain)).transpose()?,
     };
+
+    let show_progress = |height: u64, target: u64| progress::say(format!("height {height} of {target}"));
     let mut report = block_on(follow(&arguments.dir, &cluster, &options, show_progress))?;
     let top = report.top.as_ref();
     let height = top.map_or(0, |top| top.height.get());
@@ -85,20 +91,16 @@ fn round(arguments: &Follow, is_first: bool) -> Result<Answer, Failure> {
     Ok(answer
         .json_field("height", height)
         .optional("newest", top.map(as_of))
-        .optional("records", report.records.map(describe_records))
+        .optional("records", report.records.map(|(kept, made)| describe_records(kept, made)))
         .optional("cosigned by", (!report.cosigned.is_empty()).then(|| report.cosigned.join(", ")))
         .optional("origin", is_first.then_some(report.origin))
         .optional("verifier key", is_first.then_some(report.verifier_key))
         .table("problems", &["problem"], report.problems.into_iter().map(|problem| vec![problem]).collect()))
 }
 
-fn describe_records((kept, made): (u64, u64)) -> String {
+fn describe_records(kept: u64, made: u64) -> String {
     let rest = if kept < made { ", the rest is beyond this client's tenant, clearance or types" } else { "" };
-    format!("{kept} of {made} new ones checked and kept{rest}; only `verify records` rereads older ones")
-}
-
-fn show_progress(height: u64, target: u64) {
-    if height < target && std::io::stderr().is_terminal() {
-        eprintln!("height {height} of {target}");
-    }
+    format!(
+        "{kept} of {made} new ones checked and kept{rest}; only `proof verify --records` rereads older ones"
+    )
 }

@@ -4,7 +4,6 @@
 
 mod export;
 mod follow;
-mod notes;
 mod ocsf;
 mod sources;
 mod verify;
@@ -13,23 +12,34 @@ use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand};
 use cybermesh_answers::plural;
+use cybermesh_auditor::audit_log::{CHAIN, plain};
 use cybermesh_node_api::audit::Record;
 use cybermesh_service::Failure;
+use cybermesh_service::process::block_on;
 use cybermesh_terminal::table::Table;
 use cybermesh_terminal::{Answer, Format};
 use serde_json::Value;
 
-use notes::plain;
-use sources::{CHAIN, Selection};
+use sources::{Selection, attach};
+
+/// Show, export and verify the audit logs, and follow the chain's history.
+#[derive(Args)]
+pub(crate) struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
 
 #[derive(Subcommand)]
-pub(crate) enum Command {
+enum Command {
     /// Keep the chain's history in a folder, and notice if it is ever rewritten.
     ///
     /// The command checks that each decision continues the last, and compares all nodes with the folder. On a fork it
     /// keeps the evidence, and exits with code 6. It may be interrupted at any time.
     Follow(follow::Follow),
     /// Show the newest logins, decisions and changes.
+    ///
+    /// With `--output json` or `csv`, each line also has its kind, address, tenant and reason.
+    #[command(alias = "query")]
     List(List),
     /// Write the logs as JSON, CSV or OCSF.
     Export(export::Export),
@@ -43,20 +53,20 @@ pub(crate) enum Command {
 }
 
 #[derive(Args)]
-pub(crate) struct List {
-    /// Number of lines to show, with the newest line last.
+struct List {
+    /// Number of lines, with the newest last.
     #[arg(long, default_value_t = 20)]
     limit: usize,
     #[command(flatten)]
     selection: Selection,
 }
 
-pub(crate) fn run(command: &Command, format: Format) -> Result<Answer, Failure> {
-    match command {
+pub(crate) fn run(arguments: Arguments, format: Format) -> Result<Answer, Failure> {
+    match &arguments.command {
         Command::Follow(arguments) => follow::run(arguments, format),
         Command::List(arguments) => list(arguments),
         Command::Export(arguments) => export::run(arguments),
-        Command::Verify(arguments) => verify::run(arguments),
+        Command::Verify(arguments) => block_on(verify::run(arguments)),
         Command::Stats(selection) => stats(selection),
     }
 }
@@ -72,6 +82,7 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
         }
         Ok(())
     })?;
+
     let headline = match matches {
         0 => "no line matches".to_owned(),
         _ => format!("the newest {} of {}", newest.len(), plural(matches, "line")),
@@ -82,12 +93,13 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
             [at, log, kind, principal, from, method, object, tenant, result, count.to_string(), reason];
         cells.iter().map(|cell| Value::String(plain(cell))).collect()
     };
+
     let columns =
         ["at", "log", "kind", "principal", "from", "method", "object", "tenant", "result", "count", "reason"];
     let mut table = Table::new("lines", &columns, &[], newest.into_values().map(row).collect());
     // A time fits, and one long object does not widen all lines.
     table.width_max = 24;
-    Ok(notes.attach(Answer::new(headline).list(table)))
+    Ok(attach(notes, Answer::new(headline).list(table)))
 }
 
 /// The numbers of accepted and of refused entries, by name.
@@ -102,10 +114,8 @@ impl Totals {
     }
 
     fn rows(self) -> Vec<Vec<String>> {
-        self.0
-            .into_iter()
-            .map(|(name, [ok, refused])| vec![name, ok.to_string(), refused.to_string()])
-            .collect()
+        let totals = self.0.into_iter();
+        totals.map(|(name, [ok, refused])| vec![name, ok.to_string(), refused.to_string()]).collect()
     }
 }
 
@@ -121,10 +131,11 @@ fn stats(selection: &Selection) -> Result<Answer, Failure> {
         }
         Ok(())
     })?;
+
     let answer = Answer::new(format!("totals of {}", plural(lines, "line")))
         .field("note", "a line may count several requests; principals and results leave out the chain")
         .table("logs", &["log", "ok", "refused"], logs.rows())
         .table("principals", &["principal", "ok", "refused"], principals.rows())
         .table("results", &["result", "ok", "refused"], results.rows());
-    Ok(notes.attach(answer))
+    Ok(attach(notes, answer))
 }

@@ -25,10 +25,11 @@ const SUSPEND: u32 = 12;
 /// The activity that every class has.
 const OTHER: u32 = 99;
 
-pub(crate) fn event(log: &str, record: &Record) -> Value {
+pub(super) fn event(log: &str, record: &Record) -> Value {
     let (class, activity) = classify(record);
     // The status is "Success" or "Failure", and the severity "Informational" or "Low".
     let (status, severity) = if record.is_ok() { (1, 1) } else { (2, 2) };
+
     let mut event = json!({
         "category_uid": class / 1000,
         "class_uid": class,
@@ -49,6 +50,7 @@ pub(crate) fn event(log: &str, record: &Record) -> Value {
         },
         "unmapped": { "height": record.height, "method": record.method, "object": record.object },
     });
+
     if activity == OTHER {
         event["activity_name"] = record.kind.as_str().into();
     }
@@ -86,6 +88,7 @@ fn add_class_fields(event: &mut Value, class: u32, record: &Record) {
     let service = json!({ "name": record.listener });
     let address = if record.from.parse::<IpAddr>().is_ok() { "ip" } else { "name" };
     let source = json!({ address: record.from });
+
     match class {
         AUTHENTICATION => {
             event["user"] = user;

@@ -6,27 +6,24 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use cybermesh_client::{Client, ClientError};
+use cybermesh_auditor::audit_log::{CHAIN, Node, Notes, read_chain};
+use cybermesh_client::{Client, ClientError, require_audit};
 use cybermesh_node_api::access::LOCAL;
 use cybermesh_node_api::audit::{AllLines, Checker, Filter, Line, Record, Summary};
 use cybermesh_proto::access::is_principal;
 use cybermesh_proto::audit::AuditLeaf;
-use cybermesh_proto::consensus::Decision;
 use cybermesh_server::home::AUDIT;
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::parse_time;
 use cybermesh_service::{Exit, Failure};
+use cybermesh_terminal::Answer;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use super::notes::Notes;
-use crate::auth::parse_key_name;
+use crate::shared::grant::parse_key_name;
 use crate::shared::node_home::NodeHome;
 use crate::shared::nodes::NodeArgs;
-use crate::shared::rows::require_audit;
 
-/// The name of the chain's audit log among the logs of the nodes.
-pub(crate) const CHAIN: &str = "(chain)";
 /// A command waits 10 minutes in all for the pages of one node, because a lying node can invent lines without end.
 const WAIT_MAX: Duration = Duration::from_secs(600);
 /// A node must serve 64 KiB for each page. An honest page has 256 KiB, unless it ends a file of at least 1 MiB.
@@ -36,20 +33,24 @@ const SPARE_PAGES: usize = 16;
 
 /// Options that select logs and their lines.
 #[derive(Args)]
-pub(crate) struct Selection {
-    /// Only the lines of this principal, such as key:grafana, and the changes of its rights.
-    #[arg(long, value_parser = parse_principal)]
+pub(super) struct Selection {
+    /// Only this principal, such as key:grafana.
+    ///
+    /// The changes of its rights are included.
+    #[arg(long, value_parser = parse_principal, value_name = "NAME")]
     principal: Option<String>,
-    /// Only the lines of the client with the API key of this name. Short for --principal key:NAME.
+    /// Short for --principal key:NAME.
     #[arg(long, value_name = "NAME", value_parser = parse_key_name, conflicts_with = "principal")]
     agent: Option<String>,
-    /// Only the lines from this time on: 2026-11-21T12:00:00Z, or an age such as 2h.
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    /// Only from this age or time on: 2h, 2026-11-21T12:00:00Z.
+    #[arg(long, value_name = "TIME", value_parser = parse_time, alias = "from")]
     since: Option<u64>,
     /// Only the lines before this time.
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    #[arg(long, value_name = "TIME", value_parser = parse_time, alias = "to")]
     until: Option<u64>,
-    /// Read only the files in this home, such as net/node-1. The node need not run.
+    /// Read only the files in this home, such as net/node-1.
+    ///
+    /// The node need not run.
     #[arg(long)]
     home: Option<PathBuf>,
     #[command(flatten)]
@@ -65,7 +66,7 @@ fn parse_principal(text: &str) -> Result<String, &'static str> {
 
 impl Selection {
     /// Passes each selected record to `visit`, with the name of its log. The chain comes first, then each node.
-    pub(crate) fn read(
+    pub(super) fn read(
         &self,
         mut visit: impl FnMut(&str, Record) -> Result<(), Failure>,
     ) -> Result<Notes, Failure> {
@@ -73,6 +74,7 @@ impl Selection {
         let filter = Filter { principal, since_ms: self.since, until_ms: self.until };
         let mut visit =
             |log: &str, record: Record| if filter.matches(&record) { visit(log, record) } else { Ok(()) };
+
         block_on(async {
             let mut notes = Notes::default();
             let logs = match &self.home {
@@ -84,6 +86,7 @@ impl Selection {
                     nodes.into_iter().map(NodeLog::of).collect()
                 }
             };
+
             for mut log in logs {
                 log.check(Checker::new(&[], self.since), Extent::AllLines, &mut notes, &mut visit).await?;
             }
@@ -92,15 +95,9 @@ impl Selection {
     }
 }
 
-/// A node that answers, with its newest decision.
-pub(crate) struct Node {
-    client: Client,
-    newest: Option<Decision>,
-}
-
 /// Connects to the selected nodes. The notes name the other nodes, and each validator without an endpoint.
 /// The function fails if the client is denied and no node accepts it.
-pub(crate) async fn connect(arguments: &NodeArgs, notes: &mut Notes) -> Result<Vec<Node>, Failure> {
+pub(super) async fn connect(arguments: &NodeArgs, notes: &mut Notes) -> Result<Vec<Node>, Failure> {
     let cluster = arguments.find()?;
     let asked = cluster.nodes.iter().map(async |endpoint| {
         let mut client = Client::connect(&cluster.channels, endpoint, cluster.chain).await?;
@@ -109,12 +106,14 @@ pub(crate) async fn connect(arguments: &NodeArgs, notes: &mut Notes) -> Result<V
         Ok::<_, ClientError>(Node { client, newest })
     });
     let answers = join_all(asked).await;
+
     let denial = answers.iter().filter_map(|answer| answer.as_ref().err()).find(|error| error.is_denial());
     if let Some(denial) = denial
         && answers.iter().all(Result::is_err)
     {
         return Err(denial.clone().into());
     }
+
     let mut nodes = Vec::new();
     for (endpoint, answer) in cluster.nodes.iter().zip(answers) {
         match answer {
@@ -122,6 +121,7 @@ pub(crate) async fn connect(arguments: &NodeArgs, notes: &mut Notes) -> Result<V
             Err(error) => notes.unread(&endpoint.name, &error.into()),
         }
     }
+
     let newest = nodes.iter().map(|node| node.client.light_client()).max_by_key(|light| light.epoch());
     if let Some(light_client) = newest
         && !arguments.is_single()
@@ -135,66 +135,15 @@ pub(crate) async fn connect(arguments: &NodeArgs, notes: &mut Notes) -> Result<V
     Ok(nodes)
 }
 
-/// Passes the proven leaves from `since_ms` on to `visit`, and returns the newest decision whose leaves were all read.
-///
-/// The function joins the parts that the nodes keep, so one node cannot hide a leaf by lagging or by pruning.
-pub(crate) async fn read_chain(
-    nodes: &mut [Node],
-    since_ms: Option<u64>,
-    notes: &mut Notes,
-    mut visit: impl FnMut(u64, &AuditLeaf) -> Result<(), Failure>,
-) -> Result<Option<Decision>, Failure> {
-    let mut parts = Vec::new();
-    for Node { client, newest } in nodes {
-        let Some(decision) = newest.as_ref() else { continue };
-        match client.first_audit_leaf(decision.audit_log.size.get(), since_ms.unwrap_or(0)).await {
-            Ok(first) => parts.push((first, client, decision)),
-            Err(error) => notes.unread(CHAIN, &error.into()),
-        }
-    }
-    parts.sort_by_key(|(first, ..)| *first);
-    let mut index = 0_u64;
-    let mut complete = Vec::new();
-    for (first, client, decision) in parts {
-        if first.follows_pruned && index < first.index {
-            let last = first.index - 1;
-            notes.inform(
-                CHAIN,
-                &format!("leaves {index} to {last} are pruned, so their reports and changes are unknown"),
-            );
-        }
-        index = index.max(first.index);
-        while index < decision.audit_log.size.get() {
-            let page = match client.audit_leaves(index, 0).await {
-                Ok((_, page, _)) if !page.is_empty() => page,
-                Ok(_) => {
-                    notes.fail(CHAIN, Exit::Unhealthy, &format!("{} withholds leaf {index}", client.name()));
-                    break;
-                }
-                Err(error) => {
-                    notes.unread(CHAIN, &error.into());
-                    break;
-                }
-            };
-            for leaf in &page {
-                visit(index, leaf)?;
-                index += 1;
-            }
-        }
-        if index >= decision.audit_log.size.get() {
-            complete.push(decision);
-        }
-    }
-    let newest = complete.into_iter().max_by_key(|decision| decision.height);
-    if newest.is_none() {
-        notes.fail(CHAIN, Exit::Unhealthy, "not read: no node has served a certified audit log");
-    }
-    Ok(newest.cloned())
+/// Adds the notes and their exit code to an answer.
+pub(super) fn attach(Notes { notes, exit }: Notes, answer: Answer) -> Answer {
+    let answer = answer.table("notes", &["log", "note"], notes.into_iter().map(Vec::from).collect());
+    exit.into_iter().fold(answer, Answer::with_exit)
 }
 
 /// The point at which the reading of a log ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Extent {
+pub(super) enum Extent {
     FirstDefect,
     AllLines,
 }
@@ -213,21 +162,18 @@ impl Effort {
         &mut self,
         page: impl Future<Output = Result<Vec<Vec<u8>>, Failure>>,
     ) -> Result<Vec<Vec<u8>>, Failure> {
-        let give_up = |what: &str| Failure {
-            exit: Exit::Unhealthy,
-            what: format!("{what}; read its files with --home"),
-            because: None,
-            remedy: None,
-        };
+        let give_up = |what: &str| Failure::unhealthy(format!("{what}; read its files with --home"), "");
         if self.pages > SPARE_PAGES + self.bytes / PAGE_BYTES_MIN {
             return Err(give_up("the node serves too many short pages"));
         }
+
         let begun = Instant::now();
         let lines = match WAIT_MAX.checked_sub(self.waited) {
             Some(left) => timeout(left, page).await.ok(),
             None => None,
         };
         let lines = lines.ok_or_else(|| give_up("the node takes too long to serve its log"))??;
+
         self.waited += begun.elapsed();
         self.pages += 1;
         self.bytes += lines.iter().map(Vec::len).sum::<usize>();
@@ -236,39 +182,32 @@ impl Effort {
 }
 
 /// The log of one node.
-pub(crate) struct NodeLog {
-    pub(crate) name: String,
-    source: Source,
+pub(super) struct NodeLog {
+    pub(super) name: String,
+    reader: Reader,
 }
 
-enum Source {
-    /// `size` is the size in the first reply.
-    Api {
-        client: Box<Client>,
-        next: u64,
-        size: Option<u64>,
-    },
-    Files {
-        path: PathBuf,
-        lines: AllLines,
-    },
+/// The way to the lines. `size` is the size in the first reply.
+enum Reader {
+    Api { client: Box<Client>, next: u64, size: Option<u64> },
+    Files { path: PathBuf, lines: AllLines },
 }
 
 impl NodeLog {
-    pub(crate) fn of(node: Node) -> Self {
+    pub(super) fn of(node: Node) -> Self {
         let name = node.client.name().to_owned();
-        Self { name, source: Source::Api { client: Box::new(node.client), next: 0, size: None } }
+        Self { name, reader: Reader::Api { client: Box::new(node.client), next: 0, size: None } }
     }
 
-    pub(crate) fn in_home(home: &Path) -> Result<Self, Failure> {
+    pub(super) fn in_home(home: &Path) -> Result<Self, Failure> {
         let path = NodeHome::at(home).folder()?.join(AUDIT);
         let lines = AllLines::open(&path).map_err(|error| Failure::file(&path, &error))?;
-        Ok(Self { name: home.display().to_string(), source: Source::Files { path, lines } })
+        Ok(Self { name: home.display().to_string(), reader: Reader::Files { path, lines } })
     }
 
     /// Passes the lines to `checker` and `visit`, and notes the findings. The function returns `None` if the log could
     /// not be read in full. Only an error of `visit` fails the call.
-    pub(crate) async fn check(
+    pub(super) async fn check(
         &mut self,
         mut checker: Checker,
         extent: Extent,
@@ -277,7 +216,7 @@ impl NodeLog {
     ) -> Result<Option<Summary>, Failure> {
         let mut effort = Effort::default();
         while extent == Extent::AllLines || checker.defect().is_none() {
-            let lines = if matches!(self.source, Source::Api { .. }) {
+            let lines = if matches!(self.reader, Reader::Api { .. }) {
                 effort.page(self.next_lines()).await
             } else {
                 self.next_lines().await
@@ -293,32 +232,32 @@ impl NodeLog {
                     return Ok(None);
                 }
             };
+
             for record in lines.iter().filter_map(|line| checker.push(line)) {
                 visit(&self.name, record)?;
             }
         }
+
         let summary = checker.finish();
         if let Some(defect) = &summary.defect {
             notes.fail(&self.name, Exit::VerificationFailed, defect);
         }
         if summary.first > 0 {
             let Summary { first, first_at, .. } = &summary;
-            let text = format!(
-                "the lines before line {first} ({first_at}) are deleted, and were not read or checked"
-            );
-            notes.inform(&self.name, &text);
+            let lines = format!("the lines before line {first} ({first_at})");
+            notes.inform(&self.name, &format!("{lines} are deleted, and were not read or checked"));
         }
         Ok(Some(summary))
     }
 
     /// Returns some further lines, or none at the end.
     async fn next_lines(&mut self) -> Result<Vec<Vec<u8>>, Failure> {
-        match &mut self.source {
-            Source::Files { path, lines } => {
+        match &mut self.reader {
+            Reader::Files { path, lines } => {
                 Ok(lines.next_line().map_err(|error| Failure::file(path, &error))?.into_iter().collect())
             }
-            Source::Api { next, size, .. } if size.is_some_and(|size| *next >= size) => Ok(Vec::new()),
-            Source::Api { client, next, size } => {
+            Reader::Api { next, size, .. } if size.is_some_and(|size| *next >= size) => Ok(Vec::new()),
+            Reader::Api { client, next, size } => {
                 let page = client.node_log(*next).await?;
                 // A gap is no defect of the log if a rotation has overtaken this read.
                 if size.is_some()
@@ -328,6 +267,7 @@ impl NodeLog {
                     let what = "the node has deleted its oldest file meanwhile; try again".into();
                     return Err(Failure { exit: Exit::Unhealthy, what, because: None, remedy: None });
                 }
+
                 size.get_or_insert(page.size);
                 *next = page.next_index.max(next.saturating_add(1));
                 Ok(page.lines)

@@ -5,27 +5,28 @@ use std::path::PathBuf;
 
 use clap::Args;
 use cybermesh_answers::plural;
+use cybermesh_auditor::audit_log::{Notes, plain, read_chain};
 use cybermesh_node_api::audit::{Checker, LogReport, Summary};
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
-use cybermesh_proto::consensus::{Decision, LogState};
-use cybermesh_service::process::block_on;
+use cybermesh_proto::consensus::LogState;
 use cybermesh_service::time::{parse_time, utc_from_ms};
 use cybermesh_service::{Exit, Failure};
 use cybermesh_terminal::Answer;
 
-use super::notes::{Notes, plain};
-use super::sources::{Extent, Node, NodeLog, connect, read_chain};
+use super::sources::{Extent, NodeLog, attach, connect};
 use crate::shared::nodes::{NodeArgs, as_of};
 
 #[derive(Args)]
-pub(crate) struct Verify {
-    /// Ignore the reports and deleted files from before this time, after a rotation or an explained loss of a log:
-    /// 2026-11-21T12:00:00Z, or an age such as 2h.
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+pub(super) struct Verify {
+    /// Ignore reports and deleted files from before this time.
+    ///
+    /// Use it after a rotation or an explained loss of a log. Write 2026-11-21T12:00:00Z, or an age such as 2h.
+    #[arg(long, value_name = "TIME", value_parser = parse_time, alias = "from")]
     since: Option<u64>,
-    /// Check only the files in this home, such as net/node-1. The node need not run. Without --validator, the command
-    /// asks no node, and cannot detect a cut or rewritten log.
+    /// Check only the files in this home, such as net/node-1.
+    ///
+    /// The node need not run. Without --validator, the command asks no node, and cannot detect a cut or rewritten log.
     #[arg(long)]
     home: Option<PathBuf>,
     /// The validator whose reports must match the files of --home.
@@ -38,11 +39,7 @@ pub(crate) struct Verify {
 /// The reports in the chain, by validator.
 type Reports = BTreeMap<String, Vec<LogReport>>;
 
-pub(crate) fn run(arguments: &Verify) -> Result<Answer, Failure> {
-    block_on(verify(arguments))
-}
-
-async fn verify(arguments: &Verify) -> Result<Answer, Failure> {
+pub(super) async fn run(arguments: &Verify) -> Result<Answer, Failure> {
     let mut notes = Notes::default();
     let is_offline = arguments.home.is_some() && arguments.validator.is_none();
     let mut nodes = if is_offline { Vec::new() } else { connect(&arguments.nodes, &mut notes).await? };
@@ -50,8 +47,13 @@ async fn verify(arguments: &Verify) -> Result<Answer, Failure> {
     let mut newest = None;
     if !is_offline {
         // The reports come first. A log that is read afterwards must contain all their lines.
-        (reports, newest) = read_reports(&mut nodes, arguments.since, &mut notes).await?;
+        let collect = |_: u64, leaf: &AuditLeaf| {
+            add_report(&mut reports, leaf);
+            Ok(())
+        };
+        newest = read_chain(&mut nodes, arguments.since, &mut notes, collect).await?;
     }
+
     let logs = match &arguments.home {
         Some(home) => vec![NodeLog::in_home(home)?],
         None => nodes.into_iter().map(NodeLog::of).collect(),
@@ -71,33 +73,19 @@ async fn verify(arguments: &Verify) -> Result<Answer, Failure> {
         }
         summaries.push((log.name, summary));
     }
-    let mut answer = Answer::new(headline(&summaries, &notes));
-    if let Some(newest) = &newest {
-        answer = answer.field("reports up to", as_of(newest));
-    }
-    if let Some(since_ms) = arguments.since {
-        answer = answer.field("reports ignored before", utc_from_ms(since_ms));
-    }
+
+    let answer = Answer::new(headline(&summaries, &notes))
+        .optional("reports up to", newest.as_ref().map(as_of))
+        .optional("reports ignored before", arguments.since.map(utc_from_ms));
     let columns = ["log", "state", "lines", "deleted", "reports", "unprotected", "unprotected since", "root"];
-    Ok(notes.attach(answer.table("logs", &columns, summaries.iter().map(row).collect())))
+    Ok(attach(notes, answer.table("logs", &columns, summaries.iter().map(row).collect())))
 }
 
-async fn read_reports(
-    nodes: &mut [Node],
-    since_ms: Option<u64>,
-    notes: &mut Notes,
-) -> Result<(Reports, Option<Decision>), Failure> {
-    let mut reports = Reports::new();
-    let collect = |_: u64, leaf: &AuditLeaf| {
-        if let AuditEntry::NodeLog(report) = &leaf.entry {
-            let log = LogState { size: report.size, root: report.root };
-            let found = LogReport { height: leaf.height, at_ms: leaf.time_us.ms(), log };
-            reports.entry(report.validator.to_string()).or_default().push(found);
-        }
-        Ok(())
-    };
-    let newest = read_chain(nodes, since_ms, notes, collect).await?;
-    Ok((reports, newest))
+fn add_report(reports: &mut Reports, leaf: &AuditLeaf) {
+    let AuditEntry::NodeLog(report) = &leaf.entry else { return };
+    let log = LogState { size: report.size, root: report.root };
+    let found = LogReport { height: leaf.height, at_ms: leaf.time_us.ms(), log };
+    reports.entry(report.validator.to_string()).or_default().push(found);
 }
 
 /// Notes the questions that the check of an intact log leaves open.
@@ -105,6 +93,7 @@ fn note_limits(log: &str, summary: &Summary, notes: &mut Notes) {
     if summary.defect.is_some() {
         return;
     }
+
     // An intruder can imitate a rotation, so only the operator can accept the loss of reported lines.
     if let Some(until_ms) = summary.deleted_until_ms {
         let text = format!(
@@ -115,6 +104,7 @@ fn note_limits(log: &str, summary: &Summary, notes: &mut Notes) {
         );
         notes.fail(log, Exit::Unhealthy, &text);
     }
+
     if summary.matched == 0 {
         notes.inform(log, "no report was compared, so this log could be cut off or rewritten unseen");
     }
@@ -125,9 +115,10 @@ fn headline(summaries: &[(String, Summary)], notes: &Notes) -> String {
     if let Some(defect) = summaries.iter().find_map(defect) {
         return plain(&format!("{}: {defect}", Code::AuditChanged.name()));
     }
-    if notes.exit().is_some() {
+    if notes.exit.is_some() {
         return "the check is incomplete; see the notes".into();
     }
+
     let total = |count: fn(&Summary) -> u64| {
         summaries.iter().fold(0_u64, |total, (_, summary)| total.saturating_add(count(summary)))
     };
@@ -161,8 +152,8 @@ mod tests {
         let summary = Summary { unchecked: 1, deleted_until_ms: Some(5), matched: 1, ..Summary::default() };
         let mut notes = Notes::default();
         note_limits("node-1", &summary, &mut notes);
-        assert!(matches!(notes.exit(), Some(Exit::Unhealthy)));
-        assert!(notes.lines().any(|line| line.ends_with(&format!("--since {}", utc_from_ms(6)))));
+        assert!(matches!(notes.exit, Some(Exit::Unhealthy)));
+        assert!(notes.notes.iter().any(|[_, line]| line.ends_with(&format!("--since {}", utc_from_ms(6)))));
         assert_eq!(row(&("node-1".into(), summary))[1], "partly checked");
     }
 }

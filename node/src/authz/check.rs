@@ -3,31 +3,36 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use cybermesh_client::rights::ProvenRights;
+use cybermesh_client::rights::parse::{parse_permission, parse_principal};
 use cybermesh_node_api::access::{Credential, Identity, Table};
 use cybermesh_proto::Digest;
 use cybermesh_proto::access::{Label, Permission, uses_api_keys};
-use cybermesh_service::process::block_on;
 use cybermesh_service::time::{now_ms, utc_from_ms};
 use cybermesh_service::{Exit, Failure};
 use cybermesh_terminal::Answer;
 
-use crate::shared::grant::{describe, parse_permission, parse_tenant};
+use crate::shared::grant::{describe, parse_key_name, parse_tenant};
 use crate::shared::nodes::{NodeArgs, as_of};
-use crate::shared::rights::{ProvenRights, parse_principal};
 
 #[derive(Args)]
-pub(crate) struct Check {
-    /// The principal, such as key:ci or user:corp/alice.
-    #[arg(value_parser = parse_principal)]
+pub(super) struct Check {
+    /// The principal, such as user:corp/bob; NAME means key:NAME.
+    #[arg(value_parser = parse_key_name)]
     principal: String,
-    /// A group in the user's token, such as group:corp/soc (repeatable).
+    /// One of chain, events, rules, submit, node, audit, records.
+    #[arg(value_parser = parse_permission)]
+    permission: Option<Permission>,
+    /// The permission, as an option.
+    #[arg(long = "permission", value_name = "PERMISSION", value_parser = parse_permission)]
+    #[arg(conflicts_with = "permission", hide_short_help = true)]
+    permission_option: Option<Permission>,
+    /// A group of the user, such as group:corp/soc (repeatable).
     #[arg(long, value_parser = parse_principal)]
     group: Vec<String>,
-    /// The permission: chain, events, rules, submit, node, audit or records.
-    #[arg(long, value_parser = parse_permission)]
-    permission: Permission,
-    /// Tenant of the object, or `*` for an object that mixes tenants. Without this option, any tenant suffices,
-    /// except for `audit`.
+    /// Tenant of the object, or `*` if it mixes tenants.
+    ///
+    /// Without this option, any tenant suffices, except for `audit`.
     #[arg(long, value_parser = parse_tenant)]
     tenant: Option<String>,
     /// Clearance of the event. The default is 0.
@@ -39,7 +44,9 @@ pub(crate) struct Check {
     /// Device of the event. By default, the event names no device.
     #[arg(long, requires = "tenant")]
     device: Option<String>,
-    /// Type of the event, such as Login.Fail.v1. The default is a type that no grant names.
+    /// Type of the event, such as Login.Fail.v1.
+    ///
+    /// The default is a type that no grant names.
     #[arg(long = "type", value_name = "TYPE", requires = "tenant")]
     event_type: Option<String>,
     #[command(flatten)]
@@ -47,13 +54,13 @@ pub(crate) struct Check {
 }
 
 impl Check {
-    pub(crate) fn run(&self) -> Result<Answer, Failure> {
-        let cluster = self.nodes.find()?;
-        block_on(async {
-            let mut rights = ProvenRights::open(&cluster).await?;
-            let table = self.table(&mut rights).await?;
-            Ok(self.decide(&table).field("proven", as_of(&rights.decision)))
-        })
+    pub(super) async fn run(&self) -> Result<Answer, Failure> {
+        let missing = || Failure::usage("no permission is named", "write `authz check PRINCIPAL PERMISSION`");
+        let permission = self.permission.or(self.permission_option).ok_or_else(missing)?;
+
+        let mut rights = ProvenRights::open(self.nodes.find()?).await?;
+        let table = self.table(&mut rights).await?;
+        Ok(self.decide(&table, permission).field("proven", as_of(&rights.decision)))
     }
 
     /// Reads each needed row by its name, so that a node cannot hide a row.
@@ -69,7 +76,7 @@ impl Check {
         Ok(Table::new(&roles, principals))
     }
 
-    fn decide(&self, table: &Table) -> Answer {
+    fn decide(&self, table: &Table, permission: Permission) -> Answer {
         let own = table.principals.get(&self.principal);
         let credential = if uses_api_keys(&self.principal) {
             Credential::ApiKey(own.and_then(|row| row.api_keys.first().copied()).unwrap_or(Digest::ZERO))
@@ -78,8 +85,9 @@ impl Check {
         };
         let identity = Identity { principal: self.principal.clone(), groups: self.group.clone(), credential };
         let grants = table.grants(&identity, now_ms());
-        let deciding = grants.and_then(|grants| grants.decide(self.permission, self.label()).cloned());
-        let request = format!("{} for {}", self.permission.name(), self.principal);
+        let deciding = grants.and_then(|grants| grants.decide(permission, self.label(permission)).cloned());
+
+        let request = format!("{} for {}", permission.name(), self.principal);
         let answer = match deciding {
             Ok(deciding) => Answer::new(format!("allowed: {request}"))
                 .field("grant", format!("{} is {}", deciding.principal, describe(&deciding.grant))),
@@ -88,36 +96,29 @@ impl Check {
                 .field("because", refusal.note.to_string())
                 .with_exit(Exit::Access),
         };
+
         match own {
             Some(row) if row.issued_after_ms != 0 && !uses_api_keys(&self.principal) => {
                 let time = utc_from_ms(row.issued_after_ms);
-                answer
-                    .field("revoked", format!("nodes refuse every credential that was issued before {time}"))
+                answer.field("revoked", format!("nodes refuse every credential issued before {time}"))
             }
             _ => answer,
         }
     }
 
-    fn label(&self) -> Label<'_> {
-        let Some(tenant) = self.tenant.as_deref() else {
-            return match self.permission {
-                Permission::Audit => Label::Mixed,
-                Permission::Records => Label::Everything,
-                _ => Label::Common,
-            };
-        };
-        match self.permission {
-            Permission::Events | Permission::Submit => Label::Event {
+    fn label(&self, permission: Permission) -> Label<'_> {
+        match (permission, self.tenant.as_deref()) {
+            (Permission::Audit, _) => Label::Mixed,
+            (Permission::Records, _) => Label::Everything,
+            (Permission::Chain | Permission::Node, _) | (_, None) => Label::Common,
+            (Permission::Rules, Some(tenant)) => Label::Tenant(tenant),
+            (Permission::Events | Permission::Submit, Some(tenant)) => Label::Event {
                 tenant,
                 clearance: self.clearance.unwrap_or_default(),
                 layer: self.layer.unwrap_or_default(),
                 device: self.device.as_deref().unwrap_or_default(),
                 event_type: self.event_type.as_deref().unwrap_or_default(),
             },
-            Permission::Rules => Label::Tenant(tenant),
-            Permission::Chain | Permission::Node => Label::Common,
-            Permission::Audit => Label::Mixed,
-            Permission::Records => Label::Everything,
         }
     }
 }

@@ -4,49 +4,33 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::Args;
-use cybermesh_client::{Client, Cluster, Endpoint};
-use cybermesh_local::bench::{Load, Process, Round, Subjects, highest, round};
-use cybermesh_local::produce::{BENCH_STREAM, Producer, SignatureMode};
+use cybermesh_client::{Client, Cluster};
+use cybermesh_local::bench::{Bench, Load, Round, highest, round};
+use cybermesh_local::produce::{BENCH_STREAM, Producer, registered};
 use cybermesh_service::process::block_on;
 use cybermesh_service::{Exit, Failure};
-use cybermesh_terminal::Answer;
+use cybermesh_terminal::{Answer, Format};
 use hdrhistogram::Histogram;
 
 use crate::shared::nodes::{BrokerArgs, NodeArgs};
 use crate::shared::passphrase::PassphraseFile;
-use crate::shared::rows::registered;
 
 /// The result mentions a wait for a full bundle from 250 ms on, a quarter of the latency that counts as sustained.
 const FILL_NOTED_MS: u64 = 250;
 
+/// Measure the throughput and latency of the cluster.
 #[derive(Args)]
-pub(crate) struct Bench {
-    /// Key files of registered producers, or folders with such files. The default is the cluster's folder
-    /// `producers`.
+pub(crate) struct Arguments {
+    /// Key files of registered producers, or their folders.
+    ///
+    /// The default is the cluster's folder `producers`.
     #[arg(long, num_args = 1..)]
     keys: Vec<PathBuf>,
-    /// Events per second. With --highest, the search starts at this rate.
-    #[arg(long, default_value_t = 1000)]
-    rate: u64,
-    /// Duration of a round, in seconds.
-    #[arg(long, default_value_t = 10)]
-    seconds: u64,
-    /// Bytes of payload in each event.
-    #[arg(long, default_value_t = 512)]
-    payload: usize,
-    /// Subjects of the events: `new` for each event, or `uniform:N` or `zipf:N` among the first N of them.
-    #[arg(long, default_value = "new")]
-    subjects: Subjects,
-    /// Events in each bundle, as far as they fit 128 KiB. By default, a producer bundles its events as they come: it
-    /// gathers for at most 5 ms, and a critical event closes the bundle.
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=256))]
-    bundle: Option<u64>,
-    /// Maximum number of producers that send events.
+    /// Maximum number of producers that send.
     #[arg(long, default_value_t = 100)]
     producers: usize,
-    /// Signature algorithms for the events.
-    #[arg(long, value_enum, default_value_t = SignatureMode::Hybrid)]
-    signatures: SignatureMode,
+    #[command(flatten)]
+    load: Load,
     /// Search for the highest rate that the cluster sustains.
     #[arg(long)]
     highest: bool,
@@ -58,60 +42,47 @@ pub(crate) struct Bench {
     brokers: BrokerArgs,
 }
 
-pub(crate) fn run(bench: &Bench) -> Result<Answer, Failure> {
-    let cluster = bench.nodes.find()?;
-    let broker = if bench.brokers.are_named() { Some(bench.brokers.find(&cluster)?) } else { None };
-    let load = Load {
-        rate: bench.rate.max(1),
-        seconds: bench.seconds.max(1),
-        payload: bench.payload,
-        subjects: bench.subjects,
-        bundle: bench.bundle,
-        signature_mode: bench.signatures,
-    };
-    let process =
-        |node: &Endpoint| Process { name: node.name.clone(), pid: node.pid, admin: node.admin.clone() };
-    let nodes: Vec<_> = cluster.nodes.iter().map(process).collect();
+pub(crate) fn run(arguments: Arguments, _format: Format) -> Result<Answer, Failure> {
+    let Arguments { load, highest: searches, .. } = arguments;
+    let load = Load { rate: load.rate.max(1), seconds: load.seconds.max(1), ..load };
+
     block_on(async {
-        let mut clients = connect(&cluster).await?;
-        let mut producers = open_producers(bench, &cluster, &mut clients).await?;
-        let rounds = if bench.highest {
-            highest(&mut clients, broker.as_ref(), &mut producers, load, &nodes).await?
-        } else {
-            vec![round(&mut clients, broker.as_ref(), &mut producers, load, &nodes).await?]
-        };
-        let answer = answer(&rounds, bench.highest);
-        let gathered = load.bundle.unwrap_or(1).saturating_sub(1).saturating_mul(producers.len() as u64);
-        Ok(match gathered.saturating_mul(1000) / load.rate {
-            fill_ms @ FILL_NOTED_MS.. => answer.field(
-                "note",
-                format!(
-                    "at {} events/s, the latency includes up to {fill_ms} ms in which a bundle fills",
-                    load.rate
-                ),
-            ),
-            _ => answer,
-        })
+        let bench = &mut connect(&arguments).await?;
+        let rounds = if searches { highest(bench, load).await? } else { vec![round(bench, load).await?] };
+
+        let gathered =
+            load.bundle.unwrap_or(1).saturating_sub(1).saturating_mul(bench.producers.len() as u64);
+        let fill_ms = gathered.saturating_mul(1000) / load.rate;
+        let note = format!(
+            "at {} events/s, the latency includes up to {fill_ms} ms in which a bundle fills",
+            load.rate
+        );
+        Ok(answer(&rounds, searches).optional("note", (fill_ms >= FILL_NOTED_MS).then_some(note)))
     })
 }
 
-async fn connect(cluster: &Cluster) -> Result<Vec<Client>, Failure> {
+async fn connect(arguments: &Arguments) -> Result<Bench, Failure> {
+    let cluster = arguments.nodes.find()?;
+    let broker = if arguments.brokers.are_named() { Some(arguments.brokers.find(&cluster)?) } else { None };
+
     let mut clients = Vec::new();
     for node in &cluster.nodes {
         clients.push(Client::connect(&cluster.channels, node, cluster.chain).await?);
     }
-    Ok(clients)
+    let producers = open_producers(arguments, &cluster, &mut clients).await?;
+    Ok(Bench { nodes: cluster.nodes, clients, broker, producers })
 }
 
 /// Opens the key files, and reads the tenant and next sequence number of each key from the chain.
 async fn open_producers(
-    bench: &Bench,
+    bench: &Arguments,
     cluster: &Cluster,
     clients: &mut [Client],
 ) -> Result<Vec<Producer>, Failure> {
     let Some(client) = clients.first_mut() else { return Ok(Vec::new()) };
     let paths =
         if bench.keys.is_empty() { vec![cluster.folder.join("producers")] } else { bench.keys.clone() };
+
     let mut producers = Vec::new();
     for file in files(&paths)?.into_iter().take(bench.producers.max(1)) {
         let keys = if bench.keys.is_empty() {
@@ -120,8 +91,9 @@ async fn open_producers(
             bench.passphrase.open(&file)?
         };
         let producer = registered(client, keys, &file, BENCH_STREAM).await?;
-        producers.push(Producer { signature_mode: bench.signatures, ..producer });
+        producers.push(Producer { signature_mode: bench.load.signature_mode, ..producer });
     }
+
     if producers.is_empty() {
         return Err(Failure::usage("no key files found", "pass the key files or their folder with --keys"));
     }
@@ -152,6 +124,7 @@ fn answer(rounds: &[Round], searched: bool) -> Answer {
         (Some(best), false) => format!("{} events/s sustained for {} s", best.load.rate, best.load.seconds),
         (None, _) => "the cluster did not keep up".into(),
     };
+
     let columns = [
         "events/s",
         "sent",
@@ -168,15 +141,14 @@ fn answer(rounds: &[Round], searched: bool) -> Answer {
         "own µs/event",
         "of ceiling",
     ];
-    let mut answer = Answer::new(headline);
-    if !searched {
-        answer = answer.field("next", "`cybermesh bench --highest` finds the highest rate");
+
+    let next = "`cybermesh bench --highest` finds the highest rate";
+    let mut answer = Answer::new(headline).optional("next", (!searched).then_some(next));
+    if let Some(round) = best.or(rounds.last()) {
+        answer = costs(answer, round);
     }
-    let answer = match best.or(rounds.last()) {
-        Some(round) => costs(answer, round),
-        None => answer,
-    };
     let answer = answer.table("rounds", &columns, rounds.iter().map(line).collect());
+
     let mut others = Vec::new();
     for round in rounds {
         let codes = round.stats.by_code.iter().filter(|(code, _)| **code != "event.applied");

@@ -8,22 +8,25 @@ use cybermesh_bridge::Settings;
 use cybermesh_client::Cluster;
 use cybermesh_kafka::Connection;
 use cybermesh_service::Failure;
-use cybermesh_terminal::Answer;
 use cybermesh_terminal::answer::LogArgs;
+use cybermesh_terminal::{Answer, Format};
 
 use crate::shared::nodes::{BrokerArgs, NodeArgs};
 
+/// Connect the cluster with Kafka.
 #[derive(Args)]
 #[command(mut_arg("node", |node| node.help("Begin at this node of endpoints.json. The default is a random node")))]
-pub(crate) struct Bridge {
-    /// The start of the names of both consumer groups. Bridges with one name share the work, and trust each other.
+pub(crate) struct Arguments {
+    /// Name of both consumer groups.
+    ///
+    /// The names of the groups begin with it. Bridges with one name share the work, and trust each other.
     #[arg(long, env = "CYBERMESH_BRIDGE_GROUP", value_name = "NAME", default_value = "cybermesh")]
     group: String,
     /// Serve /metrics at this address, without access control.
     #[arg(long, value_name = "IP:PORT")]
     metrics: Option<SocketAddr>,
     /// Skip one range of heights that no node keeps. Kafka never gets their records.
-    #[arg(long, value_name = "SINK", num_args = 0..=1, default_missing_value = "control", value_parser = ["control"])]
+    #[arg(long, value_name = "SINK", num_args = 0..=1, default_missing_value = "control", value_parser = ["control"], hide_short_help = true)]
     accept_gap: Option<String>,
     /// Accept the broker of `cybermesh dev`, which loses records.
     #[arg(long, hide = true)]
@@ -39,7 +42,7 @@ pub(crate) struct Bridge {
     brokers: BrokerArgs,
 }
 
-pub(crate) fn run(arguments: &Bridge) -> Result<Answer, Failure> {
+pub(crate) fn run(arguments: Arguments, _format: Format) -> Result<Answer, Failure> {
     arguments.log.start()?;
     let connection = arguments.brokers.find(&all_nodes(&arguments.nodes)?)?;
     let settings = Settings {

@@ -1,55 +1,36 @@
-//! `cybermesh card`: sets up a cluster whose machines each keep their own keys.
+//! `cybermesh cluster card|certify|install`: sets up a cluster whose machines each keep their own keys.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use clap::{Args, Subcommand};
-use cybermesh_client::Endpoints;
-use cybermesh_keys::{KeyRole, read_public_file};
-use cybermesh_local::BRIDGE_ROLE;
-use cybermesh_proto::keys::KeyList;
-use cybermesh_proto::{Code, Refusal};
+use clap::Args;
+use cybermesh_local::client_folder::{endpoint, write_endpoints};
 use cybermesh_server::home::{
-    AUTHORITY, Authority, CLIENT, CONFIG, Card, CardPlan, ClientPlan, ClusterPlan, InstallPlan,
-    KeyProtection, PUBLIC, ProducerPlan, certify_card, combine_cards, install_chain, make_card,
-    public_genesis,
+    AUTHORITY, Authority, CONFIG, Card, CardPlan, InstallPlan, KeyProtection, PUBLIC, certify_card,
+    install_chain, make_card, public_genesis,
 };
 use cybermesh_service::Failure;
 use cybermesh_terminal::Answer;
 
-use super::init::{ChainArgs, NETWORK, check_brokers, endpoint, pairs};
-use crate::shared::nodes::{parse_genesis, read_endpoints, write_client_folder};
+use crate::shared::node_home::pairs;
+use crate::shared::nodes::{parse_genesis, read_endpoints};
 use crate::shared::passphrase::PassphraseFile;
 
-#[derive(Subcommand)]
-pub(crate) enum Command {
-    /// On a node's machine: create its keys, and write its public card to NAME.card.
-    ///
-    /// A home that has keys keeps them, and gets a new card, such as for another host.
-    Create(Create),
-    /// On an administrator's computer: make the genesis, the CA and the certificates from the cards.
-    ///
-    /// The passphrase encrypts the key of the CA.
-    Combine(Combine),
-    /// On a node's machine: check the genesis, and complete the home.
-    ///
-    /// On a complete home, the command repeats the checks and replaces only the certificate.
-    Install(Install),
-    /// On the computer with the CA: certify the card of a later node, or renew a certificate.
-    Certify(Certify),
-}
+/// The default name of a network.
+pub(super) const NETWORK: &str = "cybermesh";
 
 #[derive(Args)]
-pub(crate) struct Create {
+pub(super) struct Create {
     /// Name of the validator.
     name: String,
-    /// Host name or IP address at which peers and clients reach this machine.
+    /// Name or IP address at which others reach this machine.
     #[arg(long)]
     host: String,
-    /// Port for peers. The next three ports serve gRPC, HTTP and probes.
+    /// Port for peers.
+    ///
+    /// The next three ports serve gRPC, HTTP and probes.
     #[arg(long, default_value_t = 7400)]
     port: u16,
-    /// Name of the network that the card is for.
+    /// Name of the chain's network.
     #[arg(long, default_value = NETWORK)]
     network: String,
     /// The home of the node.
@@ -60,55 +41,33 @@ pub(crate) struct Create {
 }
 
 #[derive(Args)]
-pub(crate) struct Combine {
-    /// The card of each validator.
-    #[arg(required = true)]
-    cards: Vec<PathBuf>,
-    /// Output folder, which must be empty or not exist.
-    #[arg(long)]
-    dir: PathBuf,
-    /// Public keys (.pub) of an administrator (repeatable).
-    #[arg(long, value_name = "FILE", required = true)]
-    administrator: Vec<PathBuf>,
-    /// Name and public keys (.pub) of a producer (repeatable). A sensor needs the groups of its presets, as in
-    /// sensor:sshd,suricata=sensor.key.pub.
-    #[arg(long, value_name = "NAME[:GROUPS]=FILE")]
-    producer: Vec<String>,
-    /// Public keys (.pub) of a producer that signs rules for any tenant, and verdicts on findings of --tenant.
-    #[arg(long, value_name = "FILE")]
-    operator: Option<PathBuf>,
-    /// Make this subfolder the folder of a client with the role `bridge` (repeatable).
-    #[arg(long, value_name = "NAME")]
-    bridge: Vec<String>,
-    /// Address of a Kafka broker, for endpoints.json (repeatable).
-    #[arg(long, value_name = "HOST:PORT")]
-    broker: Vec<String>,
-    #[command(flatten)]
-    chain: ChainArgs,
-    #[command(flatten)]
-    protection: Protection,
-}
-
-#[derive(Args)]
-pub(crate) struct Install {
-    /// The folder `public` that `card combine` wrote.
+pub(super) struct Install {
+    /// The folder `public` that `cluster init` wrote.
     public: PathBuf,
-    /// The genesis hash, from a source you trust.
+    /// The genesis hash that you trust.
     #[arg(long, env = "CYBERMESH_GENESIS")]
     genesis: String,
     /// The home of the node.
     #[arg(long, env = "CYBERMESH_NODE_HOME")]
     home: PathBuf,
-    /// Write a setting into the new config.toml, such as `--set storage.max_gib=300` (repeatable).
+    /// Write a setting into the new config.toml (repeatable).
+    ///
+    /// An example is `--set storage.max_gib=300`.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     settings: Vec<String>,
-    /// Join a running chain with the card of this name, which `card certify` has added.
+    /// Join a running chain with the certified card of this name.
+    ///
+    /// Then `cybermesh gov validators --add NAME=HOME/keys/validator.key.pub` makes the node a validator.
     #[arg(long, value_name = "NAME")]
     join: Option<String>,
-    /// Copy validator.key and tls.key from this folder, such as a mounted secret, if the home has no keys.
+    /// Copy validator.key and tls.key from this folder.
+    ///
+    /// The folder may be a mounted secret. It counts only if the home has no keys.
     #[arg(long, value_name = "FOLDER")]
     keys: Option<PathBuf>,
-    /// State that keys from elsewhere have never signed. A new chain needs this option with --keys. Never use it later.
+    /// State that keys from elsewhere have never signed.
+    ///
+    /// A new chain needs this option with --keys. Never use it later.
     #[arg(long)]
     first_start: bool,
     #[command(flatten)]
@@ -116,19 +75,37 @@ pub(crate) struct Install {
 }
 
 #[derive(Args)]
-pub(crate) struct Certify {
-    /// The card.
-    card: PathBuf,
-    /// The folder that `card combine` wrote.
+pub(super) struct Certify {
+    /// The card of a new or present node, from `cluster card`.
+    #[arg(required_unless_present = "name", requires = "dir", conflicts_with_all = ["name", "host", "ca"])]
+    card: Option<PathBuf>,
+    /// The folder of `cluster init`; with --name, a new folder.
+    ///
+    /// The new folder gets the certificate, its key and the CA certificate. Its default is NAME, or NAME-tls for a node.
     #[arg(long)]
-    dir: PathBuf,
+    dir: Option<PathBuf>,
+    /// Without a card: make a certificate for this client or node.
+    #[arg(long)]
+    name: Option<String>,
+    /// With --name: a host of the node (repeatable).
+    ///
+    /// Clients reach the node at this name or address. Omit the option for a client.
+    #[arg(long)]
+    host: Vec<String>,
+    /// With --name: the CA key.
+    ///
+    /// `cluster init` has created it. The CA certificate must be in the same folder.
+    #[arg(long, value_name = "FILE", default_value = AUTHORITY)]
+    ca: PathBuf,
     #[command(flatten)]
     passphrase: PassphraseFile,
 }
 
 #[derive(Args)]
-struct Protection {
-    /// Store the new keys unencrypted, protected only by file permissions.
+pub(super) struct Protection {
+    /// Store the new keys unencrypted.
+    ///
+    /// Only file permissions then protect them.
     #[arg(long)]
     open_keys: bool,
     #[command(flatten)]
@@ -136,103 +113,23 @@ struct Protection {
 }
 
 impl Protection {
-    fn read(&self) -> Result<KeyProtection, Failure> {
+    pub(super) fn read(&self) -> Result<KeyProtection, Failure> {
         if self.open_keys { Ok(KeyProtection::Unencrypted) } else { self.passphrase.protection() }
     }
 }
 
-pub(crate) fn run(command: &Command) -> Result<Answer, Failure> {
-    match command {
-        Command::Create(arguments) => create(arguments),
-        Command::Combine(arguments) => combine(arguments),
-        Command::Install(arguments) => install(arguments),
-        Command::Certify(arguments) => certify(arguments),
-    }
-}
-
-fn create(Create { name, host, port, network, home, protection }: &Create) -> Result<Answer, Failure> {
+pub(super) fn create(arguments: &Create) -> Result<Answer, Failure> {
+    let Create { name, host, port, network, home, protection } = arguments;
     let plan = CardPlan { name: name.clone(), network: network.clone(), host: host.clone(), port: *port };
     let file = format!("{name}.card");
     let card = make_card(home, &plan, &protection.read()?, file.as_ref())?;
     let answer = describe(format!("wrote {file}; its private keys are in {}", home.display()), &card);
     Ok(answer
         .field("network", network.clone())
-        .field("next", "send the card to the administrator who runs `cybermesh card combine`"))
+        .field("next", "send the card to the administrator, for `cybermesh cluster init` or `certify`"))
 }
 
-fn combine(arguments: &Combine) -> Result<Answer, Failure> {
-    let Combine { dir, chain, .. } = arguments;
-    check_brokers(&arguments.broker)?;
-    let plan = chain.plan(0)?;
-    let cards = arguments.cards.iter().map(|file| Card::read(file, &plan.network));
-    let cards = cards.collect::<Result<Vec<_>, _>>()?;
-    let mut files = BTreeMap::new();
-    let mut administrators = Vec::new();
-    for file in &arguments.administrator {
-        administrators.push(public_keys(file, KeyRole::Administrator, &mut files)?);
-    }
-    let mut producers = Vec::new();
-    for (name, file) in pairs(&arguments.producer, "--producer", "name=file.pub")? {
-        producers.push((public_keys(file.as_ref(), KeyRole::Producer, &mut files)?, chain.producer(&name)));
-    }
-    if let Some(file) = &arguments.operator {
-        producers
-            .push((public_keys(file, KeyRole::Producer, &mut files)?, ProducerPlan::operator(&chain.tenant)));
-    }
-    let administrators_protection = arguments.protection.read()?;
-    let clients = arguments.bridge.iter().map(|name| ClientPlan::new(name, BRIDGE_ROLE)).collect();
-    let plan = ClusterPlan { administrators_protection, clients, ..plan };
-    let trusted = combine_cards(dir, plan, &cards, administrators, producers)?;
-    let genesis = trusted.chain();
-    let nodes = cards.iter().map(|card| endpoint(&card.node)).collect();
-    let endpoints = Endpoints {
-        genesis,
-        nodes,
-        brokers: arguments.broker.clone(),
-        tls: Some(CLIENT.into()),
-        producer: None,
-    };
-    endpoints.write(dir).map_err(|error| Failure::file(dir, &error))?;
-    for bridge in &arguments.bridge {
-        write_client_folder(&dir.join(bridge), &endpoints, &trusted)?;
-    }
-    let rows = cards.into_iter().map(|card| vec![card.node.name, card.node.address, card.kid]).collect();
-    Ok(Answer::new(format!("created a chain of {} validators in {}", endpoints.nodes.len(), dir.display()))
-        .field("genesis", genesis.to_string())
-        .field(
-            "next",
-            format!("send {} to each machine, and tell its owner the hash", dir.join(PUBLIC).display()),
-        )
-        .field(
-            "secret",
-            "the CA key in administrators/, and the certificate in client/, which has all rights",
-        )
-        .table("validators", &["name", "address", "kid"], rows))
-}
-
-/// Reads the public keys of one role. `files` has the file of each kid that was read before.
-fn public_keys(
-    file: &Path,
-    role: KeyRole,
-    files: &mut BTreeMap<String, PathBuf>,
-) -> Result<KeyList, Failure> {
-    let unusable = |error| Failure::key_file(file, error);
-    let public = read_public_file(file).map_err(unusable)?;
-    if public.role != role {
-        let what = format!("{} has {} keys", file.display(), public.role.as_str());
-        return Err(Failure::usage(
-            what,
-            format!("pass the .pub file of `keys create --role {}`", role.as_str()),
-        ));
-    }
-    if let Some(earlier) = files.insert(public.kid.clone(), file.to_owned()) {
-        let refusal = Refusal::new(Code::KeyDuplicate, format!("{} has the same keys", earlier.display()));
-        return Err(unusable(refusal.into()));
-    }
-    public.key_list().map_err(unusable)
-}
-
-fn install(arguments: &Install) -> Result<Answer, Failure> {
+pub(super) fn install(arguments: &Install) -> Result<Answer, Failure> {
     let Install { public, home, .. } = arguments;
     let genesis = public_genesis(public, parse_genesis(&arguments.genesis)?)?;
     let plan = InstallPlan {
@@ -243,37 +140,42 @@ fn install(arguments: &Install) -> Result<Answer, Failure> {
         joins_as: arguments.join.as_deref(),
         settings: &pairs(&arguments.settings, "--set", "section.key=value")?,
     };
+
     let config = home.join(CONFIG);
-    let ignores_settings = config.exists() && !plan.settings.is_empty();
+    let is_installed = config.exists();
     let card = install_chain(home, &plan, |file| arguments.passphrase.protection_of(file))?;
+
     let genesis = genesis.genesis();
     let validators: Vec<_> = genesis.validators.iter().map(|validator| validator.name.as_str()).collect();
     let administrators = &genesis.administrators;
-    let mut keys: Vec<_> =
-        administrators.keys.iter().map(|keys| vec!["administrator".into(), keys.kid().to_string()]).collect();
-    keys.extend(
-        genesis
-            .registry
-            .iter()
-            .map(|key| vec![format!("producer {}", key.subject), key.key_list.kid().to_string()]),
-    );
-    let mut answer = describe(
-        format!("{} is the home of {} in {}", home.display(), card.node.name, genesis.network),
-        &card,
-    );
-    if ignores_settings {
-        answer = answer.field(
-            "warning",
-            format!("--set changed nothing, because {} exists; edit that file", config.display()),
-        );
-    }
-    Ok(answer
+    let of_administrators =
+        administrators.keys.iter().map(|keys| vec!["administrator".to_owned(), keys.kid().to_string()]);
+    let of_producers = genesis
+        .registry
+        .iter()
+        .map(|key| vec![format!("producer {}", key.subject), key.key_list.kid().to_string()]);
+
+    let headline = format!("{} is the home of {} in {}", home.display(), card.node.name, genesis.network);
+    let warning = format!("--set changed nothing, because {} exists; edit that file", config.display());
+    let is_new = !is_installed && !validators.contains(&card.node.name.as_str());
+    Ok(describe(headline, &card)
+        .optional("warning", (is_installed && !plan.settings.is_empty()).then_some(warning))
         .field_as("validators", validators.join(", "), validators)
         .field_as("threshold", administrators.threshold.to_string(), administrators.threshold)
-        .table("keys", &["owner", "kid"], keys))
+        .optional("next", is_new.then(|| how_to_add(&card.node.name, &home.join("keys/validator.key.pub"))))
+        .table("keys", &["owner", "kid"], of_administrators.chain(of_producers).collect()))
 }
 
-fn certify(Certify { card, dir, passphrase }: &Certify) -> Result<Answer, Failure> {
+/// Returns the step that makes a later node a validator.
+pub(super) fn how_to_add(name: &str, public: &Path) -> String {
+    let command = format!("cybermesh gov validators --add {name}={}", public.display());
+    format!("the administrators add the validator: {command} [--remove OLD] --key …")
+}
+
+pub(super) fn certify(arguments: &Certify) -> Result<Answer, Failure> {
+    let Certify { card: Some(card), dir: Some(dir), passphrase, .. } = arguments else {
+        return issue(arguments);
+    };
     let mut endpoints = read_endpoints(dir)?;
     let public = dir.join(PUBLIC);
     let key_file = dir.join(AUTHORITY);
@@ -283,10 +185,28 @@ fn certify(Certify { card, dir, passphrase }: &Certify) -> Result<Answer, Failur
         Some(listed) => *listed = endpoint(&card.node),
         None => endpoints.nodes.push(endpoint(&card.node)),
     }
-    endpoints.write(dir).map_err(|error| Failure::file(dir, &error))?;
+    write_endpoints(dir, &endpoints)?;
     let answer = describe(format!("certified {}, and listed it in endpoints.json", card.node.name), &card);
     Ok(answer
-        .field("next", format!("send {} to the machine, for `cybermesh card install`", public.display())))
+        .field("next", format!("send {} to the machine, for `cybermesh cluster install`", public.display())))
+}
+
+/// Issues a certificate with a new key, for `--name`.
+fn issue(Certify { name, host, ca, dir, passphrase, .. }: &Certify) -> Result<Answer, Failure> {
+    let name = name.as_deref().unwrap_or_default();
+    // A folder with the name of a node is usually its home.
+    let suffix = if host.is_empty() { "" } else { "-tls" };
+    let folder = dir.clone().unwrap_or_else(|| format!("{name}{suffix}").into());
+    Authority::open(ca, || passphrase.read(ca))?.issue(&folder, name, host)?;
+
+    let answer = Answer::new(format!("issued a certificate for {name} in {}", folder.display()));
+    Ok(if host.is_empty() {
+        let rights = format!("only those that `cybermesh authz grant cert:{name}` gives");
+        let next = "copy the folder to the client, and set `tls` in its endpoints.json to that folder";
+        answer.field("rights", rights).field("next", next)
+    } else {
+        answer.field("next", "replace tls/ in the node's home with this folder, and restart the node")
+    })
 }
 
 fn describe(headline: String, card: &Card) -> Answer {

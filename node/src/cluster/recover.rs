@@ -1,4 +1,4 @@
-//! `cybermesh recover`: writes the genesis of a chain that continues a snapshot, and installs it in a home.
+//! `cybermesh cluster recover`: writes the genesis of a chain that continues a snapshot, and installs it in a home.
 
 use std::path::{Path, PathBuf};
 
@@ -13,32 +13,35 @@ use cybermesh_server::home::{continued_genesis, install_continued};
 use cybermesh_service::{Failure, files};
 use cybermesh_terminal::Answer;
 
-use super::init::pairs;
-use crate::node::snapshot::Progress;
-use crate::shared::node_home::NodeHome;
+use crate::shared::node_home::{NodeHome, pairs};
 use crate::shared::nodes::{as_of, parse_genesis};
+use crate::shared::snapshot::say_rows;
 
 #[derive(Args)]
-pub(crate) struct Recover {
+pub(super) struct Recover {
     /// A snapshot of the old chain.
     file: PathBuf,
-    /// The genesis hash you trust: that of the old chain, or with --install that of the new chain.
+    /// The genesis hash you trust.
+    ///
+    /// It is that of the old chain, or with --install that of the new chain.
     #[arg(long, env = "CYBERMESH_GENESIS")]
     genesis: String,
     /// The file for the new genesis.
     #[arg(long, default_value = "genesis.new.cbor")]
     out: PathBuf,
-    /// A validator of the new chain (repeatable). The default is the set of the snapshot.
+    /// A validator of the new chain (repeatable).
+    ///
+    /// The default is the set of the snapshot.
     #[arg(long, value_name = "NAME=FILE.pub")]
     validator: Vec<String>,
-    /// Install this new genesis, with its first state, in the home that --home names.
+    /// Install this new genesis, with its first state, in --home.
     #[arg(long, value_name = "GENESIS", conflicts_with_all = ["out", "validator"])]
     install: Option<PathBuf>,
     #[command(flatten)]
     home: NodeHome,
 }
 
-pub(crate) fn run(arguments: &Recover) -> Result<Answer, Failure> {
+pub(super) fn run(arguments: &Recover) -> Result<Answer, Failure> {
     let trusted = parse_genesis(&arguments.genesis)?;
     match &arguments.install {
         None => write_genesis(arguments, trusted),
@@ -49,26 +52,19 @@ pub(crate) fn run(arguments: &Recover) -> Result<Answer, Failure> {
 fn write_genesis(arguments: &Recover, old: ChainId) -> Result<Answer, Failure> {
     let Recover { file, out, validator, .. } = arguments;
     let validators = if validator.is_empty() { None } else { Some(read_validators(validator)?) };
-    let mut progress = Progress::new();
-    let trusted = continued_genesis(file, old, validators, &mut |step, rows| progress.show(step, rows))?;
+    let trusted = continued_genesis(file, old, validators, &mut say_rows)?;
     let genesis = trusted.genesis();
     files::create(out, &encode_canonical(genesis))?;
     let hash = trusted.chain();
-    let names: Vec<_> = genesis.validators.iter().map(|one| one.name.as_str()).collect();
-    let next = format!(
-        "cybermesh recover {} --install {} --genesis {hash} --home HOME",
-        file.display(),
-        out.display()
-    );
+    let names: Vec<_> = genesis.validators.iter().map(|member| member.name.as_str()).collect();
+    let options = format!("--install {} --genesis {hash} --home HOME", out.display());
+    let then = "repeat later governance, above all revocations; give the new hash to all clients and agents";
     Ok(Answer::new(format!("wrote the genesis of a new chain: {}", out.display()))
         .field("genesis", hash.to_string())
         .field("continues", genesis.continues.as_ref().map(as_of).unwrap_or_default())
         .field_as("validators", names.join(", "), names)
-        .field("next", next)
-        .field(
-            "then",
-            "repeat later governance, above all revocations; give the new hash to all clients and agents",
-        ))
+        .field("next", format!("cybermesh cluster recover {} {options}", file.display()))
+        .field("then", then))
 }
 
 fn read_validators(texts: &[String]) -> Result<ValidatorSet, Failure> {
@@ -84,11 +80,9 @@ fn install(arguments: &Recover, path: &Path, new: ChainId) -> Result<Answer, Fai
     let genesis =
         TrustedGenesis::open(&files::read(path, GENESIS_BYTES_MAX)?, new, &Fast).map_err(|refusal| {
             Failure::refused(path.display().to_string(), refusal)
-                .with_remedy("pass the new genesis and the new hash that `cybermesh recover` printed")
+                .with_remedy("pass the new genesis and the new hash that `cybermesh cluster recover` printed")
         })?;
-    let mut progress = Progress::new();
-    let installed =
-        install_continued(home, &genesis, &arguments.file, &mut |step, rows| progress.show(step, rows))?;
+    let installed = install_continued(home, &genesis, &arguments.file, &mut say_rows)?;
     let answer = Answer::new(format!("installed the new chain in {}", home.display()))
         .field("genesis", new.to_string())
         .field("state root", installed.state_root.to_string())

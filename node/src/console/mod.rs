@@ -10,9 +10,15 @@ use cybermesh_terminal::{Answer, Format};
 
 use crate::shared::nodes::NodeArgs;
 
+/// Show the console of a remote node in a browser, until Ctrl-C.
+///
+/// The command serves its own pages, and forwards their reads with your certificate or token to the first node
+/// that answers.
 #[derive(Args)]
-pub(crate) struct Console {
-    /// Loopback address for the browser, where port 0 selects a free port. Avoid a fixed port on a shared machine:
+pub(crate) struct Arguments {
+    /// Loopback address for the browser.
+    ///
+    /// Port 0 selects a free port. Avoid a fixed port on a shared machine:
     /// another user could serve a page there first, and leave a service worker or a genesis hash in your browser.
     #[arg(long, default_value = "127.0.0.1:0", value_name = "IP:PORT")]
     listen: SocketAddr,
@@ -20,12 +26,13 @@ pub(crate) struct Console {
     nodes: NodeArgs,
 }
 
-pub(crate) fn run(arguments: &Console, format: Format) -> Result<Answer, Failure> {
-    let mut cluster = arguments.nodes.find()?;
+pub(crate) fn run(arguments: Arguments, format: Format) -> Result<Answer, Failure> {
+    let mut cluster = arguments.nodes.find_any_port()?;
     // A node that `--node` names by its address has that address as its name.
     for node in cluster.nodes.iter_mut().filter(|node| node.name == node.grpc) {
         node.http.get_or_insert_with(|| node.name.clone());
     }
+
     block_on(async {
         let stop = shutdown_signal(false);
         let proxy = Proxy::bind(arguments.listen, cluster.channels.clone(), &cluster.nodes).await;

@@ -1,80 +1,57 @@
-//! `cybermesh event case`: the timeline of a case, and the newest status of each of its resources.
+//! `cybermesh event list --timeline`: the events of a case, and the newest status of each of its resources.
 
 use std::collections::BTreeMap;
 
-use clap::Args;
-use clap::builder::NonEmptyStringValueParser;
-use cybermesh_answers::plural;
-use cybermesh_api::pb;
-use cybermesh_service::process::block_on;
+use cybermesh_answers::{pb, plural};
+use cybermesh_client::Client;
 use cybermesh_service::{Exit, Failure};
 use cybermesh_terminal::Answer;
 use cybermesh_terminal::table::Table;
 use serde_json::{Value, json};
 
-use super::found::{invalid, search, verify};
+use super::found::search;
 use crate::shared::agent_rows::{subject, title};
 use crate::shared::filter::{Paging, with_completeness};
-use crate::shared::nodes::NodeArgs;
-use crate::shared::rule_rows::parse_one_tenant;
 
 /// The command holds a timeline in memory, and therefore reads at most 10,000 events.
-const EVENTS_MAX: i64 = 10_000;
+const EVENTS_MAX: u32 = 10_000;
 /// The longest status that a payload can set, in characters, is as long as a label's value.
 const STATUS_CHARS_MAX: usize = 256;
 
-#[derive(Args)]
-pub(crate) struct Case {
-    /// The correlation id that the events of the case share, as the column `case` of `event list` shows it.
-    #[arg(value_parser = NonEmptyStringValueParser::new())]
-    id: String,
-    /// Cover only this tenant. The default is every tenant that you may read.
-    #[arg(long, value_parser = parse_one_tenant)]
-    tenant: Option<String>,
-    /// The most events to read, beginning with the newest, up to 10000.
-    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=EVENTS_MAX))]
-    limit: u32,
-    #[command(flatten)]
-    nodes: NodeArgs,
-}
+pub(super) async fn run(mut client: Client, filter: &pb::Filter, paging: &Paging) -> Result<Answer, Failure> {
+    if paging.limit > EVENTS_MAX {
+        return Err(Failure::usage(format!("a timeline has at most {EVENTS_MAX} events"), "lower --limit"));
+    }
 
-pub(crate) fn run(Case { id, tenant, limit, nodes }: &Case) -> Result<Answer, Failure> {
-    let tenant = tenant.clone().unwrap_or_default();
-    let filter = pb::Filter { correlation_id: id.clone(), tenant, ..pb::Filter::default() };
-    let cluster = nodes.find()?;
-    block_on(async {
-        let mut client = cluster.client().await?;
-        let mut read = async |oldest_first| {
-            let mut events = Vec::new();
-            let request =
-                pb::ListEventsRequest { filter: Some(filter.clone()), oldest_first, ..Default::default() };
-            let keep = async |_: &mut cybermesh_client::Client, page| {
-                events.extend(page);
-                Ok(())
-            };
-            let (_, list) = search(&mut client, request, &Paging::first(*limit), keep).await?;
-            Ok::<_, Failure>(pb::EventList { events, ..list })
+    let mut read = async |oldest_first| {
+        let mut events = Vec::new();
+        let keep = async |_: &mut Client, page| {
+            events.extend(page);
+            Ok(())
         };
-        let mut list = read(true).await?;
-        if list.next_page_token.is_some() {
-            list = read(false).await?;
-            list.events.reverse();
-        }
-        verify(&mut client, &list.events).await?;
-        let events = Vec::from_iter(list.events.iter().filter_map(|item| Some((item, item.event.as_ref()?))));
-        if !events.iter().all(|(_, event)| event.correlation_id() == id) {
-            return Err(invalid(&client, "a listed event belongs to another case"));
-        }
-        let answer = with_completeness(describe(id, &events), client.name(), list.as_of.as_ref());
-        if list.next_page_token.is_none() && events.is_empty() {
-            let note = "ids are case-sensitive; `cybermesh event list` shows them in the column `case`";
-            return Ok(answer.field("note", note).with_exit(Exit::NotFound));
-        }
-        if list.next_page_token.is_none() {
-            return Ok(answer);
-        }
-        Ok(answer.field("left out", "older events may exist: raise --limit, or use `event list --case`"))
-    })
+        let (_, list) = search(&mut client, filter, oldest_first, paging, keep).await?;
+        Ok::<_, Failure>(pb::EventList { events, ..list })
+    };
+    let mut list = read(true).await?;
+    if list.next_page_token.is_some() {
+        list = read(false).await?;
+        list.events.reverse();
+    }
+
+    client.verify_listed(&list.events).await?;
+    let events = Vec::from_iter(list.events.iter().filter_map(|item| Some((item, item.event.as_ref()?))));
+    let id = filter.correlation_id.as_str();
+    if !events.iter().all(|(_, event)| event.correlation_id() == id) {
+        return Err(client.mismatch("a listed event belongs to another case").into());
+    }
+
+    let answer = with_completeness(describe(id, &events), client.name(), list.as_of.as_ref());
+    if list.next_page_token.is_none() && events.is_empty() {
+        let note = "ids are case-sensitive; `cybermesh event list` shows them in the column `case`";
+        return Ok(answer.field("note", note).with_exit(Exit::NotFound));
+    }
+    let older = "older events may exist: raise --limit, or use `event list --case`";
+    Ok(answer.optional("left out", list.next_page_token.is_some().then_some(older)))
 }
 
 /// Describes the events of a case, which are in the order of their decisions.
@@ -96,6 +73,7 @@ fn describe(id: &str, events: &[(&pb::Item, &pb::Event)]) -> Answer {
     let shown = ["time", "producer", "resource", "status", "title", "outcome", "event"];
     let timeline =
         Table::new("timeline", &shown, &["tenant", "type", "created at"], events.iter().map(step).collect());
+
     let resources = newest_statuses(events);
     let headline =
         format!("case {id}: {} about {}", plural(events.len(), "event"), plural(resources.len(), "resource"));
@@ -112,6 +90,7 @@ fn newest_statuses(events: &[(&pb::Item, &pb::Event)]) -> Vec<Vec<Value>> {
     let mut applied: Vec<_> =
         events.iter().filter(|(item, _)| item.outcome.iter().any(|outcome| outcome.applied)).collect();
     applied.sort_by_key(|(_, event)| event.created_at);
+
     let mut newest = BTreeMap::new();
     for (found, event) in applied {
         let row = vec![

@@ -1,84 +1,86 @@
 //! `cybermesh event list`: the kept events that match a filter.
 
-use clap::Args;
-use cybermesh_answers::plural;
-use cybermesh_api::pb;
+use clap::builder::{ArgPredicate, NonEmptyStringValueParser};
+use cybermesh_answers::{pb, plural};
 use cybermesh_service::Failure;
 use cybermesh_service::persons::Names;
-use cybermesh_service::process::block_on;
 use cybermesh_terminal::answer::severity_name;
 use cybermesh_terminal::table::Table;
 use cybermesh_terminal::{Answer, Format};
 use serde_json::{Value, json};
 
-use super::found::{search, verify};
+use super::found::search;
 use crate::shared::agent_rows::{sensor, subject, title};
-use crate::shared::filter::{Filter, Paging, with_completeness, with_kind, with_next};
+use crate::shared::filter::{Filter, Paging, with_completeness, with_kind, with_next, with_whole_ids};
 use crate::shared::nodes::NodeArgs;
 
-#[derive(Args)]
-pub(crate) struct List {
+#[derive(clap::Args)]
+#[command(mut_arg("limit", |limit| limit.default_value_if("timeline", ArgPredicate::IsPresent, "1000")))]
+pub(super) struct List {
     #[command(flatten)]
     filter: Filter,
     #[command(flatten)]
     paging: Paging,
+    /// Show a case's timeline, and the status of its resources.
+    ///
+    /// A case consists of the events with one correlation id, which the column `case` shows. The status of an event is its
+    /// label `status`, or else the action in its type, such as Settled in Payment.Settled.v1. Only applied events set a
+    /// status. The command reads the newest 1000 events, or with --limit up to 10000. Of the filters, only --tenant applies.
+    #[arg(long, value_name = "CASE", value_parser = NonEmptyStringValueParser::new())]
+    #[arg(conflicts_with_all = ["since", "until", "producer", "types", "severity", "outcome", "label", "resource"])]
+    #[arg(conflicts_with_all = ["subject", "kind", "case", "from", "all", "oldest_first", "no_verify"])]
+    timeline: Option<String>,
     /// List the oldest events first.
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     oldest_first: bool,
     /// Take the node's word for the events, which makes a large export much faster.
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     no_verify: bool,
     #[command(flatten)]
     nodes: NodeArgs,
 }
 
-pub(crate) fn run(arguments: &List, format: Format) -> Result<Answer, Failure> {
-    let List { filter, paging, oldest_first, no_verify, nodes } = arguments;
-    let store = filter.persons.open()?;
-    let filter = filter.read()?;
-    let cluster = nodes.find()?;
-    block_on(async {
-        let mut client = cluster.client().await?;
-        let shown = ["time", "producer", "subject", "severity", "title", "outcome", "case", "event"];
-        let mut table =
-            Table::new("events", &shown, &["tenant", "type", "resource", "labels", "height"], Vec::new());
-        let take = async |client: &mut cybermesh_client::Client, items: Vec<pb::Item>| {
-            if !*no_verify {
-                verify(client, &items).await?;
-            }
-            let mut names = Names::new(store.as_ref());
-            let mut page = Vec::new();
-            for item in &items {
-                let Some(event) = &item.event else { continue };
-                let mut entry = json!(item);
-                let mut cells = row(item, event, format);
-                cells
-                    .iter_mut()
-                    .chain([&mut entry])
-                    .try_for_each(|value| names.restore(&event.tenant, value))?;
-                page.push((entry, cells));
-            }
-            table.add_page(page, format)
-        };
-        let request = pb::ListEventsRequest {
-            filter: Some(filter.clone()),
-            oldest_first: *oldest_first,
-            ..Default::default()
-        };
-        let (count, list) = search(&mut client, request, paging, take).await?;
+pub(super) async fn run(arguments: &List, format: Format) -> Result<Answer, Failure> {
+    let List { filter, paging, timeline, oldest_first, no_verify, nodes } = arguments;
+    if let Some(id) = timeline {
+        let filter = pb::Filter { correlation_id: id.clone(), ..filter.read()? };
+        return super::case::run(nodes.find()?.client().await?, &filter, paging).await;
+    }
 
-        let order = if *oldest_first { "oldest" } else { "newest" };
-        let proven = if *no_verify {
-            "nothing; `cybermesh event why EVENT` proves an event"
-        } else {
-            "each event, with its time, producer and outcome"
-        };
-        let answer =
-            Answer::new(format!("{}, {order} first", plural(count, "event"))).field("proven", proven);
-        let answer =
-            with_completeness(with_kind(answer, &filter.kind, count), client.name(), list.as_of.as_ref());
-        Ok(with_next(answer, list.next_page_token.as_ref()).list(table).of(&list))
-    })
+    let store = filter.persons.open()?;
+    let filter = with_whole_ids(filter.read()?, &nodes.find()?).await?;
+    let mut client = nodes.find()?.client().await?;
+    let shown = ["time", "producer", "subject", "severity", "title", "outcome", "case", "event"];
+    let mut table =
+        Table::new("events", &shown, &["tenant", "type", "resource", "labels", "height"], Vec::new());
+
+    let take = async |client: &mut cybermesh_client::Client, items: Vec<pb::Item>| {
+        if !*no_verify {
+            client.verify_listed(&items).await?;
+        }
+        let mut names = Names::new(store.as_ref());
+        let mut page = Vec::new();
+        for item in &items {
+            let Some(event) = &item.event else { continue };
+            let mut entry = json!(item);
+            let mut cells = row(item, event, format);
+            cells.iter_mut().chain([&mut entry]).try_for_each(|value| names.restore(&event.tenant, value))?;
+            page.push((entry, cells));
+        }
+        table.add_page(page, format)
+    };
+    let (count, list) = search(&mut client, &filter, *oldest_first, paging, take).await?;
+
+    let order = if *oldest_first { "oldest" } else { "newest" };
+    let proven = if *no_verify {
+        "nothing; `cybermesh event show EVENT` proves an event"
+    } else {
+        "each event, with its time, producer and outcome"
+    };
+    let answer = Answer::new(format!("{}, {order} first", plural(count, "event"))).field("proven", proven);
+    let answer =
+        with_completeness(with_kind(answer, &filter.kind, count), client.name(), list.as_of.as_ref());
+    Ok(with_next(answer, list.next_page_token.as_ref()).list(table).of(&list))
 }
 
 fn row(item: &pb::Item, event: &pb::Event, format: Format) -> Vec<Value> {

@@ -25,15 +25,15 @@ use serde_json::{Map, Value, json};
 const READ_BYTES: usize = 128 * 1024;
 
 /// A key, with the fields that all its events have.
-pub(crate) struct LineSigner<'a> {
+pub(super) struct LineSigner<'a> {
     keys: &'a KeySet,
     key_file: &'a Path,
     genesis: TrustedGenesis,
-    pub(crate) tenant: String,
+    pub(super) tenant: String,
 }
 
 impl<'a> LineSigner<'a> {
-    pub(crate) fn new(
+    pub(super) fn new(
         keys: &'a KeySet,
         key_file: &'a Path,
         folder: &Path,
@@ -43,6 +43,7 @@ impl<'a> LineSigner<'a> {
         let genesis = TrustedGenesis::read(&files::read(&file, GENESIS_BYTES_MAX)?, endpoints.genesis);
         let genesis =
             genesis.map_err(|refusal| Failure::refused(format!("{} is invalid", file.display()), refusal))?;
+
         let founding = genesis.genesis().registry.iter().find(|key| key.key_list == *keys.key_list());
         let own = endpoints
             .producer
@@ -54,7 +55,7 @@ impl<'a> LineSigner<'a> {
     }
 
     /// Signs all good lines, and names each bad one. `reader` gives the present keys for encryption.
-    pub(crate) fn run(
+    pub(super) fn run(
         &self,
         input: &Path,
         reader: impl Fn() -> Result<Option<Reader>, Failure>,
@@ -67,6 +68,7 @@ impl<'a> LineSigner<'a> {
             Box::new(File::open(input).map_err(unread)?)
         };
         let mut source = BufReader::with_capacity(READ_BYTES, source);
+
         let mut numbers = 1_u64..;
         let mut bad = 0_u64;
         while let lines @ [_, ..] = arrived_lines(&mut source).map_err(unread)?.as_slice() {
@@ -87,9 +89,11 @@ impl<'a> LineSigner<'a> {
                     }
                 }
             }
+
             own.save().map_err(uncounted)?;
             self.write(&events)?;
         }
+
         if bad == 0 {
             return Ok(());
         }
@@ -108,6 +112,7 @@ impl<'a> LineSigner<'a> {
                 return Err(format!("the command sets `{name}` itself, except with --out"));
             }
         }
+
         let genesis = self.genesis.genesis();
         for (name, known) in [("network", genesis.network.as_str()), ("tenant", &self.tenant)] {
             if *fields.entry(name).or_insert(known.into()) != known {
@@ -121,6 +126,7 @@ impl<'a> LineSigner<'a> {
             .map_err(|failure| failure.to_string())?;
         let unsigned = UnsignedEvent::new(event.clone(), kid, own.stream, own.next_seq)
             .map_err(|refusal| format!("{} is invalid; see docs/reference/event-files.md", refusal.note))?;
+
         if ["ipv4", "ipv6"].contains(&event.entity_kind.as_str()) {
             return Err("entity_kind: an address has the kind ip".into());
         }
@@ -174,7 +180,7 @@ fn arrived_lines(source: &mut BufReader<impl Read>) -> io::Result<Vec<Vec<u8>>> 
     Ok(lines)
 }
 
-pub(crate) fn warn_without_confidence<'a>(events: impl IntoIterator<Item = &'a Event>) {
+pub(super) fn warn_without_confidence<'a>(events: impl IntoIterator<Item = &'a Event>) {
     let is_finding = |event: &Event| !is_reserved(&event.r#type) && !is_evidence(&event.r#type);
     if events.into_iter().any(|event| is_finding(event) && event.confidence_bp == 0) {
         eprintln!(

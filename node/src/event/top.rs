@@ -1,36 +1,23 @@
-//! `cybermesh top`: the subjects, types and producers with the most events.
+//! `cybermesh event top`: the subjects, types and producers with the most events.
 
-use clap::{Args, Subcommand};
-use cybermesh_answers::plural;
-use cybermesh_api::pb;
+use clap::Args;
+use cybermesh_answers::{pb, plural};
 use cybermesh_service::Failure;
 use cybermesh_service::persons::Names;
-use cybermesh_service::process::block_on;
 use cybermesh_terminal::Answer;
 use cybermesh_terminal::answer::severity_name;
 use cybermesh_terminal::table::{Format, Table};
 use serde_json::{Value, json};
 
-use super::found::verify;
 use crate::shared::agent_rows::{subject, title};
-use crate::shared::filter::{Filter, PAGE_MAX, cover, with_completeness, with_kind};
+use crate::shared::filter::{Filter, PAGE_MAX, cover, with_completeness, with_kind, with_whole_ids};
 use crate::shared::nodes::NodeArgs;
 
-#[derive(Subcommand)]
-pub(crate) enum Command {
-    /// List the addresses, users and other subjects with the most events.
-    ///
-    /// Subjects include victims. For the worst attackers, add --kind ip, and --severity 1 to omit requests and verdicts.
-    /// `cybermesh rule history SUBJECT` then tells the story of a subject.
-    Subjects(Top),
-    /// List the most frequent types of events.
-    Types(Top),
-    /// List the producers, such as detectors, that have sent the most events.
-    Producers(Top),
-}
-
 #[derive(Args)]
-pub(crate) struct Top {
+pub(super) struct Top {
+    /// Count subjects, types or producers.
+    #[arg(default_value = "subjects", value_parser = ["subjects", "types", "producers"], hide_possible_values = true)]
+    what: String,
     #[command(flatten)]
     filter: Filter,
     /// The most rows to list, up to 1000.
@@ -40,52 +27,44 @@ pub(crate) struct Top {
     nodes: NodeArgs,
 }
 
-pub(crate) fn run(command: &Command) -> Result<Answer, Failure> {
-    let (Top { filter, limit, nodes }, by, noun) = match command {
-        Command::Subjects(top) => (top, pb::Group::Subjects, "subject"),
-        Command::Types(top) => (top, pb::Group::Types, "type"),
-        Command::Producers(top) => (top, pb::Group::Producers, "producer"),
+pub(super) async fn run(Top { what, filter, limit, nodes }: &Top) -> Result<Answer, Failure> {
+    let (by, noun) = match what.as_str() {
+        "types" => (pb::Group::Types, "type"),
+        "producers" => (pb::Group::Producers, "producer"),
+        _ => (pb::Group::Subjects, "subject"),
     };
     let store = filter.persons.open()?;
-    let filter = filter.read()?;
+    let filter = with_whole_ids(filter.read()?, &nodes.find()?).await?;
     let request =
         pb::CountEventsRequest { filter: Some(filter.clone()), by: by.into(), limit: *limit, step_ms: 0 };
-    let cluster = nodes.find()?;
-    block_on(async {
-        let mut client = cluster.client().await?;
-        let mut counts = client.count_events(request).await?;
-        let claimed = counts.as_of.take();
-        cover(&mut counts.as_of, claimed);
-        verify(&mut client, &Vec::from_iter(counts.groups.iter().filter_map(|group| group.newest.clone())))
-            .await?;
 
-        let mut names = Names::new(store.as_ref());
-        let mut page = Vec::new();
-        for group in &counts.groups {
-            let mut entry = json!(group);
-            let mut cells = row(group, by);
-            if let Some(event) = group.newest.as_ref().and_then(|item| item.event.as_ref()) {
-                cells
-                    .iter_mut()
-                    .chain([&mut entry])
-                    .try_for_each(|value| names.restore(&event.tenant, value))?;
-            }
-            page.push((entry, cells));
+    let mut client = nodes.find()?.client().await?;
+    let mut counts = client.count_events(request).await?;
+    let claimed = counts.as_of.take();
+    cover(&mut counts.as_of, claimed);
+    let newest = Vec::from_iter(counts.groups.iter().filter_map(|group| group.newest.clone()));
+    client.verify_listed(&newest).await?;
+
+    let mut names = Names::new(store.as_ref());
+    let mut page = Vec::new();
+    for group in &counts.groups {
+        let mut entry = json!(group);
+        let mut cells = row(group, by);
+        if let Some(event) = group.newest.as_ref().and_then(|item| item.event.as_ref()) {
+            cells.iter_mut().chain([&mut entry]).try_for_each(|value| names.restore(&event.tenant, value))?;
         }
+        page.push((entry, cells));
+    }
 
-        let headline = format!("the top {} in {}", plural(page.len(), noun), plural(counts.events, "event"));
-        let answer = Answer::new(if page.is_empty() { "no event matches".into() } else { headline })
-            .field("proven", "the last event of each row; the counts are the node's word");
-        let answer = with_completeness(
-            with_kind(answer, &filter.kind, page.len()),
-            client.name(),
-            counts.as_of.as_ref(),
-        );
-        let shown = [noun, "events", "last event", "its severity", "its title"];
-        let mut table = Table::new("groups", &shown, &["tenant", "event"], Vec::new());
-        table.add_page(page, Format::Table)?;
-        Ok(answer.list(table).of(&counts))
-    })
+    let headline = format!("the top {} in {}", plural(page.len(), noun), plural(counts.events, "event"));
+    let answer = Answer::new(if page.is_empty() { "no event matches".into() } else { headline })
+        .field("proven", "the last event of each row; the counts are the node's word");
+    let answer = with_kind(answer, &filter.kind, page.len());
+    let answer = with_completeness(answer, client.name(), counts.as_of.as_ref());
+    let shown = [noun, "events", "last event", "its severity", "its title"];
+    let mut table = Table::new("groups", &shown, &["tenant", "event"], Vec::new());
+    table.add_page(page, Format::Table)?;
+    Ok(answer.list(table).of(&counts))
 }
 
 /// The name comes from the proven event, because the key is only the node's word.
@@ -98,6 +77,7 @@ fn row(group: &pb::Counted, by: pb::Group) -> Vec<Value> {
         pb::Group::Types => event.r#type.clone(),
         _ => item.producer_name().into(),
     };
+
     let severity = (event.severity_id != 0).then(|| severity_name(event.severity_id));
     vec![
         json!(name),

@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Read};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use clap::Args;
-use cybermesh_answers::{format_bp, plural};
+use cybermesh_answers::{format_bp, optional, plural};
 use cybermesh_gateway::{CONFIG_REMEDY, Mapping, Settings, Survey, Transport};
 use cybermesh_model::chain::Chain;
 use cybermesh_model::policy::{Action, Policy};
@@ -20,55 +19,57 @@ use cybermesh_proto::wire::Text;
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::{now_ms, utc_from_ms};
 use cybermesh_service::{Exit, Failure};
-use cybermesh_terminal::Answer;
 use cybermesh_terminal::answer::severity_name;
+use cybermesh_terminal::{Answer, progress};
 
 use super::sources::SourceArgs;
-use crate::policy::enabled_policies;
-use crate::shared::first_changes::{ALL_PRESETS, named_policies};
+use crate::shared::first_changes::named_policies;
 use crate::shared::nodes::NodeArgs;
 
-/// A terminal gets one line of progress in 2 s.
-const PROGRESS_PERIOD: Duration = Duration::from_secs(2);
+/// The progress is told after every 1,000 records, because a text for each would slow the replay.
+const PROGRESS_RECORDS: u64 = 1000;
 /// The table of skipped records shows 100 characters of a sample.
 const SAMPLE_CHARS_MAX: usize = 100;
 
 #[derive(Args)]
-pub(crate) struct Check {
-    /// Read this file in the place of the source's own; `-` is standard input.
+pub(super) struct Check {
+    /// Read this file instead of the source's own; `-` is stdin.
     log: Option<PathBuf>,
     #[command(flatten)]
     sources: SourceArgs,
     /// Check only the source with this file, topic, Redis stream or HTTP path.
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", hide_short_help = true)]
     source: Option<String>,
-    /// Replay these policy files, or the policies of these presets.
-    #[arg(long, value_name = "FILE", num_args = 1.., default_value = ALL_PRESETS)]
+    /// Replay these policy files or presets.
+    #[arg(long, value_name = "FILE", num_args = 1.., default_value = cybermesh_local::presets::ALL)]
     policy: Vec<String>,
-    /// Replay the policies that the running cluster has enabled for this tenant.
+    /// Replay the cluster's enabled policies of this tenant.
     #[arg(long, value_name = "TENANT", conflicts_with = "policy")]
     policies_of: Option<String>,
     /// Replay as a key with these groups, beside those of its presets.
-    #[arg(long = "group", value_name = "GROUP", value_delimiter = ',')]
+    #[arg(long = "group", value_name = "GROUP", value_delimiter = ',', hide_short_help = true)]
     groups: Vec<String>,
     /// Leave out every `never_block`, also that of private ranges.
     #[arg(long)]
     without_never_block: bool,
     /// List at most this many subjects.
-    #[arg(long, default_value_t = 50)]
+    #[arg(long, default_value_t = 50, hide_short_help = true)]
     limit: usize,
     #[command(flatten)]
     nodes: NodeArgs,
 }
 
-pub(crate) fn run(arguments: &Check) -> Result<Answer, Failure> {
+pub(super) fn run(arguments: &Check) -> Result<Answer, Failure> {
     let mut policies = match &arguments.policies_of {
-        Some(tenant) => block_on(enabled_policies(&arguments.nodes, tenant))?,
+        Some(tenant) => {
+            block_on(arguments.nodes.find()?.read(|state| state.all_policies(Some(tenant))))?.enabled()
+        }
         None => [vec![Policy::defaults()], named_policies(&arguments.policy)?].concat(),
     };
     if arguments.without_never_block {
         policies.iter_mut().for_each(|policy| policy.never_block.clear());
     }
+
     // The short options name no tenant, so the events belong to that of the policies.
     let own = policies.iter().map(|policy| policy.id.tenant.as_str()).find(|tenant| *tenant != ALL_TENANTS);
     let settings = arguments.sources.settings("cybermesh", own.unwrap_or("test"))?;
@@ -76,6 +77,7 @@ pub(crate) fn run(arguments: &Check) -> Result<Answer, Failure> {
         return Ok(Answer::new("the file is valid; it has only sockets, which map no record"));
     }
     let mut survey = open_logs(arguments, &settings)?;
+
     let names = Vec::from_iter(policies.iter().map(|policy| policy.id.name.to_string())).join(", ");
     let tenant =
         Text::new(&settings.tenant).ok_or_else(|| Failure::usage("`tenant` is invalid", CONFIG_REMEDY))?;
@@ -86,21 +88,17 @@ pub(crate) fn run(arguments: &Check) -> Result<Answer, Failure> {
     let failure =
         |error: WhatIfError| Failure::usage(error.to_string(), "check fewer policies, or a shorter log");
     let mut rehearsal = Rehearsal::new(&chain, policies, vec![key]).map_err(failure)?;
+
     let started_ms = now_ms();
-    let mut shown = Instant::now();
     while !survey.is_finished() {
         if let Some(event) = survey.step(started_ms)? {
             rehearsal.event(event).map_err(failure)?;
         }
-        if shown.elapsed() >= PROGRESS_PERIOD && io::stderr().is_terminal() {
-            shown = Instant::now();
-            eprintln!(
-                "{} read, {} replayed",
-                plural(survey.records, "record"),
-                plural(rehearsal.events, "event")
-            );
+        if survey.records.is_multiple_of(PROGRESS_RECORDS) {
+            progress::say(format!("{} records read, {} events replayed", survey.records, rehearsal.events));
         }
     }
+
     let mut answer = counts(&survey).field("policies", names);
     if rehearsal.events > 0 && rehearsal.rulings.is_empty() && !arguments.without_never_block {
         answer =
@@ -115,9 +113,10 @@ fn open_logs<'a>(arguments: &Check, settings: &'a Settings) -> Result<Survey<'a>
     let mut sources: Vec<(&str, &Mapping, Option<PathBuf>)> = Vec::new();
     sources.extend(settings.sources.iter().map(|source| (source.topic.as_str(), &source.mapping, None)));
     for source in &settings.direct {
-        let is_own = matches!(source.transport, Transport::File { .. }) && arguments.log.is_none();
+        let is_own = matches!(source.transport, Transport::File) && arguments.log.is_none();
         sources.push((&source.name, &source.mapping, is_own.then(|| folder.join(&source.name))));
     }
+
     let names = Vec::from_iter(sources.iter().map(|(name, ..)| *name)).join(", ");
     let ambiguous = |what| Failure::usage(what, format!("pass --source with one of: {names}"));
     sources.retain(|(name, ..)| arguments.source.as_deref().is_none_or(|wanted| wanted == *name));
@@ -127,6 +126,7 @@ fn open_logs<'a>(arguments: &Check, settings: &'a Settings) -> Result<Survey<'a>
     if sources.len() > 1 && sources.iter().any(|(.., file)| file.is_none()) {
         return Err(ambiguous("the log could belong to several sources"));
     }
+
     let mut survey = Survey::default();
     for (_, mapping, file) in sources {
         let path = file.or_else(|| arguments.log.clone()).unwrap_or_else(|| "-".into());
@@ -156,6 +156,7 @@ fn counts(survey: &Survey<'_>) -> Answer {
             rows.push(vec![outcome.into(), skipped.records.to_string(), skipped.reason.clone(), sample]);
         }
     }
+
     let mut warnings = survey.unseen.clone();
     if !survey.named.is_empty() {
         let fields =
@@ -164,9 +165,8 @@ fn counts(survey: &Survey<'_>) -> Answer {
         warnings
             .push(format!("the person's name still stands in {fields}; list its other paths in `person`"));
     }
-    if !warnings.is_empty() {
-        answer = answer.field("warning", warnings.join("; "));
-    }
+    answer = answer.optional("warning", optional(&warnings.join("; ")));
+
     if let (1, Some(event)) = (survey.records, &survey.first) {
         answer = with_event(answer, event.clone());
     }
@@ -200,15 +200,10 @@ fn with_rulings(mut answer: Answer, rehearsal: &Rehearsal<'_>, limit: usize) -> 
     for ((action, subject), ruling) in rehearsal.rulings.iter().take(limit) {
         let times = ruling.times.to_string();
         let first = utc_from_ms(ruling.first_ms);
-        rows.push(vec![
-            (*action).into(),
-            subject.clone(),
-            times,
-            first,
-            ruling.reason.clone(),
-            ruling.title.clone(),
-        ]);
+        let cells: [&str; 6] = [action, subject, &times, &first, &ruling.reason, &ruling.title];
+        rows.push(cells.map(str::to_owned).to_vec());
     }
+
     let proposed = rehearsal.rulings.keys().filter(|(action, _)| *action == Action::Propose.name()).count();
     let blocked = plural(rehearsal.rulings.len() - proposed, "subject");
     let cut = if rehearsal.rulings.len() > limit { "; a higher --limit lists all" } else { "" };

@@ -1,9 +1,10 @@
-//! `cybermesh person erase`: destroys a person's secret, and then records the erasure in the chain.
+//! `cybermesh gateway erase`: destroys a person's secret, and then records the erasure in the chain.
 //!
 //! The store keeps a note of the pseudonym between the two steps, so that a later run completes a failed one.
 
-use clap::{Args, Subcommand};
+use clap::Args;
 use cybermesh_answers::{pb, plural};
+use cybermesh_client::operator::Session;
 use cybermesh_proto::Code;
 use cybermesh_proto::event_type::PERSON_ERASE;
 use cybermesh_proto::message::pb::event::v1::Event;
@@ -12,25 +13,19 @@ use cybermesh_service::process::block_on;
 use cybermesh_service::{Exit, Failure};
 use cybermesh_terminal::Answer;
 
-use crate::shared::operator_session::{Operator, OperatorSession, is_applied};
+use crate::shared::operator_session::Operator;
 use crate::shared::person::{PERSON, PersonsArg};
 use crate::shared::rule_rows::{parse_one_tenant, summary};
 
-#[derive(Subcommand)]
-pub(crate) enum Command {
-    /// Destroy a person's secret for ever, and record the erasure in the chain without the name.
-    ///
-    /// The person's name and payloads become unreadable, and all receipts stay valid. Addresses, decrypted copies and
-    /// backups of the store remain. Rules and policies about the pseudonym no longer match the person.
-    Erase(Erase),
-}
-
 #[derive(Args)]
-pub(crate) struct Erase {
-    /// The person's name. Without it, the command only records earlier erasures that the chain still lacks.
+pub(super) struct Erase {
+    /// The person's name.
+    ///
+    /// Without it, the command only records earlier erasures that the chain still lacks.
     name: Option<String>,
-    /// The person's tenant. The default is the tenant of the key. With this option, the secret is destroyed even if no
-    /// node answers.
+    /// The person's tenant, if not that of the key.
+    ///
+    /// With this option, the secret is destroyed even if no node answers.
     #[arg(long, value_parser = parse_one_tenant)]
     tenant: Option<String>,
     #[command(flatten)]
@@ -39,15 +34,15 @@ pub(crate) struct Erase {
     operator: Operator,
 }
 
-pub(crate) fn run(Command::Erase(erase): &Command) -> Result<Answer, Failure> {
+pub(super) fn run(erase: &Erase) -> Result<Answer, Failure> {
     let store = erase.persons.required()?;
     block_on(async {
         let session = erase.operator.connect().await;
-        let (tenant, session) = match (&erase.tenant, session) {
-            (Some(tenant), session) => (tenant.clone(), session),
-            (None, Ok(session)) => (session.producer.tenant.clone(), Ok(session)),
-            (None, Err(failure)) => return Err(failure),
+        let tenant = match &erase.tenant {
+            Some(tenant) => tenant.clone(),
+            None => session.as_ref().map_err(Failure::clone)?.tenant.clone(),
         };
+
         // The other commands need this prefix, so users write it here too.
         let name = erase.name.as_deref().map(|name| name.strip_prefix(PERSON).unwrap_or(name));
         let is_unknown = match name {
@@ -59,9 +54,10 @@ pub(crate) fn run(Command::Erase(erase): &Command) -> Result<Answer, Failure> {
         if pending.is_empty() && is_unknown {
             return Err(Failure::not_found(unknown).with_remedy("check the name, --tenant and --persons"));
         }
+
         let answer = record(session, &store, &tenant, &pending).await.map_err(|failure| {
             let what = format!("{} still to be recorded: {}", plural(pending.len(), "erasure"), failure.what);
-            let again = format!("then run `cybermesh person erase --tenant {tenant}` without a name");
+            let again = format!("then run `cybermesh gateway erase --tenant {tenant}` without a name");
             Failure { what, remedy: Some(format!("{}; {again}", failure.next_step())), ..failure }
         })?;
         Ok(if is_unknown { answer.field("warning", unknown).with_exit(Exit::NotFound) } else { answer })
@@ -69,7 +65,7 @@ pub(crate) fn run(Command::Erase(erase): &Command) -> Result<Answer, Failure> {
 }
 
 async fn record(
-    session: Result<OperatorSession, Failure>,
+    session: Result<Session, Failure>,
     store: &PersonStore,
     tenant: &str,
     pending: &[String],
@@ -87,26 +83,24 @@ async fn record(
         let proven = session.decide(event).await?;
         let outcome = proven.verified.outcome;
         // An event that a policy denies is still in its block, and has a receipt.
-        if !is_applied(&proven) && outcome != Code::PolicyDenied {
+        if !outcome.is_applied() && outcome != Code::PolicyDenied {
             return Err(Failure::unhealthy(format!("the outcome is {outcome}"), outcome.remedy()));
         }
+
         store.recorded(tenant, pseudonym)?;
         rows.push(vec![pseudonym.clone(), proven.id.to_string()]);
     }
+
     let answer = Answer::new(format!("{} erased", plural(rows.len(), "person")))
         .field("not covered", "addresses, names in free text such as Wazuh's full_log, decrypted copies, and backups of the store")
         .table("erasures", &["pseudonym", "event"], rows);
-    let Ok(list) =
-        session.client.ask_all(pb::ListRulesRequest { tenant: tenant.into(), ..Default::default() }).await
-    else {
-        return Ok(
-            answer.field("warning", "cannot list the rules about the pseudonym; see `cybermesh rule list`")
-        );
+
+    let question = pb::ListRulesRequest { tenant: tenant.into(), ..Default::default() };
+    let Ok(list) = session.client.ask_all(question).await else {
+        let warning = "cannot list the rules about the pseudonym; see `cybermesh rule list`";
+        return Ok(answer.field("warning", warning));
     };
     let ended = list.rules.iter().filter(|rule| pending.contains(&rule.value));
-    Ok(answer.table(
-        "rules",
-        &["rule that no longer matches"],
-        ended.map(|rule| vec![summary(rule)]).collect(),
-    ))
+    let lines = ended.map(|rule| vec![summary(rule)]).collect();
+    Ok(answer.table("rules", &["rule that no longer matches"], lines))
 }

@@ -1,13 +1,13 @@
-//! `cybermesh producer`: whether each producer and each source is alive, and how good its findings are.
+//! `cybermesh gateway list|forget`: whether each producer and each source is alive, and how good its findings are.
 
-use clap::{Args, Subcommand};
+use clap::Args;
 use cybermesh_answers::{at, format_bp, ms, optional, plural};
 use cybermesh_api::pb;
 use cybermesh_model::policy::Rate;
 use cybermesh_policy::print_rate;
+use cybermesh_proto::Code;
 use cybermesh_proto::scope::is_source_name;
 use cybermesh_service::Failure;
-use cybermesh_service::process::block_on;
 use cybermesh_service::time::{format_duration, utc_from_ms};
 use cybermesh_terminal::table::Table;
 use cybermesh_terminal::{Answer, Format};
@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use crate::shared::filter::{Paging, parse_time_or_date, with_completeness, with_next};
 use crate::shared::nodes::NodeArgs;
 use crate::shared::operator_session::Operator;
+use crate::shared::outcome;
 use crate::shared::rule_rows::parse_one_tenant;
 
 const COLUMNS: [&str; 11] = [
@@ -34,38 +35,25 @@ const COLUMNS: [&str; 11] = [
 const SOURCE_COLUMNS: [&str; 10] =
     ["source", "producer", "tenant", "state", "last report", "read", "filtered", "refused", "dropped", "lag"];
 
-#[derive(Subcommand)]
-pub(crate) enum Command {
-    /// Show whether your detectors are alive, and any good: last event, rate, verdicts, conduct and quota.
-    ///
-    /// A producer is a registered key that signs events: that of a detector, a gateway or an operator. It is silent
-    /// if it has sent nothing since --since. The verdicts come from `event judge`, and the newest 200 are counted.
-    /// Conduct is the share of the last week's rules that were not refuted, once 10 were. Below two thirds, the producer
-    /// is doubted, and the ready policies only propose for it. The quota is
-    /// the producer's fullest one.
-    ///
-    /// A second table has each source of a gateway: healthy, behind, stale or unreachable.
-    List(List),
-    /// Forget a source that you have shut down for good, so that its silence raises no alert.
-    ///
-    /// Pass the gateway's key, or another key of the same owner. A source that still runs returns with its next report.
-    Forget(Forget),
-}
-
 #[derive(Args)]
-pub(crate) struct Forget {
-    /// The source, as `producer list` names it: HOST/SOURCE.
+pub(super) struct Forget {
+    /// The source, as `gateway list` names it: HOST/SOURCE.
     source: String,
     #[command(flatten)]
     signer: Operator,
 }
 
 #[derive(Args)]
-pub(crate) struct List {
-    /// Count events and verdicts from this age or time on.
+pub(super) struct List {
+    /// Show how much of each quota is used within its last period.
+    ///
+    /// A node also counts the events that it has admitted and that are not decided yet.
+    #[arg(long, conflicts_with_all = ["since", "Paging"])]
+    quotas: bool,
+    /// Count from this age or time on.
     #[arg(long, default_value = "24h", value_name = "TIME", value_parser = parse_time_or_date)]
     since: u64,
-    /// Cover only this tenant. The default is every tenant that you may read.
+    /// Cover only this tenant, instead of all that you may read.
     #[arg(long, value_parser = parse_one_tenant)]
     tenant: Option<String>,
     #[command(flatten)]
@@ -74,57 +62,52 @@ pub(crate) struct List {
     nodes: NodeArgs,
 }
 
-pub(crate) fn run(command: &Command, format: Format) -> Result<Answer, Failure> {
-    match command {
-        Command::List(arguments) => list(arguments, format),
-        Command::Forget(Forget { source, .. }) if !is_source_name(source) => {
-            Err(Failure::usage("a source has the form HOST/SOURCE", "see `cybermesh producer list`"))
-        }
-        Command::Forget(Forget { source, signer }) => {
-            block_on(async { signer.connect().await?.retire(source).await })
-        }
+pub(super) async fn forget(Forget { source, signer }: &Forget) -> Result<Answer, Failure> {
+    if !is_source_name(source) {
+        return Err(Failure::usage("a source has the form HOST/SOURCE", "see `cybermesh gateway list`"));
     }
+    let proven = signer.connect().await?.retire(source).await?;
+    if proven.verified.outcome != Code::AgentApplied {
+        return Ok(outcome::describe(&proven));
+    }
+    Ok(Answer::new(format!("the source {source} is forgotten")))
 }
 
-fn list(List { since, tenant, paging, nodes }: &List, format: Format) -> Result<Answer, Failure> {
-    let question = pb::ListDetectorsRequest {
-        since: at(*since),
-        tenant: tenant.clone().unwrap_or_default(),
-        ..Default::default()
-    };
-    block_on(async {
-        let mut client = nodes.find()?.client().await?;
-        let mut table = Table::new("detectors", &COLUMNS, &["last event at", "key"], Vec::new());
-        let mut list = pb::DetectorList::default();
-        let mut range = 0..0;
-        let mut sources = Vec::new();
-        let page = async |page_token, page_size| {
-            list = client.ask(pb::ListDetectorsRequest { page_token, page_size, ..question.clone() }).await?;
-            let as_of = list.as_of.clone().unwrap_or_default();
-            range = ms(as_of.complete_since).max(*since)..ms(as_of.time);
-            for detector in &list.detectors {
-                sources.extend(detector.sources.iter().map(|source| source_row(detector, source, range.end)));
-            }
-            table.add_page(
-                list.detectors.iter().map(|detector| (json!(detector), row(detector, &range))).collect(),
-                format,
-            )?;
-            Ok((list.detectors.len(), list.next_page_token().to_owned()))
-        };
-        let (count, next) = paging.read(page).await?;
+pub(super) async fn list(arguments: &List, format: Format) -> Result<Answer, Failure> {
+    let List { quotas, since, tenant, paging, nodes } = arguments;
+    if *quotas {
+        return nodes.find()?.read(|state| super::quota::show(state, tenant.as_deref())).await;
+    }
 
-        let answer = Answer::new(format!(
-            "{}, with counts since {}",
-            plural(count, "producer"),
-            utc_from_ms(range.start)
-        ))
+    let tenant = tenant.clone().unwrap_or_default();
+    let question = pb::ListDetectorsRequest { since: at(*since), tenant, ..Default::default() };
+    let mut client = nodes.find()?.client().await?;
+    let mut table = Table::new("detectors", &COLUMNS, &["last event at", "key"], Vec::new());
+    let mut list = pb::DetectorList::default();
+    let mut range = 0..0;
+    let mut sources = Vec::new();
+
+    let page = async |page_token, page_size| {
+        list = client.ask(pb::ListDetectorsRequest { page_token, page_size, ..question.clone() }).await?;
+        let as_of = list.as_of.clone().unwrap_or_default();
+        range = ms(as_of.complete_since).max(*since)..ms(as_of.time);
+        for detector in &list.detectors {
+            sources.extend(detector.sources.iter().map(|source| source_row(detector, source, range.end)));
+        }
+        let rows = list.detectors.iter().map(|detector| (json!(detector), row(detector, &range)));
+        table.add_page(rows.collect(), format)?;
+        Ok((list.detectors.len(), list.next_page_token().to_owned()))
+    };
+    let (count, next) = paging.read(page).await?;
+
+    let headline = format!("{}, with counts since {}", plural(count, "producer"), utc_from_ms(range.start));
+    let answer = Answer::new(headline)
         .field("proven", "the keys, their sources, their conduct and their quotas")
         .optional("not readable", list.as_of.as_ref().and_then(|as_of| optional(&as_of.withheld.join(", "))))
         .optional("verdicts", (!list.verdicts_complete).then_some("only the newest count; shorten --since"));
-        let answer = with_completeness(answer, client.name(), list.as_of.as_ref());
-        let answer = with_next(answer, optional(&next).as_ref()).list(table);
-        Ok(answer.table("sources", &SOURCE_COLUMNS, sources).of(&list))
-    })
+    let answer = with_completeness(answer, client.name(), list.as_of.as_ref());
+    let answer = with_next(answer, optional(&next).as_ref()).list(table);
+    Ok(answer.table("sources", &SOURCE_COLUMNS, sources).of(&list))
 }
 
 fn row(detector: &pb::Detector, range_ms: &std::ops::Range<u64>) -> Vec<Value> {
@@ -141,6 +124,7 @@ fn row(detector: &pb::Detector, range_ms: &std::ops::Range<u64>) -> Vec<Value> {
         (None, Some(_)) => "active",
         (None, None) => "unknown",
     };
+
     let age = format!("{} ago", format_duration(range_ms.end.saturating_sub(ms(last_event_at))));
     let quota = detector.quota.as_ref().map(|used| {
         let rate = Rate { amount: used.limit, period_ms: used.period_ms };

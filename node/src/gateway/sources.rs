@@ -1,23 +1,20 @@
 //! The options that choose the sources of `cybermesh gateway` and of `cybermesh gateway check`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
-use cybermesh_gateway::{CONFIG_REMEDY, Settings, ShortOptions};
-use cybermesh_service::{Exit, Failure, files};
+use cybermesh_gateway::{Settings, ShortOptions, read_config};
+use cybermesh_service::Failure;
 use ipnet::IpNet;
-
-/// The configuration file has at most 1 MiB, enough for thousands of templates.
-const CONFIG_BYTES_MAX: usize = 1024 * 1024;
 
 /// A configuration file, or the logs of detectors that have a preset.
 #[derive(Args)]
 #[command(group(ArgGroup::new("source_options").required(true).multiple(true)))]
 #[command(group(ArgGroup::new("presets").multiple(true).conflicts_with("config")))]
-pub(crate) struct SourceArgs {
-    /// Configuration file with the sources and their mappings to events.
+pub(super) struct SourceArgs {
+    /// Configuration file with the sources and their mappings.
     #[arg(long, value_name = "FILE", group = "source_options")]
-    pub(crate) config: Option<PathBuf>,
+    pub(super) config: Option<PathBuf>,
     /// Read the alerts in Suricata's eve.json.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
     suricata: Option<String>,
@@ -30,38 +27,41 @@ pub(crate) struct SourceArgs {
     /// Read Falco's JSON output.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
     falco: Option<String>,
-    /// Read the failed logins in a text log such as auth.log, or with `journal` in the journal.
+    /// Read the failed logins in auth.log, or in the `journal`.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
     sshd: Option<String>,
     /// Read the failures and bans in fail2ban.log.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
     fail2ban: Option<String>,
     /// Read OCSF findings, one on each line.
-    #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
+    #[arg(long, value_name = "FILE", groups = ["source_options", "presets"], hide_short_help = true)]
     ocsf: Option<String>,
-    /// Listen on this address for CrowdSec, which logs in as a watcher.
+    /// Listen here for CrowdSec, which logs in as a watcher.
     #[arg(long, value_name = "IP:PORT", groups = ["source_options", "presets"])]
     crowdsec: Option<String>,
-    /// One of your own networks, such as 192.168.0.0/16 (repeatable). Presets never blame an address in it.
+    /// Your own network, which presets never blame (repeatable).
+    ///
+    /// Write a prefix such as 192.168.0.0/16.
     #[arg(long, value_name = "PREFIX", group = "presets")]
     home_network: Vec<IpNet>,
     /// Zone of the times that name none, such as Europe/Berlin or +01:00. The default is this machine's zone.
-    #[arg(long, value_name = "ZONE", group = "presets")]
+    #[arg(long, value_name = "ZONE", group = "presets", hide_short_help = true)]
     time_zone: Option<String>,
     /// Encrypt each payload for this reader. While the reader has no key, the sources wait.
-    #[arg(long, value_name = "READER", group = "presets")]
+    #[arg(long, value_name = "READER", group = "presets", hide_short_help = true)]
     encrypt_for: Option<String>,
-    /// Replace the user names of sshd, Wazuh and Falco with pseudonyms, so that `person erase` can erase a person.
-    #[arg(long, group = "presets", requires = "encrypt_for")]
+    /// Replace the user names of sshd, Wazuh and Falco with pseudonyms, so that `gateway erase` can erase a person.
+    #[arg(long, group = "presets", requires = "encrypt_for", hide_short_help = true)]
     pseudonyms: bool,
 }
 
 impl SourceArgs {
     /// Returns the settings. A configuration file names its own network and tenant.
-    pub(crate) fn settings(&self, network: &str, tenant: &str) -> Result<Settings, Failure> {
+    pub(super) fn settings(&self, network: &str, tenant: &str) -> Result<Settings, Failure> {
         if let Some(file) = &self.config {
             return read_config(file);
         }
+
         let options = [
             ("suricata", &self.suricata),
             ("zeek", &self.zeek),
@@ -74,6 +74,7 @@ impl SourceArgs {
         ];
         let sources: Vec<_> =
             options.iter().filter_map(|(preset, place)| Some((*preset, place.as_deref()?))).collect();
+
         let options = ShortOptions {
             home_networks: &self.home_network,
             time_zone: self.time_zone.as_deref(),
@@ -84,13 +85,4 @@ impl SourceArgs {
             Failure::usage(refusal.note, "correct the option; see `cybermesh gateway --help`")
         })
     }
-}
-
-pub(crate) fn read_config(file: &Path) -> Result<Settings, Failure> {
-    let text = files::read(file, CONFIG_BYTES_MAX)?;
-    let refused = |refusal| Failure::refused(format!("{} is invalid", file.display()), refusal);
-    let settings = Settings::parse(&String::from_utf8_lossy(&text));
-    settings
-        .map_err(refused)
-        .map_err(|failure| Failure { exit: Exit::Usage, ..failure.with_remedy(CONFIG_REMEDY) })
 }

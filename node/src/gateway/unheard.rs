@@ -9,19 +9,19 @@ use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::Reach;
 use cybermesh_service::Failure;
 
-use crate::policy::{enabled_policies, parse_policy};
 use crate::shared::nodes::NodeArgs;
+use crate::shared::policy_file::parse_policy;
 
 /// Checks the sources that sign with one key, each given by its preset.
-pub(crate) async fn warn(nodes: &NodeArgs, kid: Kid, presets: Vec<Option<String>>) -> Result<(), Failure> {
-    let row = nodes.find()?.read(|state| state.row::<KeyRow>(&keys::by_kid(Space::Keys, &kid))).await?;
+pub(super) async fn warn(nodes: &NodeArgs, kid: Kid, presets: Vec<Option<String>>) -> Result<(), Failure> {
+    let cluster = nodes.find()?;
+    let row = cluster.read(|state| state.row::<KeyRow>(&keys::by_kid(Space::Keys, &kid))).await?;
     let Some((key, terms)) = row.as_ref().and_then(|key| Some((key, key.terms.last()?))) else {
         return Ok(());
     };
-    let policies = enabled_policies(nodes, key.tenant.as_str()).await?;
-    let clauses = Vec::from_iter(
-        policies.iter().flat_map(|policy| &policy.clauses).filter(|clause| clause.action.has_trigger()),
-    );
+    let policies = cluster.read(|state| state.all_policies(Some(key.tenant.as_str()))).await?.enabled();
+    let clauses = policies.iter().flat_map(|policy| &policy.clauses);
+    let clauses = Vec::from_iter(clauses.filter(|clause| clause.action.has_trigger()));
 
     for preset in presets {
         let Some((preset, text)) = POLICIES.iter().find(|(name, _)| Some(*name) == preset.as_deref()) else {
@@ -42,10 +42,8 @@ pub(crate) async fn warn(nodes: &NodeArgs, kid: Kid, presets: Vec<Option<String>
             steps.push(format!("run `cybermesh policy add {preset}`"));
         }
         if terms.groups.iter().all(|group| group.as_str() != *preset) {
-            steps.push(format!(
-                "add the group with `cybermesh gov propose amend-key {kid}{} --group {preset}`",
-                options(terms)
-            ));
+            let command = format!("cybermesh key register --amend {kid}{} --group {preset}", options(terms));
+            steps.push(format!("add the group with `{command}`"));
         }
         if steps.is_empty() {
             steps.push("try your policy with `cybermesh gateway check --policies-of`".into());
@@ -57,7 +55,7 @@ pub(crate) async fn warn(nodes: &NodeArgs, kid: Kid, presets: Vec<Option<String>
     Ok(())
 }
 
-/// Returns the options that keep a key's terms, because `amend-key` replaces all of them.
+/// Returns the options that keep a key's terms, because `--amend` replaces all of them.
 fn options(terms: &Terms) -> String {
     let mut options = String::from_iter(terms.types.iter().map(|pattern| format!(" --type '{pattern}'")));
     options += &format!(" --standing-bp {}", terms.standing_bp);

@@ -1,115 +1,155 @@
-//! `cybermesh gov sign|show`: signs and shows a proposal file.
+//! `cybermesh gov show|sign|submit`: the commands for a motion's file.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
-use cybermesh_keys::{Fast, KeyRole, KeySet, Signer as _};
+use cybermesh_client::motion::{Motion, Stage, WITHIN_S, names_stranger};
+use cybermesh_keys::Fast;
 use cybermesh_proto::genesis::TrustedGenesis;
-use cybermesh_proto::limits::{GENESIS_BYTES_MAX, GOVERNANCE_BYTES_MAX};
-use cybermesh_proto::message::{Administrators, SignedGovernance};
-use cybermesh_proto::{ChainId, Code, Digest};
+use cybermesh_proto::limits::GENESIS_BYTES_MAX;
+use cybermesh_proto::message::Administrators;
+use cybermesh_service::process::block_on;
 use cybermesh_service::{Failure, files};
-use cybermesh_terminal::Answer;
+use cybermesh_terminal::{Answer, progress};
 
-use crate::shared::motion::describe;
+use crate::shared::motion::describe::review;
+use crate::shared::motion::{WAITING, open_administrators, pass_on, report};
+use crate::shared::nodes::NodeArgs;
 use crate::shared::passphrase::PassphraseFile;
 
 #[derive(Args)]
-pub(crate) struct Sign {
-    /// The proposal; the signature is added to this file.
-    proposal: PathBuf,
-    /// The administrator's key file.
+pub(super) struct Show {
+    /// The motion; `-` is standard input.
+    file: PathBuf,
+    /// Verify the signatures against this genesis.cbor.
+    ///
+    /// The file knows only the chain's first administrators and their threshold.
+    #[arg(long, value_name = "FILE")]
+    genesis_file: Option<PathBuf>,
+}
+
+#[derive(Args)]
+pub(super) struct Sign {
+    /// Key file of an administrator (repeatable).
+    #[arg(long, value_name = "FILE", required = true)]
+    key: Vec<PathBuf>,
+    /// Sign only the motion with this id, from `gov show`.
+    ///
+    /// Give all digits, because an author can make two motions whose ids begin alike.
     #[arg(long)]
-    key: PathBuf,
-    /// Sign only if the proposal has this id, as printed by `gov show`.
-    #[arg(long, value_name = "ID")]
     id: Option<String>,
+    /// Only add the signatures, and ask no node.
+    #[arg(long, conflicts_with = "within")]
+    offline: bool,
+    #[command(flatten)]
+    submit: Submit,
     #[command(flatten)]
     passphrase: PassphraseFile,
 }
 
 #[derive(Args)]
-pub(crate) struct Show {
-    /// The proposal; `-` is standard input.
-    proposal: PathBuf,
-    /// Genesis file of the chain. With this file, the command verifies the signatures and the threshold
-    /// against the genesis administrators.
-    #[arg(long, value_name = "FILE")]
-    genesis_file: Option<PathBuf>,
+pub(super) struct Submit {
+    /// The motion, which a change with too few keys has written.
+    file: PathBuf,
+    /// Seconds to wait for the outcome.
+    #[arg(long, value_name = "SECONDS", default_value_t = WITHIN_S)]
+    within: u32,
+    #[command(flatten)]
+    nodes: NodeArgs,
 }
 
-pub(crate) fn sign(sign: &Sign) -> Result<Answer, Failure> {
-    let proposal = read(&sign.proposal)?;
-    if sign.id.as_ref().is_some_and(|id| *id != proposal.id().to_string()) {
-        let what = format!("{} does not match --id: its id is {}", sign.proposal.display(), proposal.id());
-        return Err(Failure::usage(what, "review the proposal again with `cybermesh gov show`"));
+impl Show {
+    pub(super) fn run(&self) -> Result<Answer, Failure> {
+        let motion = Motion::read(&self.file)?;
+        let Some(file) = &self.genesis_file else { return Ok(review("not verified", &motion.signed)) };
+
+        let other = format!("{} is not the genesis of the motion's chain", file.display());
+        let genesis = TrustedGenesis::read(&files::read(file, GENESIS_BYTES_MAX)?, motion.chain())
+            .map_err(|refusal| Failure::refused(other, refusal))?;
+        let registered = &genesis.genesis().administrators;
+
+        // The check lowers the threshold to the number of signers, so that an invalid signature is found before
+        // the motion is complete.
+        let count = motion.signed.signers().len();
+        let needed = motion.signed.threshold(registered.threshold.into());
+        let administrators = Administrators { threshold: count.min(needed), keys: &registered.keys };
+        let refused = |refusal| Failure::refused(format!("refused: {}", self.file.display()), refusal);
+        motion.signed.verify(motion.chain(), administrators, &Fast).map_err(refused)?;
+
+        let status = if count < needed { "not enough signatures yet" } else { "agreed" };
+        let agreement = format!("{count} of {needed} required signatures of the genesis administrators");
+        Ok(review(status, &motion.signed).field("agreement", agreement))
     }
-    let keys = open_administrator(&sign.key, &sign.passphrase)?;
-    let (signed, proposal) = add_signature(&proposal, &keys)?;
-    files::replace(&sign.proposal, &signed)?;
-    let answer = Answer::new(format!("signed: {}", describe::headline(&proposal)));
-    let next =
-        format!("once enough administrators have signed: cybermesh gov submit {}", sign.proposal.display());
-    Ok(signers(describe::details(answer, &proposal), &proposal).field("next", next))
 }
 
-/// Opens a key file, and refuses keys of another role.
-pub(crate) fn open_administrator(file: &Path, passphrase: &PassphraseFile) -> Result<KeySet, Failure> {
-    let keys = passphrase.open(file)?;
-    if keys.role() != KeyRole::Administrator {
-        let what = format!("{} contains {} keys", file.display(), keys.role().as_str());
-        return Err(Failure::usage(what, "use the key file of an administrator"));
+impl Sign {
+    pub(super) fn run(&self) -> Result<Answer, Failure> {
+        let Submit { file, within, nodes } = &self.submit;
+        if file.as_os_str() == "-" {
+            return Err(Failure::usage(
+                "cannot add signatures to standard input",
+                "save the motion as a file",
+            ));
+        }
+
+        let before = Motion::read(file)?;
+        let id = before.signed.id();
+        if self.id.as_ref().is_some_and(|given| *given != id.to_string()) {
+            let what = format!("{} does not match --id: its id is {id}", file.display());
+            return Err(Failure::usage(
+                what,
+                "review the motion again with `cybermesh gov show`, and give all digits",
+            ));
+        }
+
+        let cluster = if self.offline { None } else { Some(nodes.find().map_err(or_offline)?) };
+        if let Some(chain) = cluster.as_ref().map(|cluster| cluster.chain).or(nodes.named_chain()?) {
+            before.check_chain(chain)?;
+        }
+
+        let motion = before.clone().signed_by(&open_administrators(&self.key, &self.passphrase)?)?;
+        files::replace(file, &motion.bytes)?;
+        let is_repeated = motion.signed.signers().len() < before.signed.signers().len() + self.key.len();
+        let note = is_repeated.then_some("an administrator had signed already, and counts once");
+        let submit = format!("cybermesh gov submit {}", file.display());
+        let Some(cluster) = cluster else {
+            let next = format!("once enough administrators have signed: {submit}");
+            return Ok(review("signed", &motion.signed).optional("note", note).field("next", next));
+        };
+
+        progress::say(WAITING);
+        match block_on(motion.advance(&cluster, *within)) {
+            Ok(stage) => Ok(self.submit.answer(&motion, &stage).optional("note", note)),
+            // The signature of a stranger would make the file useless.
+            Err(failure) if names_stranger(&failure) => files::replace(file, &before.bytes).and(Err(failure)),
+            Err(failure) => {
+                let remedy = format!("the signatures are saved for `{submit}`; {}", failure.next_step());
+                Err(failure.with_remedy(remedy))
+            }
+        }
     }
-    Ok(keys)
 }
 
-/// Signs a proposal, and returns the new proposal with its bytes.
-pub(crate) fn add_signature(
-    proposal: &SignedGovernance,
-    keys: &KeySet,
-) -> Result<(Vec<u8>, SignedGovernance), Failure> {
-    let bytes = proposal.signed_by(keys.key_list().kid(), keys.sign(&proposal.signing_bytes())?);
-    let refused = |refusal| Failure::refused("cannot add the signature to the proposal", refusal);
-    let signed = SignedGovernance::decode(&bytes).map_err(refused)?;
-    Ok((bytes, signed))
+impl Submit {
+    pub(super) fn run(&self) -> Result<Answer, Failure> {
+        let motion = Motion::read(&self.file)?;
+        let cluster = self.nodes.find()?;
+
+        progress::say(WAITING);
+        let stage = match block_on(motion.advance(&cluster, self.within)) {
+            // The nodes may take the motion within the deadline, although they serve no state now.
+            Err(failure) if !names_stranger(&failure) => block_on(motion.submit(&cluster, self.within))?,
+            stage => stage?,
+        };
+        Ok(self.answer(&motion, &stage))
+    }
+
+    fn answer(&self, motion: &Motion, stage: &Stage) -> Answer {
+        let answer = report(motion, stage);
+        if matches!(stage, Stage::NeedsSignatures(_)) { pass_on(answer, &self.file) } else { answer }
+    }
 }
 
-pub(crate) fn show(show: &Show) -> Result<Answer, Failure> {
-    let proposal = read(&show.proposal)?;
-    let Some(file) = &show.genesis_file else {
-        let answer = Answer::new(format!("not verified: {}", describe::headline(&proposal)));
-        return Ok(signers(describe::details(answer, &proposal), &proposal));
-    };
-    let other = |refusal| {
-        Failure::refused(format!("{} is not the genesis of the proposal's chain", file.display()), refusal)
-    };
-    let chain = ChainId(Digest::from_slice(&proposal.transaction().chain).unwrap_or(Digest::ZERO));
-    let genesis = TrustedGenesis::read(&files::read(file, GENESIS_BYTES_MAX)?, chain).map_err(other)?;
-    let registered = &genesis.genesis().administrators;
-    // The check lowers the threshold to the number of signers, so that an invalid signature is found before
-    // the proposal is complete.
-    let enough = proposal.threshold(registered.threshold.into());
-    let threshold = proposal.signers().len().min(enough);
-    let administrators = Administrators { threshold, keys: &registered.keys };
-    let what = || format!("refused: {}", show.proposal.display());
-    proposal.verify(chain, administrators, &Fast).map_err(|refusal| Failure::refused(what(), refusal))?;
-    let status = if threshold < enough { "not enough signatures yet" } else { "agreed" };
-    let answer = Answer::new(format!("{status}: {}", describe::headline(&proposal)));
-    let needed =
-        format!("{} of {enough} required signatures of the genesis administrators", proposal.signers().len());
-    Ok(signers(describe::details(answer, &proposal), &proposal).field("agreement", needed))
-}
-
-fn signers(answer: Answer, proposal: &SignedGovernance) -> Answer {
-    let kids: Vec<_> = proposal.signers().iter().map(ToString::to_string).collect();
-    let text = if kids.is_empty() { "no administrator yet".to_owned() } else { kids.join(", ") };
-    answer.field_as("signed by", text, kids)
-}
-
-fn read(file: &Path) -> Result<SignedGovernance, Failure> {
-    let bytes = files::read(file, GOVERNANCE_BYTES_MAX)?;
-    SignedGovernance::decode_proposed(&bytes).map_err(|refusal| {
-        debug_assert_ne!(refusal.code, Code::GovernanceQuorum);
-        Failure::refused(format!("cannot decode {}", file.display()), refusal)
-    })
+fn or_offline(failure: Failure) -> Failure {
+    Failure { remedy: Some(format!("{}; or sign with --offline", failure.next_step())), ..failure }
 }

@@ -1,29 +1,19 @@
-//! `cybermesh health`: a readiness probe for supervisors and for container images without a shell.
+//! `cybermesh node doctor --ready`: a readiness probe for supervisors and for container images without a shell.
 
-use std::io::{self};
+use std::io;
 use std::net::SocketAddr;
+use std::path::Path;
 
-use clap::Args;
 use cybermesh_local::admin::get;
+use cybermesh_local::first_changes::are_undecided;
 use cybermesh_server::config::Config;
-use cybermesh_server::home::FIRST_CHANGES;
+use cybermesh_server::home::{CONFIG, FIRST_CHANGES};
 use cybermesh_service::{Exit, Failure};
 use cybermesh_terminal::Answer;
 use serde_json::Value;
 
-use crate::shared::node_home::NodeHome;
-
-#[derive(Args)]
-pub(crate) struct Health {
-    #[command(flatten)]
-    home: NodeHome,
-    /// Ask the bridge, gateway or forwarder that has this address as its --metrics, instead of a node.
-    #[arg(long, value_name = "IP:PORT")]
-    metrics: Option<SocketAddr>,
-}
-
 /// A service is ready if each of its metrics `…_ready` is 1.
-fn of_service(address: SocketAddr) -> Result<Answer, Failure> {
+pub(super) fn of_service(address: SocketAddr) -> Result<Answer, Failure> {
     let unready = |why: String| {
         Failure::unhealthy(format!("the service at {address} is not ready: {why}"), "read its log")
     };
@@ -37,13 +27,8 @@ fn of_service(address: SocketAddr) -> Result<Answer, Failure> {
     }
 }
 
-pub(crate) fn run(arguments: &Health) -> Result<Answer, Failure> {
-    if let Some(address) = arguments.metrics {
-        return of_service(address);
-    }
-    let home = arguments.home.folder()?;
-    let config = Config::load(&home.join("config.toml"), &[])?;
-    let listen = config.admin.listen;
+pub(super) fn of_node(home: &Path) -> Result<Answer, Failure> {
+    let listen = Config::load(&home.join(CONFIG), &[])?.admin.listen;
     let body = match readiness(listen) {
         Ok(body) => body,
         Err(error) => {
@@ -51,14 +36,16 @@ pub(crate) fn run(arguments: &Health) -> Result<Answer, Failure> {
             return Ok(answer.field("because", error.to_string()).with_exit(Exit::Unhealthy));
         }
     };
+
     let text = |name: &str| body[name].as_str().unwrap_or("unknown").to_owned();
     let answer = Answer::new(format!("the node is {}", text("state")))
         .field_as("certified", body["certified"].to_string(), body["certified"].clone())
         .field_as("links", body["links"].to_string(), body["links"].clone());
+
     if body["state"] != "ready" {
         return Ok(answer.field("because", text("reason")).with_exit(Exit::Unhealthy));
     }
-    if crate::shared::first_changes::are_undecided(home) {
+    if are_undecided(home) {
         return Ok(answer
             .field("but", format!("the changes in {FIRST_CHANGES}/ are not decided yet, or have failed"))
             .with_exit(Exit::Unhealthy));
@@ -67,6 +54,6 @@ pub(crate) fn run(arguments: &Health) -> Result<Answer, Failure> {
 }
 
 /// Fetches and parses `/readyz`.
-pub(crate) fn readiness(listen: SocketAddr) -> io::Result<Value> {
+pub(super) fn readiness(listen: SocketAddr) -> io::Result<Value> {
     Ok(serde_json::from_str(&get(listen, "/readyz")?).unwrap_or_default())
 }

@@ -1,11 +1,10 @@
-//! `cybermesh debug`: collects a node's diagnostics in one file for a support request.
+//! `cybermesh node doctor --report`: collects a node's diagnostics in one file for a support request.
 //!
 //! The report contains no keys, passphrases or events, only the paths of secret files. The report does
 //! contain names and addresses, so review it before you share it.
 
-use std::path::PathBuf;
+use std::path::Path;
 
-use clap::{Args, Subcommand};
 use cybermesh_server::config::Config;
 use cybermesh_service::time::{now_ms, utc_from_ms};
 use cybermesh_service::{Failure, files};
@@ -13,29 +12,13 @@ use cybermesh_terminal::Answer;
 use serde_json::{Value, json};
 
 use super::{config, doctor, ready};
-use crate::shared::node_home::NodeHome;
 
-#[derive(Subcommand)]
-pub(crate) enum Command {
-    /// Write the settings, checks, status and metrics of a node to one file, without secrets.
-    Report(Report),
-}
-
-#[derive(Args)]
-pub(crate) struct Report {
-    #[command(flatten)]
-    home: NodeHome,
-    /// Output file; `-` is standard output.
-    #[arg(long, default_value = "cybermesh-debug.json")]
-    out: PathBuf,
-}
-
-pub(crate) fn run(Command::Report(Report { home, out }): &Command) -> Result<Answer, Failure> {
-    let home = home.folder()?;
+pub(super) fn write(home: &Path, out: &Path) -> Result<Answer, Failure> {
     // The report is useful even if the settings do not load: the checks then report the reason.
     let admin = Config::load(&home.join("config.toml"), &[]).ok().map(|config| config.admin.listen);
     let metrics =
         admin.and_then(|admin| cybermesh_local::admin::get(admin, "/metrics").ok()).unwrap_or_default();
+
     let report = json!({
         "version": env!("CARGO_PKG_VERSION"),
         "written": utc_from_ms(now_ms()),
@@ -49,6 +32,7 @@ pub(crate) fn run(Command::Report(Report { home, out }): &Command) -> Result<Ans
         "status": admin.and_then(|admin| ready::readiness(admin).ok()),
         "metrics": metrics.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>(),
     });
+
     files::create(out, format!("{report:#}\n").as_bytes())?;
     if out.as_os_str() == "-" {
         return Ok(Answer::empty());

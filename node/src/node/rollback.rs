@@ -1,31 +1,22 @@
-//! `cybermesh rollback`: undoes the results of a stopped node that no certificate covers.
+//! `cybermesh node rollback`: undoes the results of a stopped node that no certificate covers.
 
-use clap::Args;
+use std::path::Path;
+
 use cybermesh_answers::plural;
 use cybermesh_server::home::{Home, Uncertified};
 use cybermesh_service::Failure;
 use cybermesh_terminal::Answer;
 
-use crate::shared::node_home::NodeHome;
-
-#[derive(Args)]
-pub(crate) struct Rollback {
-    #[command(flatten)]
-    home: NodeHome,
-    /// Undo the results. Without this option, the command only counts them.
-    #[arg(long)]
-    yes: bool,
-}
-
-pub(crate) fn run(Rollback { home, yes }: &Rollback) -> Result<Answer, Failure> {
+pub(super) fn run(home: &Path, yes: bool) -> Result<Answer, Failure> {
     // The new files of the stores must be as private as those of the node.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
-    let Uncertified { certified, results, transactions, anchor } =
-        Home::open(home.folder()?, &[])?.roll_back(*yes)?;
-    let (verb, next) = if *yes {
-        ("undid", "start the node with the right program, which executes the same blocks again")
+    let Uncertified { certified, results, transactions, anchor } = Home::open(home, &[])?.roll_back(yes)?;
+
+    let verb = if yes { "undid" } else { "would undo" };
+    let next = if yes {
+        "start the node with the right program, which executes the same blocks again"
     } else {
-        ("would undo", "add --yes, which also lets this validator attest other results for these blocks")
+        "add --yes, which also lets this validator attest other results for these blocks"
     };
     let answer =
         Answer::new(format!("{verb} {} above the certified height {certified}", plural(results, "result")))
@@ -34,6 +25,7 @@ pub(crate) fn run(Rollback { home, yes }: &Rollback) -> Result<Answer, Failure> 
             .field_as("transactions", transactions.to_string(), transactions)
             .field("kept", "all blocks, events, certificates and votes")
             .field("next", next);
+
     let warning = format!(
         "a block names height {anchor} as certified, but this node has no certificate of its own result there; the node \
          must run a program that computes the certified result"

@@ -2,22 +2,75 @@
 
 use clap::Args;
 use cybermesh_answers::json::names::mode;
-use cybermesh_answers::{Error, State, pb, plural};
+use cybermesh_answers::{ProvenPolicies, pb, plural};
 use cybermesh_client::Client;
-use cybermesh_model::rows::{Activity, Revision, Row};
+use cybermesh_client::lookup::policies_with;
+use cybermesh_model::policy::PolicyId;
+use cybermesh_model::rows::{Activity, Revision};
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_service::Failure;
 use cybermesh_terminal::Answer;
 
+use crate::shared::grant::parse_tenant;
 use crate::shared::nodes::{NodeArgs, with_proof};
-use crate::shared::policies::{Name, Proven, Tenants};
+
+/// A policy's name as the user has written it, with or without its tenant.
+#[derive(Clone)]
+pub(super) struct Name {
+    pub(super) tenant: Option<String>,
+    name: String,
+}
+
+impl Name {
+    /// Parses `NAME` or `TENANT/NAME`.
+    pub(super) fn parse(text: &str) -> Result<Self, &'static str> {
+        match text.split_once('/') {
+            Some((tenant, name)) => Ok(Self { tenant: Some(parse_tenant(tenant)?), name: name.to_owned() }),
+            None => Ok(Self { tenant: None, name: text.to_owned() }),
+        }
+    }
+
+    fn matches(&self, id: &PolicyId) -> bool {
+        id.name.as_str() == self.name
+            && self.tenant.as_deref().is_none_or(|tenant| tenant == id.tenant.as_str())
+    }
+
+    /// Returns the only one of these revisions that has the name. `kind` describes them for an error.
+    pub(super) fn find<'r>(
+        &self,
+        kind: &str,
+        revisions: impl Iterator<Item = &'r Revision>,
+    ) -> Result<&'r Revision, Failure> {
+        match Vec::from_iter(revisions.filter(|revision| self.matches(&revision.policy.id))).as_slice() {
+            [only] => Ok(only),
+            [] => Err(Failure::not_found(format!("found no {kind} {}", self.name))
+                .with_remedy("see `cybermesh policy list` and `cybermesh policy history`")),
+            several => {
+                let ids = Vec::from_iter(several.iter().map(|revision| revision.policy.id.to_string()));
+                let what = format!("several tenants have a {kind} {}", self.name);
+                Err(Failure::usage(what, format!("write one of {}", ids.join(", "))))
+            }
+        }
+    }
+}
 
 #[derive(Args)]
-pub(crate) struct Show {
+pub(super) struct List {
+    /// Cover only this tenant, and the policies of `*`.
+    ///
+    /// By default, the list has every tenant that you may read.
+    #[arg(long, value_parser = parse_tenant)]
+    tenant: Option<String>,
+    #[command(flatten)]
+    nodes: NodeArgs,
+}
+
+#[derive(Args)]
+pub(super) struct Show {
     /// The policy, such as ssh or acme/ssh.
     #[arg(value_parser = Name::parse)]
     name: Name,
-    /// Print this revision, as `rule explain` and `policy history` name it.
+    /// Print this revision of `rule explain` or `policy history`.
     #[arg(long, value_name = "NUMBER")]
     revision: Option<u64>,
     #[command(flatten)]
@@ -25,7 +78,7 @@ pub(crate) struct Show {
 }
 
 #[derive(Args)]
-pub(crate) struct History {
+pub(super) struct History {
     /// List only this policy, such as ssh or acme/ssh.
     #[arg(value_parser = Name::parse)]
     name: Option<Name>,
@@ -43,7 +96,7 @@ fn line(pb::Policy { policy, revision, version, mode, since, reason, .. }: &pb::
     vec![policy.clone(), revision.to_string(), version.clone(), mode::of(*mode).into(), since, reason.clone()]
 }
 
-pub(crate) async fn list(Tenants { tenant, nodes }: &Tenants) -> Result<Answer, Failure> {
+pub(super) async fn list(List { tenant, nodes }: &List) -> Result<Answer, Failure> {
     let tenant = tenant.clone().unwrap_or_default();
     let list = nodes.find()?.ask(pb::ListPoliciesRequest { tenant, ..Default::default() }).await?;
     let noun = if list.policies.len() == 1 { "policy" } else { "policies" };
@@ -52,38 +105,30 @@ pub(crate) async fn list(Tenants { tenant, nodes }: &Tenants) -> Result<Answer, 
     Ok(answer.entries("policies", &COLUMNS, &list.policies, line).of(&list))
 }
 
-/// Reads the policies, with further rows of `*` and of each covered tenant.
-fn with_rows<R: Row>(state: &mut State<'_>, tenant: Option<&str>) -> Result<(Proven, Vec<R>), Error> {
-    let proven = Proven::read(state, tenant)?;
-    let mut rows = Vec::new();
-    // A policy is active only in tenants.
-    for scope in proven.rows.keys().filter(|scope| *scope != ALL_TENANTS || R::SPACE != Activity::SPACE) {
-        rows.extend(state.rows(scope)?);
-    }
-    Ok((proven, rows))
-}
-
-pub(crate) async fn show(Show { name, revision, nodes }: &Show) -> Result<Answer, Failure> {
+pub(super) async fn show(Show { name, revision, nodes }: &Show) -> Result<Answer, Failure> {
     // A policy of `*` acts in every tenant.
     let tenant = name.tenant.as_deref().filter(|tenant| *tenant != ALL_TENANTS);
     if let Some(number) = *revision {
-        let (proven, all) = nodes.find()?.read(|state| with_rows::<Revision>(state, tenant)).await?;
+        let (proven, all) = nodes.find()?.read(|state| policies_with::<Revision>(state, tenant)).await?;
         let numbered = all.iter().filter(|revision| revision.number == number);
         return Ok(describe(&proven, name.find(&format!("revision {number} of a policy"), numbered)?, None));
     }
-    let (proven, mut rows) = nodes.find()?.read(|state| with_rows::<Activity>(state, tenant)).await?;
+
+    let (proven, mut rows) = nodes.find()?.read(|state| policies_with::<Activity>(state, tenant)).await?;
     let current = name.find("policy", proven.current())?;
     rows.retain(|row| row.policy == current.policy.id);
     Ok(describe(&proven, current, Some(&rows)))
 }
 
 /// Describes a revision. Only the present one has figures.
-fn describe(proven: &Proven, revision: &Revision, activities: Option<&[Activity]>) -> Answer {
+fn describe(proven: &ProvenPolicies, revision: &Revision, activities: Option<&[Activity]>) -> Answer {
     let policy = pb::Policy::new(revision, activities.unwrap_or_default());
-    let mut answer = proven.answer(format!("the policy {}", policy.policy));
+    let mut answer =
+        with_proof(Answer::new(format!("the policy {}", policy.policy)), Some(&proven.as_of), None);
     for (name, value) in COLUMNS.into_iter().zip(line(&policy)).skip(1) {
         answer = answer.field(name, value);
     }
+
     if activities.is_some() {
         let lines = policy
             .clauses
@@ -99,10 +144,10 @@ fn describe(proven: &Proven, revision: &Revision, activities: Option<&[Activity]
     answer.of(&policy).document("text", cybermesh_policy::print(&revision.policy))
 }
 
-pub(crate) async fn history(History { name, limit, nodes }: &History) -> Result<Answer, Failure> {
+pub(super) async fn history(History { name, limit, nodes }: &History) -> Result<Answer, Failure> {
     let tenant = name.as_ref().and_then(|name| name.tenant.as_deref());
     let mut client = nodes.find()?.client().await?;
-    let (proven, mut all) = client.read(|state| with_rows::<Revision>(state, tenant)).await?;
+    let (proven, mut all) = client.read(|state| policies_with::<Revision>(state, tenant)).await?;
     all.retain(|revision| name.as_ref().is_none_or(|name| name.matches(&revision.policy.id)));
     all.sort_by_key(|revision| (revision.at_ms, revision.number));
 
@@ -111,7 +156,9 @@ pub(crate) async fn history(History { name, limit, nodes }: &History) -> Result<
         let policy = pb::Policy::new(revision, &[]);
         revisions.push(Dated { height: height(&mut client, revision).await?, policy });
     }
-    let answer = proven.answer(format!("{} of {}", revisions.len(), plural(all.len(), "revision")));
+
+    let headline = format!("{} of {}", revisions.len(), plural(all.len(), "revision"));
+    let answer = with_proof(Answer::new(headline), Some(&proven.as_of), None);
     let line = |dated: &Dated| {
         [vec![dated.height.map_or("–".into(), |height| height.to_string())], line(&dated.policy)].concat()
     };

@@ -1,11 +1,11 @@
 //! `cybermesh policy whatif`: replays verified heights with the present policies and with the policy of a file.
 
-use std::io::IsTerminal as _;
-use std::time::{Duration, Instant};
+use std::path::PathBuf;
+use std::time::Instant;
 
 use clap::Args;
 use cybermesh_answers::{Error, State, plural};
-use cybermesh_client::{Cluster, Detail, HeightSource, Source as _, SourceError};
+use cybermesh_client::{Cluster, Detail, HeightSource, ReadHeights as _, SourceError, require_audit};
 use cybermesh_model::chain::Chain;
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_policy::whatif::{History, Limits, Present, Tally, WhatIf, WhatIfError};
@@ -13,35 +13,33 @@ use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Code, Digest, Height, Kid, Refusal};
 use cybermesh_service::Failure;
-use cybermesh_service::time::{format_duration, parse_time, utc_from_ms};
-use cybermesh_terminal::{Answer, Format};
+use cybermesh_service::time::{format_duration, parse_time};
+use cybermesh_terminal::{Answer, Format, progress};
 use serde_json::json;
 
 use crate::shared::nodes::{NodeArgs, as_of};
 use crate::shared::person::PersonsArg;
-use crate::shared::policies::Proven;
-use crate::shared::policy_file::{FileArgs, translated_policy};
-use crate::shared::rows::require_audit;
+use crate::shared::policy_file::translated_policy;
 
 /// Both runs together keep at most 2 million rows, which suffice for about a million subjects.
 const ENTRIES_MAX: usize = 2_000_000;
 /// The JSON has the first 100,000 changes of rules of each run, which take about 50 MB.
 const RULES_MAX: usize = 100_000;
-/// A terminal gets one line of progress in 2 s.
-const PROGRESS_PERIOD: Duration = Duration::from_secs(2);
 const COLUMNS: [&str; 6] = ["subject", "scope", "blocks", "blocked for", "pending", "false positives"];
 
 #[derive(Args)]
-pub(crate) struct Arguments {
-    #[command(flatten)]
-    file: FileArgs,
-    /// Replay from this time on: 2026-11-21T12:00:00Z, or an age such as 2h.
+pub(super) struct Arguments {
+    /// The policy file, a preset such as sshd, or `-` for stdin.
+    file: PathBuf,
+    /// Replay from this age or time on.
+    ///
+    /// Write an age such as 2h, or a time such as 2026-11-21T12:00:00Z.
     #[arg(long, value_name = "TIME", default_value = "7d", value_parser = parse_time)]
     since: u64,
     /// Replay from this height on, instead of from a time.
     #[arg(long, value_name = "HEIGHT", conflicts_with = "since")]
     from_height: Option<u64>,
-    /// List at most this many of the subjects that differ.
+    /// List at most this many differing subjects.
     #[arg(long, default_value_t = 20)]
     limit: usize,
     #[command(flatten)]
@@ -50,8 +48,8 @@ pub(crate) struct Arguments {
     nodes: NodeArgs,
 }
 
-pub(crate) async fn run(arguments: &Arguments, format: Format) -> Result<Answer, Failure> {
-    let policy = translated_policy(&arguments.file.file, &arguments.persons)?;
+pub(super) async fn run(arguments: &Arguments, format: Format) -> Result<Answer, Failure> {
+    let policy = translated_policy(&arguments.file, &arguments.persons)?;
     let cluster = arguments.nodes.find()?;
     let mut client = cluster.client().await?;
     require_audit(&mut client).await.map_err(|error| {
@@ -59,27 +57,27 @@ pub(crate) async fn run(arguments: &Arguments, format: Format) -> Result<Answer,
         Failure::from(error).with_remedy(remedy)
     })?;
     client.read(|state| state.tenants(Space::Policies, Some(policy.id.tenant.as_str()))).await?;
+
     let chain = Chain::new(client.light_client().genesis());
     let (last, present) = cluster.read(present).await?;
     let headline = format!("the present policies → with {} {}", policy.id, policy.version);
     let limits = Limits { entries: ENTRIES_MAX, rules: if format == Format::Json { RULES_MAX } else { 0 } };
     let mut whatif = WhatIf::new(&chain, &cybermesh_keys::Fast, &present, policy, limits).map_err(failure)?;
+
     let (from, since_ms) = match arguments.from_height {
         Some(height) => (height.max(1), 0),
         None => (after_early_heights(&cluster, arguments.since, last.height.get()).await?, arguments.since),
     };
     let started = Instant::now();
     let answer = replay(&mut whatif, &cluster, Height::new(from), since_ms, &last).await?;
+
     let rate = (whatif.events as f64 / started.elapsed().as_secs_f64()) as u64;
+    let migrated = format!("{} with labels that an operator signed", whatif.migrated);
     let answer = answer
         .with_headline(headline)
         .field_as("to", as_of(&last), last.height.get())
         .field_as("events", whatif.events.to_string(), whatif.events)
-        .field_as(
-            "migrated",
-            format!("{} with labels that an operator signed", whatif.migrated),
-            whatif.migrated,
-        )
+        .field_as("migrated", migrated, whatif.migrated)
         .field_as("events/s", rate.to_string(), rate)
         .field("note", "both runs start from empty scores, and use today's parameters");
     Ok(report(answer, &whatif, arguments.limit))
@@ -87,11 +85,12 @@ pub(crate) async fn run(arguments: &Arguments, format: Format) -> Result<Answer,
 
 /// Reads the parameters and the keys at the height of the policies.
 fn present(state: &mut State<'_>) -> Result<(Decision, Present), Error> {
-    let proven = Proven::read(state, None)?;
+    let proven = state.all_policies(None)?;
     if !proven.as_of.all_tenants {
         let note = "the node withholds the policies of a tenant, so the comparison would be wrong";
         return Err(Refusal::new(Code::ApiNotFound, note).into());
     }
+
     let mut present = Present { parameters: state.parameters()?, ..Present::default() };
     let mut registry = keys::whole(keys::single(Space::Keys));
     while let Some((key, row)) = state.next(&mut registry)? {
@@ -106,11 +105,15 @@ async fn after_early_heights(cluster: &Cluster, since_ms: u64, last: u64) -> Res
     let mut found = 1;
     let mut low = 1;
     let mut high = last;
+
     while low <= high {
         let middle = low.midpoint(high);
         match cluster.query(async |mut client| Ok(client.block(middle, 0, 0).await?.decision)).await {
             Ok(decision) if decision.time_us.ms() >= since_ms => high = middle - 1,
-            Ok(_) => (found, low) = (middle + 1, middle + 1),
+            Ok(_) => {
+                low = middle + 1;
+                found = low;
+            }
             Err(failure) if failure.refusal_code() == Some(Code::ApiPruned) => low = middle + 1,
             Err(failure) => return Err(failure),
         }
@@ -129,17 +132,18 @@ async fn replay(
     let mut source = HeightSource::new("whatif", &cluster.beginning_at(None), Detail::Items);
     let mut answer = None;
     let mut is_cut = false;
-    let mut shown = Instant::now();
+
     while next <= last.height {
         let heights = match source.read(next).await {
             Err(SourceError::Pruned { oldest }) if answer.is_none() => {
-                (next, is_cut) = (oldest, true);
+                next = oldest;
+                is_cut = true;
                 continue;
             }
-            heights => {
-                heights.map_err(|error| Failure::unhealthy(error.to_string(), "run the command again"))?
-            }
+            Err(error) => return Err(Failure::unhealthy(error.to_string(), "run the command again")),
+            Ok(heights) => heights,
         };
+
         for height in heights.into_iter().take_while(|height| height.decision.height <= last.height) {
             let decision = &height.decision;
             let time_ms = height.decision.time_us.ms();
@@ -148,6 +152,7 @@ async fn replay(
                 is_cut = false;
                 continue;
             }
+
             answer.get_or_insert_with(|| {
                 let warning =
                     if is_cut { "; warning: the nodes have pruned the earlier heights" } else { "" };
@@ -156,14 +161,10 @@ async fn replay(
             });
             let items = height.contents.map(|contents| contents.items).unwrap_or_default();
             whatif.block(decision, &items).map_err(failure)?;
-            if shown.elapsed() >= PROGRESS_PERIOD && std::io::stderr().is_terminal() {
-                shown = Instant::now();
-                let time = utc_from_ms(time_ms);
-                let events = plural(whatif.events, "event");
-                eprintln!("height {} of {}, {time}: {events}", decision.height, last.height);
-            }
         }
+        progress::say(format!("height {next} of {}: {}", last.height, plural(whatif.events, "event")));
     }
+
     let what = format!("the period has no height; the newest is {}", as_of(last));
     answer.ok_or_else(|| Failure::not_found(what).with_remedy("choose an earlier beginning"))
 }
@@ -184,6 +185,7 @@ fn report(answer: Answer, whatif: &WhatIf<'_>, limit: usize) -> Answer {
     let mut blocks = [0; 2];
     let mut pending = [0; 2];
     let mut hits = 0;
+
     for ([scope, kind, value], History { runs: [present, candidate], false_positives }) in &differences {
         let added = candidate.blocks_beyond(present);
         blocks[0] += added;
@@ -191,6 +193,7 @@ fn report(answer: Answer, whatif: &WhatIf<'_>, limit: usize) -> Answer {
         pending[0] += candidate.pending.saturating_sub(present.pending);
         pending[1] += present.pending.saturating_sub(candidate.pending);
         hits += if false_positives.is_empty() { 0 } else { added };
+
         if rows.len() < limit {
             let both = |text: fn(&Tally) -> String| format!("{} → {}", text(present), text(candidate));
             rows.push(vec![
@@ -203,6 +206,7 @@ fn report(answer: Answer, whatif: &WhatIf<'_>, limit: usize) -> Answer {
             ]);
         }
     }
+
     let [present, candidate] = &whatif.runs;
     let denied = [candidate.denied_alone, present.denied_alone];
     let change =
@@ -212,15 +216,13 @@ fn report(answer: Answer, whatif: &WhatIf<'_>, limit: usize) -> Answer {
         let rules = Vec::from_iter(run.rules.iter().cloned().map(cybermesh_api::pb::Rule::from));
         json!({ "rules": rules, "complete": rules.len() == run.changes })
     });
+
+    let differing = format!("{}, {} listed", plural(differences.len(), "subject"), rows.len());
     let verb = if hits == 1 { "hits a judged false positive" } else { "hit judged false positives" };
     answer
         .field_as("denied", change(denied, "event"), numbers(denied))
         .field_as("proposed", change(pending, "rule"), numbers(pending))
-        .field_as(
-            "differing",
-            format!("{}, {} listed", plural(differences.len(), "subject"), rows.len()),
-            differences.len(),
-        )
+        .field_as("differing", differing, differences.len())
         .table("subjects", &COLUMNS, rows)
         .json_field("blocks", numbers(blocks))
         .json_field("false_positive_blocks", hits)

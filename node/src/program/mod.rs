@@ -1,237 +1,208 @@
-//! The command line: parses the arguments and dispatches to one module for each command.
+//! Parses the command line, hands it to the group of its first word, and prints the [`Answer`] or [`Failure`].
 //!
-//! A command returns an [`output::Answer`] or a [`Failure`]. [`output`] prints the answer or failure as text
-//! or JSON.
+//! | file | content |
+//! |---|---|
+//! | `catalog.rs`, `examples.txt` | the list of commands, their examples and their common options |
+//! | `help.rs`, `tasks.txt` | `-h` and `--help` |
+//! | `man.rs` | the reference and the man pages |
+//! | `spelling.rs`, `replaced.txt` | other spellings, and the answers to unknown words |
 
-pub(crate) mod help;
+mod catalog;
+mod help;
 mod man;
+mod spelling;
+#[cfg(test)]
+mod tests;
 
-use std::io::IsTerminal as _;
+use std::ffi::OsString;
+use std::io::{self, IsTerminal as _};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::Ordering;
 
-use clap::{FromArgMatches as _, Parser, Subcommand};
-use cybermesh_service::files;
-use cybermesh_terminal::Format;
+use clap::{ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use cybermesh_service::{Failure, files};
+use cybermesh_terminal::answer::{OWES_NOTE, print_failure};
+use cybermesh_terminal::{Answer, Format, progress};
 
-/// A BFT-replicated security control plane whose every decision can be checked offline.
+/// Decides what to block, so that no single server can forge or hide a decision.
 #[derive(Parser)]
-#[command(name = "cybermesh", version = cybermesh_service::process::VERSION, disable_help_subcommand = true)]
-pub(crate) struct Arguments {
-    /// Output format.
-    #[arg(long, global = true, value_enum, default_value_t = Format::Table)]
-    output: Format,
+#[command(name = "cybermesh", version = cybermesh_service::process::VERSION)]
+#[command(disable_help_subcommand = true, arg_required_else_help = true)]
+struct Arguments {
+    #[command(flatten)]
+    output: OutputArg,
+    #[command(flatten)]
+    manual: ManualArgs,
     #[command(subcommand)]
-    command: Command,
+    group: Option<Group>,
+}
+
+#[derive(Args)]
+struct OutputArg {
+    /// Output format.
+    #[arg(short, long, global = true, value_enum, default_value_t = Format::Table, value_name = "FORMAT")]
+    output: Format,
+}
+
+#[derive(Args, Default, PartialEq)]
+#[group(multiple = false)]
+struct ManualArgs {
+    /// Print the reference of all commands as Markdown.
+    #[arg(long)]
+    reference: bool,
+    /// Write one man page for each command into this folder.
+    #[arg(long, value_name = "DIR")]
+    man: Option<PathBuf>,
+    /// Print the completion script of a shell.
+    #[arg(long, value_name = "SHELL")]
+    completions: Option<clap_complete::Shell>,
 }
 
 #[derive(Subcommand)]
-enum Command {
-    /// Create keys and TLS certificates. `gov propose` registers, renews and revokes keys.
-    #[command(subcommand)]
-    Keys(crate::key::Command),
-    /// Register the readers for whom producers encrypt payloads, and extend or destroy their keys.
-    #[command(subcommand)]
-    Reader(Box<crate::key::reader::Command>),
-    /// List events, follow a case, judge findings, and sign, send and verify events.
-    #[command(subcommand)]
-    Event(crate::event::Command),
-    /// List the worst attackers, the most frequent types of events, and the busiest producers.
-    #[command(subcommand)]
-    Top(Box<crate::event::top::Command>),
-    /// Show whether your detectors are alive, and any good.
-    #[command(subcommand)]
-    Producer(Box<crate::gateway::list::Command>),
-    /// Verify proofs offline against a trusted genesis hash.
-    #[command(subcommand)]
-    Verify(crate::proof::verify::Command),
+enum Group {
     /// Run a development cluster on this machine until Ctrl-C.
-    Dev(crate::dev::Dev),
-    /// Run a node.
-    Start(crate::dev::Start),
-    /// Set up a cluster whose machines each keep their own keys.
-    #[command(subcommand)]
-    Card(Box<crate::cluster::card::Command>),
-    /// Create the homes of a new cluster on this machine, or the home of a joining node.
-    Init(Box<crate::cluster::init::Init>),
-    /// Create the cluster of compose.yaml in its volumes, unless it exists.
-    ///
-    /// The service `init` of `docker compose up` runs this command.
-    InitVolumes(crate::cluster::compose::Volumes),
-    /// Print the addresses, credentials and first commands of the cluster of compose.yaml.
-    ///
-    /// Run `docker compose run --rm cli hello`.
-    #[command(name = "hello")]
-    Introduction(crate::cluster::compose::Volumes),
-    /// Continue a chain from a snapshot after the loss of a quorum.
-    ///
-    /// The first call writes the genesis of a new chain. A call with --install then moves each home to that
-    /// chain. docs/operating/recovery.md lists all steps.
-    Recover(crate::cluster::recover::Recover),
-    /// Undo the uncertified results of a stopped node, after it has run a bad build.
-    ///
-    /// Blocks, events and votes stay, and the node executes the same blocks again at its next start. The validator may
-    /// then attest other results for these blocks, so run the command only on a node whose results are wrong.
-    Rollback(crate::node::rollback::Rollback),
-    /// Check whether a local node is ready.
-    Health(crate::node::ready::Health),
-    /// Diagnose a local node, and suggest a remedy for each problem.
-    Doctor(crate::node::doctor::Doctor),
-    /// Follow the history; list, export and verify the audit logs.
-    #[command(subcommand)]
-    Audit(crate::audit::Command),
-    /// Collect diagnostics for a support request.
-    #[command(subcommand)]
-    Debug(crate::node::report::Command),
-    /// Show the settings of a node, and validate its home.
-    #[command(subcommand)]
-    Config(crate::node::config::Command),
-    /// Propose, sign and submit changes to keys, validators, administrators and parameters.
-    #[command(subcommand)]
-    Gov(crate::gov::Command),
-    /// Register, list, renew, revoke and verify the credentials of clients.
-    #[command(subcommand)]
-    Auth(crate::auth::Command),
-    /// Manage roles and grants, and check the rights of a principal.
-    #[command(subcommand)]
-    Authz(crate::authz::Command),
-    /// Show the state of each node and the certified height.
-    Status(crate::shared::nodes::NodeArgs),
+    Dev(Box<crate::dev::Arguments>),
+    /// Show the nodes and the certified height, the validators, or the links between peers.
+    Status(Box<crate::status::Arguments>),
     /// Show the console of a remote node in a browser on this machine, until Ctrl-C.
     ///
     /// The command serves its own pages, and forwards their reads with your certificate or token to the first node
     /// that answers.
-    Console(crate::console::Console),
-    /// Query the links between the nodes.
-    #[command(subcommand)]
-    Peers(crate::status::PeersCommand),
-    /// Query the validator set.
-    #[command(subcommand)]
-    Validators(crate::status::ValidatorsCommand),
-    /// Query the decided blocks.
-    #[command(subcommand)]
-    Block(crate::status::BlockCommand),
-    /// Get receipts: the portable proofs of outcomes.
-    #[command(subcommand)]
-    Receipt(crate::shared::outcome::ReceiptCommand),
-    /// Query the state, with proofs.
-    #[command(subcommand)]
-    State(crate::proof::state::Command),
-    /// Save, verify and load backups of the state.
-    #[command(subcommand)]
-    Snapshot(crate::node::snapshot::Command),
-    /// Create, lift, list and explain rules, and show their history and which agents enforce them.
-    #[command(subcommand)]
-    Rule(crate::rule::Command),
+    Console(Box<crate::console::Arguments>),
+    /// Block (`deny`) and unblock (`lift`) an address or other subject; list and explain rules.
+    Rule(Box<crate::rule::Arguments>),
+    /// List, rank and judge what detectors have reported; sign and send events.
+    Event(Box<crate::event::Arguments>),
+    /// Save the proof of a decision, verify proofs offline, and show the proven state.
+    Proof(Box<crate::proof::Arguments>),
     /// Write, test and add the policies that say what gets blocked.
-    #[command(subcommand)]
-    Policy(crate::policy::Command),
-    /// Erase the name and the payloads of one person.
-    #[command(subcommand)]
-    Person(Box<crate::gateway::erase::Command>),
-    /// Show the usage of the quotas that policies set.
-    #[command(subcommand)]
-    Quota(crate::gateway::quota::Command),
+    Policy(Box<crate::policy::Arguments>),
+    /// Turn the log of a detector (sensor) into signed events; list the detectors.
+    ///
+    /// Without a verb, the command reads log files, Kafka, Redis, HTTP or a socket until Ctrl-C. A new detector first
+    /// needs a folder with a key, which `cybermesh auth register --signs` makes.
+    Gateway(Box<crate::gateway::Arguments>),
     /// Enforce rules on this host, or manage tickets and agents.
     ///
-    /// Without a subcommand, the command runs the agent until Ctrl-C, like the small program `cybermesh-agent`.
+    /// Without a verb, the command runs the agent until Ctrl-C, like the small program `cybermesh-agent`.
     /// On a host without an enrolled agent, the default of --home is the agent of `cybermesh dev`.
-    Agent(Box<crate::agent::Agent>),
-    /// List, show, retry and purge dead letters.
-    #[command(subcommand)]
-    Dlq(Box<crate::dlq::Command>),
+    Agent(Box<crate::agent::Arguments>),
+    /// Deliver verified records to Redis, PostgreSQL, EventBridge, Kafka and HTTP endpoints.
+    Forward(Box<crate::forward::Arguments>),
     /// Submit the events on Kafka to the cluster, and write its records to Kafka.
     ///
     /// The credential needs the role `bridge`. Run two or more bridges: they share the work through consumer groups.
-    Bridge(Box<crate::bridge::Bridge>),
-    /// Deliver verified records to Redis, PostgreSQL, EventBridge, Kafka and HTTP endpoints.
-    Forward(Box<crate::forward::Forward>),
-    /// Turn unsigned records from log files, Kafka, Redis, HTTP or a socket into signed events.
-    Gateway(Box<crate::gateway::Gateway>),
+    Bridge(Box<crate::bridge::Arguments>),
+    /// List, show, retry and purge dead letters.
+    Dlq(Box<crate::dlq::Arguments>),
+    /// Add a detector (sensor) or another client; list, renew and revoke credentials.
+    Auth(Box<crate::auth::Arguments>),
+    /// Manage roles and grants, and check the rights of a principal.
+    Authz(Box<crate::authz::Arguments>),
+    /// Create, register and revoke the keys that sign events or read encrypted payloads.
+    Key(Box<crate::key::Arguments>),
+    /// Add or replace validators and administrators, set parameters, and sign motions.
+    Gov(Box<crate::gov::Arguments>),
+    /// Follow the history; list, export and verify the audit logs.
+    Audit(Box<crate::audit::Arguments>),
+    /// Set up a cluster or the home of a new node; recover from the loss of a quorum.
+    Cluster(Box<crate::cluster::Arguments>),
+    /// Run a node.
+    Start(Box<crate::start::Arguments>),
+    /// Diagnose, configure, back up and restore a node.
+    Node(Box<crate::node::Arguments>),
     /// Measure the throughput and latency of the cluster.
     ///
     /// With --broker, the events go to `ai.anomalies.v1`, and each counts as certified when its record arrives on
     /// `control.events.v1`.
-    Bench(crate::bench::Bench),
-    /// Print the command reference as Markdown, or write man pages.
-    Man(man::Man),
-    /// Print the completion script of a shell.
-    Completions {
-        /// The shell to generate the script for.
-        shell: clap_complete::Shell,
-    },
+    Bench(Box<crate::bench::Arguments>),
 }
 
-/// Parses the command line. A usage error or `--help` ends the process.
-pub(crate) fn parse() -> Arguments {
-    let matches = help::program()
-        .try_get_matches()
-        .unwrap_or_else(|error| help::with_verbs(error, std::env::args_os()).exit());
-    Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
-}
+/// Runs the command of this process, prints its result and returns the exit code.
+pub(crate) fn run() -> ExitCode {
+    let matches = parse(std::env::args_os().collect()).unwrap_or_else(|error| error.exit());
+    let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let format = arguments.output.output;
 
-/// Runs one command, prints its result and returns the exit code.
-pub(crate) fn run(arguments: Arguments) -> ExitCode {
-    let format = arguments.output;
     // A program that reads JSON expects only a failure on standard error.
     let is_text = matches!(format, Format::Table | Format::Csv);
-    cybermesh_terminal::answer::OWES_NOTE
-        .store(is_text || std::io::stderr().is_terminal(), Ordering::Relaxed);
-    let result = match arguments.command {
-        Command::Keys(command) => crate::key::run(command),
-        Command::Reader(command) => crate::key::reader::run(&command),
-        Command::Event(command) => crate::event::run(command, format),
-        Command::Top(command) => crate::event::top::run(&command),
-        Command::Producer(command) => crate::gateway::list::run(&command, format),
-        Command::Verify(command) => crate::proof::verify::run(command),
-        Command::Dev(arguments) => crate::dev::cluster(&arguments),
-        Command::Start(arguments) => crate::dev::node(&arguments),
-        Command::Card(command) => crate::cluster::card::run(&command),
-        Command::Init(init) => crate::cluster::init::run(&init),
-        Command::InitVolumes(volumes) => crate::cluster::compose::init(&volumes),
-        Command::Introduction(volumes) => crate::cluster::compose::introduce(&volumes),
-        Command::Recover(arguments) => crate::cluster::recover::run(&arguments),
-        Command::Rollback(arguments) => crate::node::rollback::run(&arguments),
-        Command::Health(arguments) => crate::node::ready::run(&arguments),
-        Command::Doctor(arguments) => crate::node::doctor::run(&arguments),
-        Command::Audit(command) => crate::audit::run(&command, format),
-        Command::Debug(command) => crate::node::report::run(&command),
-        Command::Config(command) => crate::node::config::run(&command),
-        Command::Gov(command) => crate::gov::run(command),
-        Command::Auth(command) => crate::auth::run(&command),
-        Command::Authz(command) => crate::authz::run(&command),
-        Command::Status(nodes) => crate::status::status(&nodes),
-        Command::Console(arguments) => crate::console::run(&arguments, format),
-        Command::Peers(crate::status::PeersCommand::List(nodes)) => crate::status::peers(&nodes),
-        Command::Validators(crate::status::ValidatorsCommand::List(nodes)) => {
-            crate::status::validators(&nodes)
+    OWES_NOTE.store(is_text || io::stderr().is_terminal(), Ordering::Relaxed);
+
+    let result = match arguments.group {
+        None => write_manual(&arguments.manual),
+        Some(_) if arguments.manual != ManualArgs::default() => {
+            Err(Failure::usage("--reference, --man and --completions take no command", "omit the command"))
         }
-        Command::Block(crate::status::BlockCommand::Show(arguments)) => crate::status::block(&arguments),
-        Command::Receipt(crate::shared::outcome::ReceiptCommand::Save(arguments)) => {
-            crate::shared::outcome::receipt(&arguments)
-        }
-        Command::State(command) => crate::proof::state::run(&command),
-        Command::Snapshot(command) => crate::node::snapshot::run(&command, format),
-        Command::Rule(command) => crate::rule::run(&command, format),
-        Command::Policy(command) => crate::policy::run(&command, format),
-        Command::Person(command) => crate::gateway::erase::run(&command),
-        Command::Quota(command) => crate::gateway::quota::run(&command),
-        Command::Agent(arguments) => crate::agent::run(*arguments),
-        Command::Dlq(command) => crate::dlq::run(&command),
-        Command::Bridge(arguments) => crate::bridge::run(&arguments),
-        Command::Forward(arguments) => crate::forward::run(&arguments),
-        Command::Gateway(arguments) => crate::gateway::run(&arguments),
-        Command::Bench(arguments) => crate::bench::run(&arguments),
-        Command::Man(arguments) => man::run(&arguments, help::program()),
-        Command::Completions { shell } => {
-            // The generator panics when a write fails, so it writes into memory.
-            let mut script = Vec::new();
-            clap_complete::generate(shell, &mut help::program(), "cybermesh", &mut script);
-            files::create("-".as_ref(), &script).map(|()| cybermesh_terminal::answer::Answer::empty())
-        }
+        Some(group) if keeps_the_terminal(&matches) => dispatch(group, format),
+        Some(group) => progress::around(|| dispatch(group, format)),
     };
+
     match result.and_then(|answer| answer.print(format).map(|()| answer.exit())) {
         Ok(exit) => exit,
-        Err(failure) => cybermesh_terminal::answer::print_failure(&failure, format),
+        Err(failure) => print_failure(&failure, format),
     }
+}
+
+/// Returns the command tree with its complete help.
+fn program() -> clap::Command {
+    help::complete(spelling::with_duration(Arguments::command()))
+}
+
+fn parse(line: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
+    let line = spelling::rewrite(line);
+    program().try_get_matches_from(&line).map_err(|error| spelling::explain(error, &program(), &line))
+}
+
+/// Returns whether a command runs until Ctrl-C, or may use the terminal as a file. A spinner would disturb it.
+fn keeps_the_terminal(matches: &ArgMatches) -> bool {
+    match matches.subcommand().map(|(group, below)| (group, below.subcommand_name())) {
+        Some(("dev" | "start" | "console" | "bridge" | "gateway" | "agent" | "forward", None)) => true,
+        Some(("event", Some("sign"))) => true,
+        Some(("audit", Some("follow"))) => {
+            std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--every"))
+        }
+        _ => io::stdout().is_terminal() && std::env::args_os().any(|word| word == "-"),
+    }
+}
+
+fn dispatch(group: Group, format: Format) -> Result<Answer, Failure> {
+    match group {
+        Group::Dev(arguments) => crate::dev::run(*arguments, format),
+        Group::Status(arguments) => crate::status::run(*arguments, format),
+        Group::Console(arguments) => crate::console::run(*arguments, format),
+        Group::Rule(arguments) => crate::rule::run(*arguments, format),
+        Group::Event(arguments) => crate::event::run(*arguments, format),
+        Group::Proof(arguments) => crate::proof::run(*arguments, format),
+        Group::Policy(arguments) => crate::policy::run(*arguments, format),
+        Group::Gateway(arguments) => crate::gateway::run(*arguments, format),
+        Group::Agent(arguments) => crate::agent::run(*arguments, format),
+        Group::Forward(arguments) => crate::forward::run(*arguments, format),
+        Group::Bridge(arguments) => crate::bridge::run(*arguments, format),
+        Group::Dlq(arguments) => crate::dlq::run(*arguments, format),
+        Group::Auth(arguments) => crate::auth::run(*arguments, format),
+        Group::Authz(arguments) => crate::authz::run(*arguments, format),
+        Group::Key(arguments) => crate::key::run(*arguments, format),
+        Group::Gov(arguments) => crate::gov::run(*arguments, format),
+        Group::Audit(arguments) => crate::audit::run(*arguments, format),
+        Group::Cluster(arguments) => crate::cluster::run(*arguments, format),
+        Group::Start(arguments) => crate::start::run(*arguments, format),
+        Group::Node(arguments) => crate::node::run(*arguments, format),
+        Group::Bench(arguments) => crate::bench::run(*arguments, format),
+    }
+}
+
+fn write_manual(manual: &ManualArgs) -> Result<Answer, Failure> {
+    if let Some(folder) = &manual.man {
+        return man::write_pages(program(), folder);
+    }
+
+    let mut text = Vec::new();
+    match manual.completions {
+        // The generator panics when a write fails, so it writes into memory.
+        Some(shell) => clap_complete::generate(shell, &mut Arguments::command(), "cybermesh", &mut text),
+        None if manual.reference => text = man::reference(&Arguments::command()).into_bytes(),
+        None => return Err(Failure::usage("the command is missing", "choose one from `cybermesh -h`")),
+    }
+    files::create("-".as_ref(), &text).map(|()| Answer::empty())
 }

@@ -1,61 +1,78 @@
-//! `cybermesh state show`: verifies and prints one row of the state.
+//! `cybermesh proof show`: verifies and prints one row of the state, or a block.
 
-use clap::{Args, Subcommand};
-use cybermesh_answers::{format_bp, pb};
+use clap::Args;
+use cybermesh_answers::{format_bp, pb, plural};
+use cybermesh_client::Client;
+use cybermesh_client::prefix::Prefix;
 use cybermesh_model::rows::RowName;
 use cybermesh_service::process::block_on;
 use cybermesh_service::{Exit, Failure};
 use cybermesh_terminal::Answer;
 use cybermesh_terminal::answer::shown;
 
+use crate::shared::agent_rows::subject;
 use crate::shared::nodes::{NodeArgs, with_height};
 
-#[derive(Subcommand)]
-pub(crate) enum Command {
-    /// Show a row of the state.
-    ///
-    /// KIND and VALUE are a subject as events name it (`ip 10.0.0.5`, `host evil.example`, `user mallory`), `key KID`,
-    /// `conduct KID`, `stream KID/N`, `reader NAME` with `--tenant`, `epoch N`, or `parameters`. KID is the id of a key, all
-    /// 64 hex digits: `keys show FILE` and `event why EVENT` print it.
-    Show(Show),
-}
-
 #[derive(Args)]
-pub(crate) struct Show {
-    /// Kind of the row, such as `ip` or `key`.
+pub(super) struct Show {
+    /// `block`, or the kind of a row, such as `ip` or `key`.
     kind: String,
-    /// Value that identifies the row, such as an address or a KID.
-    #[arg(default_value = "")]
+    /// The block's height, or the row's address, name or key id.
+    #[arg(default_value = "", hide_default_value = true)]
     value: String,
-    /// Show this tenant's score of a subject. By default, the command shows the highest
-    /// score that you may read.
+    /// Show this tenant's score of a subject.
+    ///
+    /// By default, the command shows the highest score that you may read.
     #[arg(long, value_parser = crate::shared::grant::parse_tenant)]
     tenant: Option<String>,
-    /// Read the state at this height; 0 means the newest certified height. A node proves only the heights of the last
-    /// seconds.
+    /// Read the state at this height.
+    ///
+    /// 0 means the newest certified height. A node proves only the heights of the last seconds.
     #[arg(long, default_value_t = 0)]
     at_height: u64,
     /// Print the key and the value in hex.
     #[arg(long)]
     raw: bool,
+    /// Number of a block's items to list: 20, or up to 100.
+    #[arg(long)]
+    limit: Option<u32>,
+    /// Position of the first item of a block to list.
+    #[arg(long)]
+    from: Option<u32>,
     #[command(flatten)]
     nodes: NodeArgs,
 }
 
-pub(crate) fn run(command: &Command) -> Result<Answer, Failure> {
-    let Command::Show(Show { kind, value, tenant, at_height, raw, nodes }) = command;
+pub(super) fn run(arguments: &Show) -> Result<Answer, Failure> {
+    let Show { kind, value, tenant, at_height, raw, limit, from, nodes } = arguments;
     let name = format!("{kind} {value}").trim_end().to_owned();
-    if RowName::parse(kind, value, tenant.as_deref()).is_none() {
-        return Err(Failure::usage(format!("invalid row name: {name}"), "see `cybermesh state show --help`"));
+    let invalid = |what: &str| Failure::usage(format!("{what}: {name}"), "see `cybermesh proof show --help`");
+    if kind == "block" {
+        if tenant.is_some() || *at_height != 0 || *raw {
+            return Err(invalid("only a row takes --tenant, --at-height and --raw"));
+        }
+        let height =
+            if value.is_empty() { 0 } else { value.parse().map_err(|_| invalid("invalid height"))? };
+        let read =
+            async |mut client: Client| client.height(height, from.unwrap_or(0), limit.unwrap_or(20)).await;
+        return Ok(describe_block(&block_on(nodes.find()?.query(read))?));
     }
+    if limit.is_some() || from.is_some() {
+        return Err(invalid("only a block takes --limit and --from"));
+    }
+
+    let mut value = value.clone();
+    let kid = ..value.find('/').unwrap_or(value.len());
+    if ["key", "conduct", "stream"].contains(&kind.as_str())
+        && let Some(prefix) = Prefix::parse(&value[kid]).filter(|prefix| prefix.whole().is_none())
+    {
+        let (_, keys) = block_on(nodes.find()?.registered_keys())?;
+        value.replace_range(kid, &prefix.pick("key", keys.into_keys())?.to_string());
+    }
+
+    RowName::parse(kind, &value, tenant.as_deref()).ok_or_else(|| invalid("invalid row name"))?;
     let tenant = tenant.clone().unwrap_or_default();
-    let question = pb::GetRowRequest {
-        kind: kind.clone(),
-        value: value.clone(),
-        tenant,
-        height: *at_height,
-        proof: true,
-    };
+    let question = pb::GetRowRequest { kind: kind.clone(), value, tenant, height: *at_height, proof: true };
     let row = block_on(nodes.find()?.ask(question))?;
 
     let answer = match &row.value {
@@ -72,19 +89,12 @@ pub(crate) fn run(command: &Command) -> Result<Answer, Failure> {
 fn describe(answer: Answer, row: &pb::Row) -> Answer {
     if let Some(score) = &row.score {
         let findings = score.findings.iter().map(|finding| {
-            vec![
-                finding.event.clone(),
-                format_bp(finding.weight_bp),
-                shown(finding.at),
-                finding.producer_name().into(),
-            ]
+            let weight = format_bp(finding.weight_bp);
+            vec![finding.event.clone(), weight, shown(finding.at), finding.producer_name().into()]
         });
+        let columns = ["event", "initial weight", "time", "producer"];
         let answer = answer.field("tenant", &score.tenant).field("score", format_bp(score.score_bp));
-        return answer.table(
-            "findings",
-            &["event", "initial weight", "time", "producer"],
-            findings.collect(),
-        );
+        return answer.table("findings", &columns, findings.collect());
     }
 
     if let Some(key) = &row.registration {
@@ -101,15 +111,38 @@ fn describe(answer: Answer, row: &pb::Row) -> Answer {
         let columns = ["from height", "may sign", "standing", "signatures", "all tenants", "groups"];
         let ended = key.ended_at_height.map_or("no".into(), |end| format!("at height {end}"));
         let answer = answer.field("role", &key.role).field("tenant", &key.tenant).field("owner", &key.owner);
-        return answer.field("ended", ended).optional("stolen", key.stolen.then_some("yes")).table(
-            "terms",
-            &columns,
-            terms.collect(),
-        );
+        let answer = answer.field("ended", ended).optional("stolen", key.stolen.then_some("yes"));
+        return answer.table("terms", &columns, terms.collect());
     }
 
     let numbers = row.numbers.iter().map(|(name, number)| vec![name.clone(), number.to_string()]);
     let validators = row.validators.iter().map(|member| vec![member.name.clone(), member.ed25519.clone()]);
     let answer = answer.table("numbers", &["name", "value"], numbers.collect());
     answer.table("validators", &["validator", "key (Ed25519)"], validators.collect())
+}
+
+fn describe_block(found: &pb::Height) -> Answer {
+    let decision = found.decision.clone().unwrap_or_default();
+    let answer =
+        Answer::new(format!("block {} with {}, certified", decision.height, plural(decision.items, "item")))
+            .optional("time", decision.time)
+            .field("epoch", decision.epoch.to_string())
+            .field("block", decision.block)
+            .field("decision", decision.hash)
+            .field("state root", decision.state_root);
+    let answer = match &found.header {
+        Some(header) => answer
+            .field("view", header.view.to_string())
+            .field("leader", header.proposer())
+            .field("batches", header.batches.len().to_string()),
+        None => answer.field("content", "no longer stored on the node"),
+    };
+
+    let line = |item: &pb::Item| {
+        let outcome = shown(item.outcome.as_ref().map(|outcome| &outcome.code));
+        let about = shown(item.event.as_ref().map(|event| format!("{} {}", event.r#type, subject(event))));
+        vec![item.index.to_string(), item.kind.clone(), outcome, about, item.author().into(), item.id.clone()]
+    };
+    let columns = ["position", "kind", "outcome", "about", "packed by", "id"];
+    answer.entries("items", &columns, &found.items, line).of(found)
 }

@@ -1,20 +1,19 @@
-//! `cybermesh verify`: verifies proofs offline. Verification needs no network or clock, and trusts only the
+//! `cybermesh proof verify`: verifies proofs offline. Verification needs no network or clock, and trusts only the
 //! genesis hash.
 
 use std::path::{Path, PathBuf};
 
-use clap::{Args, Subcommand};
+use clap::Args;
 use cybermesh_answers::json::names::ruleaction;
 use cybermesh_answers::{pb, plural};
-use cybermesh_auditor::{Log, POLICY_BYTES_MAX, Policy, Totals, Witnessed};
+use cybermesh_auditor::{Log, Policy, Totals, Witnessed, read_memory};
 use cybermesh_keys::read_public_file;
 use cybermesh_model::subject::Subject;
-use cybermesh_node_api::console::verify_page;
 use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::RECEIPT_BYTES_MAX;
 use cybermesh_proto::wire::{Wire as _, decode_canonical};
 use cybermesh_proto::{ChainId, Code, Refusal};
+use cybermesh_server::snapshot::SnapshotFile;
 use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Exit, Failure, files};
 use cybermesh_terminal::Answer;
@@ -26,80 +25,76 @@ use cybermesh_verify::{
 
 use crate::shared::agent_rows::with_content;
 use crate::shared::nodes::{GenesisArg, as_of};
+use crate::shared::outcome::{with_id, with_outcome};
 use crate::shared::rule_rows::parse_subject;
+use crate::shared::snapshot;
 
-#[derive(Subcommand)]
-pub(crate) enum Command {
-    /// Verify a receipt (.cmr).
+#[derive(Args)]
+pub(super) struct Verify {
+    /// A receipt (.cmr), unless an option names another kind.
     ///
-    /// The exit code is 0 only for a verified receipt. A receipt that is certified by the keys of a past
-    /// validator set gives exit code 6, unless --log proves it anew or --accept-retired-keys is set.
-    Receipt(Receipt),
-    /// Verify that the records in an auditor's folder are authentic and complete.
-    Records(Records),
-    /// Verify the evidence of a fork (.cmf), which `audit follow` has kept.
-    Fork {
-        /// The evidence.
-        file: PathBuf,
-        /// Trust the epoch changes in this file of `verify receipt --memory`.
-        #[arg(long, value_name = "FILE")]
-        memory: Option<PathBuf>,
-        #[command(flatten)]
-        genesis: GenesisArg,
-    },
-    /// Write verify.html, which verifies receipts in a browser without a network, and print its SHA-256.
-    Page {
-        /// The HTML file to create.
-        #[arg(long, value_name = "FILE")]
-        out: PathBuf,
-    },
+    /// `-` is standard input.
+    path: PathBuf,
+    /// PATH is a folder of `audit follow --records`.
+    ///
+    /// Its records must be authentic and complete.
+    #[arg(long, group = "history", conflicts_with_all = ["fork", "snapshot"])]
+    records: bool,
+    /// PATH is the evidence of a fork (.cmf) from `audit follow`.
+    #[arg(long, conflicts_with = "snapshot")]
+    fork: bool,
+    /// PATH is a snapshot from `node backup`.
+    #[arg(long)]
+    snapshot: bool,
+    #[command(flatten)]
+    genesis: GenesisArg,
+    /// Trust the epoch changes in this file.
+    ///
+    /// The command refuses a proof that contradicts the file. A receipt adds its epoch changes, and creates the file.
+    #[arg(long, value_name = "FILE", conflicts_with = "snapshot")]
+    memory: Option<PathBuf>,
+    /// Demand the cosignatures that this C2SP tlog-policy names.
+    #[arg(long, value_name = "POLICY", requires = "history", conflicts_with_all = ["fork", "snapshot"])]
+    witnesses: Option<PathBuf>,
+    #[command(flatten)]
+    of_receipt: OfReceipt,
+    #[command(flatten)]
+    of_records: OfRecords,
 }
 
 #[derive(Args)]
-pub(crate) struct Receipt {
-    /// The receipt; `-` is standard input.
-    receipt: PathBuf,
-    #[command(flatten)]
-    genesis: GenesisArg,
-    /// Record the epoch changes in this file, and refuse receipts that contradict the file.
-    #[arg(long)]
-    memory: Option<PathBuf>,
-    /// The producer's public keys (.pub), to check its own signatures as well.
-    #[arg(long)]
+#[group(conflicts_with_all = ["records", "fork", "snapshot"])]
+struct OfReceipt {
+    /// Also check the producer's signatures, with its keys (.pub).
+    #[arg(long, value_name = "FILE")]
     producer: Option<PathBuf>,
-    /// Accept a certificate of past validators.
+    /// Accept a receipt that past validators have certified.
     #[arg(long)]
     accept_retired_keys: bool,
-    /// Demand the receipt's decision in this folder of `audit follow`. With --witnesses, its public part suffices.
-    #[arg(long, value_name = "DIR")]
+    /// Demand the receipt's decision in this auditor's folder.
+    ///
+    /// `audit follow` fills the folder. With --witnesses, its public part suffices.
+    #[arg(long, value_name = "DIR", group = "history")]
     log: Option<PathBuf>,
-    /// Also demand the cosignatures that this file names (C2SP tlog-policy).
-    #[arg(long, value_name = "POLICY", requires = "log")]
-    witnesses: Option<PathBuf>,
 }
 
 #[derive(Args)]
-pub(crate) struct Records {
-    /// The folder of `cybermesh audit follow --records`.
-    dir: PathBuf,
-    #[command(flatten)]
-    genesis: GenesisArg,
-    /// Also demand the cosignatures that this file names (C2SP tlog-policy).
-    #[arg(long, value_name = "POLICY")]
-    witnesses: Option<PathBuf>,
-    /// Trust the epoch changes in this file of `verify receipt --memory`.
-    #[arg(long, value_name = "FILE")]
-    memory: Option<PathBuf>,
+#[group(requires = "records", conflicts_with_all = ["fork", "snapshot", "OfReceipt"])]
+struct OfRecords {
     /// Accept a folder whose client may read only some records. The chain cannot prove such a part complete.
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     part: bool,
     /// Accept records that begin as late as this height.
-    #[arg(long, value_name = "HEIGHT", default_value_t = 1)]
+    #[arg(long, hide_short_help = true, value_name = "HEIGHT", default_value_t = 1)]
     from: u64,
-    /// Also list the rules about this subject that were made and lifted. Write it as `rule list` shows it.
+    /// Also list the changes of this subject's rules in records.
+    ///
+    /// Write the subject as `rule list` shows it.
     #[arg(long, value_name = "VALUE", value_parser = parse_listed_subject)]
     subject: Option<Subject>,
-    /// Print only the records, as JSON lines. The exit code tells whether any is missing.
+    /// Print only the records, as JSON lines.
+    ///
+    /// The exit code tells whether any is missing.
     #[arg(long, conflicts_with = "subject")]
     print: bool,
 }
@@ -117,45 +112,54 @@ fn parse_listed_subject(text: &str) -> Result<Subject, &'static str> {
     }
 }
 
-pub(crate) fn run(command: Command) -> Result<Answer, Failure> {
-    match command {
-        Command::Receipt(receipt) => check(&receipt),
-        Command::Records(records) => check_records(&records),
-        Command::Fork { file, memory, genesis } => check_fork(&file, memory.as_deref(), genesis.trusted()?),
-        Command::Page { out } => write_page(&out),
-    }
-}
-
-fn write_page(out: &Path) -> Result<Answer, Failure> {
-    let page = verify_page().ok_or_else(|| {
-        Failure::not_found("this program was built without the verifier for browsers")
-            .with_remedy("run `rustup target add wasm32-unknown-unknown`, and then `make install`")
-    })?;
-    files::create(out, page.as_bytes())?;
-    if out == Path::new("-") {
-        return Ok(Answer::empty());
-    }
-    Ok(Answer::new(format!("wrote {}", out.display()))
-        .field("sha256", sha256(&[page.as_bytes()]).to_string()))
-}
-
-fn check(arguments: &Receipt) -> Result<Answer, Failure> {
+pub(super) fn run(arguments: &Verify) -> Result<Answer, Failure> {
     let chain = arguments.genesis.trusted()?;
+    let path = &arguments.path;
+    let memory = || arguments.memory.as_ref().map(|path| read_memory(path, chain)).transpose();
+    match arguments {
+        Verify { records: true, .. } => {
+            check_records(arguments, memory()?.unwrap_or(EpochMemory::new(chain)))
+        }
+        Verify { fork: true, .. } => check_fork(path, memory()?, chain),
+        Verify { snapshot: true, .. } => {
+            let mut file = SnapshotFile::read(path, snapshot::open(path)?, None, chain)?;
+            let rows = file.for_each_part("verifying", &mut snapshot::say_rows, |_| Ok(()))?;
+            Ok(snapshot::describe(format!("verified: {}", path.display()), file.head(), rows))
+        }
+        _ => check_receipt(arguments, chain).map_err(|failure| other_kind(path, chain).unwrap_or(failure)),
+    }
+}
+
+/// Names the option for a file that is no receipt. The content never selects the check, because its author could then
+/// pass off one proof as another.
+fn other_kind(path: &Path, chain: ChainId) -> Option<Failure> {
+    let option = match path.extension() {
+        _ if path.is_dir() => "--records",
+        Some(extension) if extension == "cmf" => "--fork",
+        _ if path.is_file() && SnapshotFile::open(path, chain).is_ok() => "--snapshot",
+        _ => return None,
+    };
+    Some(Failure::usage(format!("{} is not a receipt", path.display()), format!("add {option}")))
+}
+
+fn check_receipt(arguments: &Verify, chain: ChainId) -> Result<Answer, Failure> {
+    let OfReceipt { producer, accept_retired_keys, log } = &arguments.of_receipt;
     let stored = arguments.memory.as_ref().filter(|path| path.exists());
     let memory = stored.map(|path| read_memory(path, chain)).transpose()?;
     let mut known = memory.clone().unwrap_or_else(|| EpochMemory::new(chain));
-    let mut log = arguments.log.as_ref().map(|path| Log::open(path, &mut known)).transpose()?;
-    let producer = arguments.producer.as_ref().map(|path| read_public_file(path)?.key_list()).transpose()?;
+    let mut log = log.as_ref().map(|path| Log::open(path, &mut known)).transpose()?;
+    let producer = producer.as_ref().map(|path| read_public_file(path)?.key_list()).transpose()?;
     let trust = Trust { chain, memory: Some(&known), producer: producer.as_ref() };
 
-    let bytes = files::read(&arguments.receipt, RECEIPT_BYTES_MAX)?;
-    let refused = |refusal| unproven(&arguments.receipt, refusal);
+    let bytes = files::read(&arguments.path, RECEIPT_BYTES_MAX)?;
+    let refused = |refusal| unproven(&arguments.path, refusal);
     let (mut verified, learned) = verify_receipt(&bytes, trust, &PureRust).map_err(refused)?;
     let receipt: cybermesh_proto::receipt::Receipt = decode_canonical(&bytes).map_err(refused)?;
     if log.as_ref().is_some_and(|log| log.is_current(&learned)) {
         verified.assurance = Assurance::Verified;
     }
-    let mut answer = answer(&verified, arguments.accept_retired_keys);
+
+    let mut answer = answer(&verified, *accept_retired_keys);
     if let Some(log) = &mut log {
         answer = demand(answer, log, arguments.witnesses.as_deref(), &receipt.decision)?;
     }
@@ -164,9 +168,7 @@ fn check(arguments: &Receipt) -> Result<Answer, Failure> {
         answer = with_content(answer.field("event", &event.id), &event, &pb::EventDetails::new(&signed, 0));
     }
 
-    let Some(path) = &arguments.memory else {
-        return Ok(answer);
-    };
+    let Some(path) = &arguments.memory else { return Ok(answer) };
     if memory.as_ref() != Some(&learned) {
         files::replace(path, &learned.to_bytes())?;
     }
@@ -182,7 +184,7 @@ fn demand(
     decision: &Decision,
 ) -> Result<Answer, Failure> {
     if let Some(policy) = policy {
-        let policy = read_policy(policy)?;
+        let policy = Policy::read(policy)?;
         if policy.has_disjoint_quorums() {
             let warning = "two quorums of this policy could cosign two histories; demand a majority";
             answer = answer.field("warning", warning);
@@ -193,24 +195,20 @@ fn demand(
         answer = answer.field("origin", checkpoint.origin);
         answer = answer.table("witnesses", &["witness", "cosigned"], rows.collect());
     }
+
     log.demand(decision)?;
     Ok(answer
         .optional("log", log.top().ok().map(as_of))
         .optional("fork", log.fork().as_deref().map(Path::display)))
 }
 
-fn check_records(arguments: &Records) -> Result<Answer, Failure> {
-    let chain = arguments.genesis.trusted()?;
-    let memory = arguments.memory.as_ref().map(|path| read_memory(path, chain)).transpose()?;
-    let mut known = memory.unwrap_or_else(|| EpochMemory::new(chain));
-    let mut log = Log::open(&arguments.dir, &mut known)?;
+fn check_records(arguments: &Verify, mut known: EpochMemory) -> Result<Answer, Failure> {
+    let Verify { path, of_records: OfRecords { part, from, subject, print }, .. } = arguments;
+    let mut log = Log::open(path, &mut known)?;
     let top = log.top()?.clone();
     let answer = demand(Answer::empty(), &mut log, arguments.witnesses.as_deref(), &top)?;
     if !log.is_current(&known) {
-        return Err(unproven(
-            &arguments.dir,
-            Refusal::new(Code::LogUnproven, "the log rests on retired keys"),
-        ));
+        return Err(unproven(path, Refusal::new(Code::LogUnproven, "the log rests on retired keys")));
     }
 
     let mut rules = Vec::new();
@@ -218,31 +216,30 @@ fn check_records(arguments: &Records) -> Result<Answer, Failure> {
     let Totals { first, kept, made } = log.records(|decision, proven| {
         let Some(leaf) = &proven.leaf else { return Ok(()) };
         let record = pb::Record::new(decision.height, decision.time_us.ms(), proven.index as u32, leaf);
-        if arguments.print {
+        if *print {
             write_out(&format!("{}\n", record.to_json()))?;
         }
         events += u64::from(record.event.is_some());
-        rules.extend(arguments.subject.as_ref().and_then(|subject| rule_row(record, subject)));
+        rules.extend(subject.as_ref().and_then(|subject| rule_row(record, subject)));
         Ok(())
     })?;
 
     let what = format!("{kept} of {} from height {first} to {}", plural(made, "record"), top.height);
-    let missing = |note: String| unproven(&arguments.dir, Refusal::new(Code::RecordMissing, note));
-    if first.get() > arguments.from {
+    let missing = |note: String| unproven(path, Refusal::new(Code::RecordMissing, note));
+    if first.get() > *from {
         let remedy = format!("pass --from {first} to accept that, or fill a new folder with --records");
         return Err(missing(format!("its records begin only at height {first}")).with_remedy(remedy));
     }
-    if kept < made && !arguments.part {
+    if kept < made && !*part {
         return Err(missing(format!("it has only {what}")));
     }
-    if arguments.print {
+    if *print {
         return Ok(Answer::empty());
     }
 
     let verdict = if kept < made { "verified, but not proven complete" } else { "verified" };
-    let found = arguments.subject.as_ref().map(|Subject { kind, value }| {
-        format!("{kind} {value}: {} of rules in these records", plural(rules.len(), "change"))
-    });
+    let changes = plural(rules.len(), "change");
+    let found = subject.as_ref().map(|subject| format!("{subject}: {changes} of rules in these records"));
     Ok(answer
         .with_headline(format!("{verdict}: {what}"))
         .field_as("applied events", events.to_string(), events)
@@ -265,17 +262,18 @@ fn rule_row(record: pb::Record, subject: &Subject) -> Option<Vec<String>> {
     Some(vec![record.height.to_string(), time, how.into(), what, rule.scope, shown(until), rule.reason])
 }
 
-fn check_fork(file: &Path, memory: Option<&Path>, chain: ChainId) -> Result<Answer, Failure> {
+fn check_fork(file: &Path, memory: Option<EpochMemory>, chain: ChainId) -> Result<Answer, Failure> {
     let refused = |refusal| unproven(file, refusal);
     let fork: Fork = decode_canonical(&files::read(file, Fork::BYTES_MAX)?).map_err(refused)?;
     fork.check(chain, &PureRust).map_err(refused)?;
 
-    let mut memories = Vec::from_iter(memory.map(|path| read_memory(path, chain)).transpose()?);
+    let mut memories = Vec::from_iter(memory);
     let sides = [&fork.first, &fork.second];
     for side in sides {
         memories.push(side.check(&EpochMemory::new(chain), &PureRust).map_err(refused)?);
     }
     let is_retired = memories.iter().any(|known| sides.iter().any(|side| side.rests_on_retired_keys(known)));
+
     let verdict = if is_retired { "rests on retired keys" } else { "verified" };
     let describe = |decision: &Decision| {
         format!("height {}, epoch {}, decision {}", decision.height, decision.epoch, decision.hash())
@@ -283,17 +281,6 @@ fn check_fork(file: &Path, memory: Option<&Path>, chain: ChainId) -> Result<Answ
     Ok(Answer::new(format!("{verdict}: a fork; keys of this chain's validators have signed two histories"))
         .field("first", describe(&fork.first.decision))
         .field("second", describe(&fork.second.decision)))
-}
-
-pub(crate) fn read_memory(path: &Path, chain: ChainId) -> Result<EpochMemory, Failure> {
-    let memory = EpochMemory::from_bytes(&files::read(path, EpochMemory::BYTES_MAX)?, chain);
-    memory.map_err(|refusal| Failure::refused(format!("refused: {}", path.display()), refusal))
-}
-
-pub(crate) fn read_policy(path: &Path) -> Result<Policy, Failure> {
-    let policy = Policy::parse(&String::from_utf8_lossy(&files::read(path, POLICY_BYTES_MAX)?));
-    policy
-        .map_err(|error| Failure::usage(format!("{}: {error}", path.display()), "correct the witness policy"))
 }
 
 fn unproven(path: &Path, refusal: Refusal) -> Failure {
@@ -309,33 +296,23 @@ fn answer(verified: &VerifiedReceipt, accept_retired_keys: bool) -> Answer {
             if accept_retired_keys { answer } else { answer.with_exit(Exit::VerificationFailed) }
         }
     };
-    let proven = format!(
-        "the certificate of height {}, epoch {}",
-        verified.certified_height, verified.certified_epoch
-    );
+
+    let VerifiedReceipt { certified_height, certified_epoch, .. } = verified;
     let producer = match verified.producer {
         ProducerCheck::NotChecked => "not checked",
         ProducerCheck::OtherKeys => "not checked: the given keys are not its producer's",
         ProducerCheck::Valid => "valid",
     };
-    let answer = if verified.payload_left_out {
-        answer.field("payload", "left out; the receipt proves only its hash")
-    } else {
-        answer
-    };
-    let answer = match verified.item {
-        Some(id) => crate::shared::outcome::with_id(answer, verified.kind, id),
-        None => answer,
-    };
-    answer
-        .field("outcome", verified.outcome.to_string())
-        .field("meaning", verified.outcome.meaning())
+    let left_out = verified.payload_left_out.then_some("left out; the receipt proves only its hash");
+    let mut answer = answer.optional("payload", left_out);
+    if let Some(id) = verified.item {
+        answer = with_id(answer, verified.kind, id);
+    }
+
+    with_outcome(answer, verified)
         .optional("item", verified.item)
-        .field_as("height", verified.height.to_string(), verified.height.get())
-        .field_as("position", format!("{} in its block", verified.index), verified.index.get())
-        .field_as("time", utc_from_ms(verified.time_us.ms()), verified.time_us.get())
         .field_as("epoch", verified.epoch.to_string(), verified.epoch.get())
-        .field("proven by", proven)
+        .field("proven by", format!("the certificate of height {certified_height}, epoch {certified_epoch}"))
         .json_field("payload_left_out", verified.payload_left_out)
         .field("producer's own signature", producer)
 }

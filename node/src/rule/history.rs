@@ -2,33 +2,35 @@
 
 use clap::Args;
 use cybermesh_answers::json::names::{change, ruleaction, ruleorigin};
-use cybermesh_answers::{optional, plural};
-use cybermesh_api::pb;
+use cybermesh_answers::{optional, pb, plural};
 use cybermesh_client::Client;
+use cybermesh_client::operator::{hint, scope_label};
 use cybermesh_model::rows::Held;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::scope::{binds, tenant_of};
 use cybermesh_service::Failure;
-use cybermesh_service::process::block_on;
 use cybermesh_terminal::answer::shown;
 use cybermesh_terminal::table::Table;
 use cybermesh_terminal::{Answer, Format};
 use serde_json::{Value, json};
-use tokio::time::timeout;
 
 use crate::shared::filter::{Paging, Range, cover, with_completeness, with_kind, with_next};
 use crate::shared::nodes::NodeArgs;
 use crate::shared::person::PersonsArg;
-use crate::shared::rule_rows::{HINT_TIMEOUT, creator, parse_subject, scope_label, subject_label, summary};
+use crate::shared::rule_rows::{creator, parse_subject, subject_label, summary};
 
 const SHOWN: [&str; 8] = ["time", "change", "action", "subject", "for", "by", "until", "reason"];
 const EXPORTED: [&str; 6] = ["scope", "origin", "held", "event", "rests on", "height"];
 
 #[derive(Args)]
-pub(crate) struct History {
-    /// The subject, such as 10.0.0.5, 10.0.0.0/24 or evil.example. Without one, the list has the changes of all rules.
+pub(super) struct History {
+    /// An address, a prefix or a name.
+    ///
+    /// Without a subject, the list has the changes of all rules.
     subject: Option<String>,
-    /// The kind of the subject, such as user. Addresses, prefixes and hosts need no --kind.
+    /// The kind of the subject, such as user.
+    ///
+    /// Addresses, prefixes and hosts need no --kind.
     #[arg(long, requires = "subject")]
     kind: Option<String>,
     #[command(flatten)]
@@ -63,6 +65,7 @@ fn row(changed: &pb::RuleChange) -> Vec<Value> {
         (pb::Change::Expired, None) => "its time is over".into(),
         _ => rule.reason.clone(),
     };
+
     vec![
         json!(changed.time),
         json!(change::of(changed.change)),
@@ -81,70 +84,61 @@ fn row(changed: &pb::RuleChange) -> Vec<Value> {
     ]
 }
 
-pub(crate) fn run(arguments: &History, format: Format) -> Result<Answer, Failure> {
+pub(super) async fn run(arguments: &History, format: Format) -> Result<Answer, Failure> {
     let History { subject, kind, range, paging, persons, nodes } = arguments;
-    let subject = subject.as_deref().map(|text| parse_subject(text, kind.as_deref())).transpose()?;
-    let subject =
-        subject.map(|subject| persons.subject(subject, range.tenant.as_deref(), None)).transpose()?;
     let pb::Filter { since, until, tenant, .. } = range.filter()?;
-    let (kind, value) = subject
-        .as_ref()
-        .map(|subject| (subject.kind.to_string(), subject.value.to_string()))
-        .unwrap_or_default();
-    let request =
-        pb::ListRuleChangesRequest { since, until, tenant, kind, subject: value, ..Default::default() };
-    let cluster = nodes.find()?;
-    block_on(async {
-        let client = cluster.client().await?;
-        let mut table = Table::new("changes", &SHOWN, &EXPORTED, Vec::new());
-        let mut as_of = None;
-        let page = async |page_token, page_size| {
-            let page = client
-                .list_rule_changes(pb::ListRuleChangesRequest { page_token, page_size, ..request.clone() })
-                .await?;
-            cover(&mut as_of, page.as_of);
-            table
-                .add_page(page.changes.iter().map(|change| (json!(change), row(change))).collect(), format)?;
-            Ok((page.changes.len(), page.next_page_token.unwrap_or_default()))
-        };
-        let (count, next) = paging.read(page).await?;
-        let about =
-            subject.map(|subject| format!(" about {} {}", subject.kind, subject.value)).unwrap_or_default();
-        let answer = Answer::new(format!("{} of rules{about}, newest first", plural(count, "change")))
-            .field("proven", "nothing; `rule explain` proves what is in force now");
-        let answer = with_kind(answer, &request.kind, count);
-        let answer = with_completeness(answer, client.name(), as_of.as_ref());
-        let list = pb::RuleChangeList { changes: Vec::new(), next_page_token: optional(&next), as_of };
-        Ok(with_next(answer, list.next_page_token.as_ref()).list(table).of(&list))
-    })
+    let mut request = pb::ListRuleChangesRequest { since, until, tenant, ..Default::default() };
+    let mut about = String::new();
+    if let Some(text) = subject {
+        let subject =
+            persons.subject(parse_subject(text, kind.as_deref())?, range.tenant.as_deref(), None)?;
+        request.kind = subject.kind.to_string();
+        request.subject = subject.value.to_string();
+        about = format!(" about {subject}");
+    }
+
+    let client = nodes.find()?.client().await?;
+    let mut table = Table::new("changes", &SHOWN, &EXPORTED, Vec::new());
+    let mut as_of = None;
+    let page = async |page_token, page_size| {
+        let request = pb::ListRuleChangesRequest { page_token, page_size, ..request.clone() };
+        let page = client.list_rule_changes(request).await?;
+        cover(&mut as_of, page.as_of);
+        table.add_page(page.changes.iter().map(|change| (json!(change), row(change))).collect(), format)?;
+        Ok((page.changes.len(), page.next_page_token.unwrap_or_default()))
+    };
+    let (count, next) = paging.read(page).await?;
+
+    let answer = Answer::new(format!("{} of rules{about}, newest first", plural(count, "change")))
+        .field("proven", "nothing; `rule explain` proves what is in force now");
+    let answer = with_kind(answer, &request.kind, count);
+    let answer = with_completeness(answer, client.name(), as_of.as_ref());
+    let list = pb::RuleChangeList { changes: Vec::new(), next_page_token: optional(&next), as_of };
+    Ok(with_next(answer, list.next_page_token.as_ref()).list(table).of(&list))
 }
 
 /// Tells how the subject's last block in a scope has ended, up to a decision. The text is only a hint, so a failed query
 /// gives `None` and does not stop a proven answer.
-pub(crate) async fn last_ending(
+pub(super) async fn last_ending(
     client: &Client,
     subject: &pb::Subject,
     scope: Option<&str>,
 ) -> Option<String> {
     let tenant = scope.map(tenant_of).filter(|tenant| *tenant != ALL_TENANTS).unwrap_or_default().to_owned();
-    let request = pb::ListRuleChangesRequest {
-        tenant,
-        kind: subject.kind.clone(),
-        subject: subject.value.clone(),
-        ..Default::default()
-    };
-    let changes = timeout(HINT_TIMEOUT, client.list_rule_changes(request)).await.ok()?.ok()?.changes;
+    let pb::Subject { kind, value, as_of, .. } = subject.clone();
+    let request = pb::ListRuleChangesRequest { tenant, kind, subject: value, ..Default::default() };
+    let changes = hint(client.list_rule_changes(request)).await?.changes;
 
-    let height = subject.as_of.as_ref()?.height;
-    let (last, rule) = changes.iter().filter_map(|change| Some((change, change.rule.as_ref()?))).find(
-        |(change, rule)| {
-            matches!(change.change(), pb::Change::Lifted | pb::Change::Expired)
-                && change.held.is_none()
-                && matches!(rule.action(), pb::RuleAction::Deny | pb::RuleAction::Quarantine)
-                && change.height <= height
-                && scope.is_none_or(|scope| binds(&rule.scope, scope))
-        },
-    )?;
+    let height = as_of?.height;
+    let mut changes = changes.iter().filter_map(|change| Some((change, change.rule.as_ref()?)));
+    let (last, rule) = changes.find(|(change, rule)| {
+        matches!(change.change(), pb::Change::Lifted | pb::Change::Expired)
+            && change.held.is_none()
+            && matches!(rule.action(), pb::RuleAction::Deny | pb::RuleAction::Quarantine)
+            && change.height <= height
+            && scope.is_none_or(|scope| binds(&rule.scope, scope))
+    })?;
+
     let ending = match by(last, rule) {
         Some(by) => format!("lifted by {by} at {}: {}", shown(last.time), rule.reason),
         None => format!("expired at {}", shown(last.time)),

@@ -1,15 +1,16 @@
 //! `cybermesh rule`: lists the active and the pending rules, and explains whether and why a subject is blocked.
 
-pub(crate) mod approve;
-pub(crate) mod coverage;
-pub(crate) mod history;
-pub(crate) mod lift;
-pub(crate) mod request;
-pub(crate) mod sync;
+mod approve;
+mod coverage;
+mod history;
+mod lift;
+mod request;
+mod sync;
 
 use clap::{Args, Subcommand};
 use cybermesh_answers::{format_bp, pb, plural};
 use cybermesh_client::Client;
+use cybermesh_client::operator::{about, scope_label};
 use cybermesh_model::rows::RuleAction;
 use cybermesh_proto::Code;
 use cybermesh_proto::access::ALL_TENANTS;
@@ -22,36 +23,43 @@ use cybermesh_terminal::{Answer, Format};
 use crate::shared::agent_rows::{sensor, title};
 use crate::shared::nodes::{NodeArgs, with_proof};
 use crate::shared::rule_rows::{
-    COLUMNS, Target, about, creator, describe_switch, line, parse_scope, scope_label, summary, until,
+    COLUMNS, Target, creator, describe_switch, line, parse_scope, summary, until,
 };
 use crate::shared::{outcome, pending};
 
+/// Block, unblock and allow subjects, and explain the rules in force.
+#[derive(Args)]
+pub(crate) struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
+
 #[derive(Subcommand)]
-pub(crate) enum Command {
+enum Command {
     /// List the active rules, with the proof that none is missing.
     List(List),
-    /// Explain whether and why a subject is blocked, with the rule, its policy, its events and their sensors, the
-    /// agents, and the proven height.
+    /// Explain whether and why a subject is blocked, and which agents enforce it.
+    ///
+    /// The answer has the rule, its policy, its events and their sensors, the agents, and the proven height.
     Explain(Explain),
-    /// Tell a subject's story: who has made, renewed, approved and lifted its rules, when and why.
+    /// Show who has made, renewed, approved and lifted rules, when and why.
     ///
     /// The list includes pending rules, and the rules about prefixes that contain the subject. It is only the node's word,
     /// and reaches as far back as the node keeps events.
     History(history::History),
-    /// Show which agents enforce the rule about a subject, and since when.
-    ///
-    /// The command proves what each agent has signed, and not what its host does. `cybermesh receipt save ID` saves
-    /// the receipt of an acknowledgement.
-    Coverage(coverage::Arguments),
-    /// Block a subject: sign the request with an operator's key, send it, and wait for its outcome.
-    Deny(request::Create),
+    /// Block a subject, with an operator's key.
+    Deny {
+        #[command(flatten)]
+        create: request::Create,
+        /// Put the subject in quarantine instead.
+        #[arg(long)]
+        quarantine: bool,
+    },
     /// Allow a subject, overriding all rules of lower priority.
     ///
     /// An allow needs a higher --priority than the deny, even inside a wider prefix, because deny wins a tie.
     Allow(request::Create),
-    /// Put a subject in quarantine.
-    Quarantine(request::Create),
-    /// Make the rules of a named list equal to a file, such as a threat feed or the ranges of a CDN.
+    /// Make the rules of a named list equal to a file, such as a threat feed.
     ///
     /// The command sends only differences and renewals. `rule sync NAME /dev/null --yes` deletes a list.
     Sync(sync::Arguments),
@@ -59,12 +67,12 @@ pub(crate) enum Command {
     ///
     /// An operator's pending rule needs the key of another owner. `rule list --pending` shows what is pending, and why.
     Approve(approve::Approve),
-    /// Remove a rule or a pending rule, whether an operator or a policy made it.
+    /// Unblock a subject: remove a rule or pending rule of an operator or a policy.
     ///
     /// After the lift of a deny or a quarantine for a whole tenant, earlier events no longer count against the subject.
     /// The lift of a deny also withdraws its offer to partners. A lift changes no list.
     Lift(lift::Lift),
-    /// Set the kill switch: the agents of a scope ignore all automatic rules and deny lists.
+    /// Set the kill switch: agents ignore all automatic rules and deny lists.
     ///
     /// The rules of operators stay in force, and policies go on making automatic rules. These rules apply
     /// again when the switch ends. The switch never needs an approval.
@@ -74,12 +82,13 @@ pub(crate) enum Command {
 }
 
 #[derive(Args)]
-pub(crate) struct List {
-    /// List only the rules that bind this scope or a path below it, or with `*` the rules for all tenants. By default,
-    /// the command lists all rules that you may read.
-    #[arg(long, alias = "tenant", value_parser = parse_scope)]
+struct List {
+    /// List only the rules for this scope and the paths below it.
+    ///
+    /// `*` selects the rules for all tenants. By default, the command lists all rules that you may read.
+    #[arg(long, value_parser = parse_scope)]
     scope: Option<String>,
-    /// List the pending rules instead, which bind no agent until `rule approve`.
+    /// List the rules that wait for `rule approve` instead.
     #[arg(long)]
     pending: bool,
     #[command(flatten)]
@@ -87,56 +96,70 @@ pub(crate) struct List {
 }
 
 #[derive(Args)]
-pub(crate) struct Explain {
+struct Explain {
     #[command(flatten)]
     target: Target,
-    /// Answer for this scope, such as a tenant or the path of an agent.
-    #[arg(long, alias = "tenant", value_parser = parse_scope)]
+    /// Show which agents enforce the rule, and since when.
+    ///
+    /// The command proves what each agent has signed, and not what its host does. `cybermesh proof save ID` saves
+    /// the receipt of an acknowledgement.
+    #[arg(long)]
+    coverage: bool,
+    /// Wait this long, such as 90s, until all agents enforce it.
+    ///
+    /// The exit code is 3 unless the rule then binds an agent and all bound agents enforce it. An agent that an `allow` or
+    /// a kill switch exempts is not bound.
+    #[arg(long, value_name = "TIME", requires = "coverage", value_parser = cybermesh_service::time::duration_ms)]
+    wait: Option<u64>,
+    /// Answer for this tenant or path, such as acme/edge.
+    #[arg(long, value_parser = parse_scope)]
     scope: Option<String>,
     #[command(flatten)]
     nodes: NodeArgs,
 }
 
-pub(crate) fn run(command: &Command, format: Format) -> Result<Answer, Failure> {
-    match command {
-        Command::List(list) if list.pending => list_pending_rules(list),
+pub(crate) fn run(arguments: Arguments, format: Format) -> Result<Answer, Failure> {
+    match &arguments.command {
         Command::List(list) => list_rules(list),
         Command::Explain(explain) => explain_subject(explain, format),
-        Command::History(arguments) => history::run(arguments, format),
-        Command::Deny(create) => request::create(create, RuleAction::Deny),
-        Command::Allow(create) => request::create(create, RuleAction::Allow),
-        Command::Quarantine(create) => request::create(create, RuleAction::Quarantine),
-        Command::Sync(arguments) => sync::run(arguments),
-        Command::Approve(arguments) => approve::run(arguments),
-        Command::Lift(arguments) => lift::run(arguments),
-        Command::Suspend(suspend) => request::suspend(suspend),
-        Command::Resume(switch) => request::resume(switch),
-        Command::Coverage(arguments) => coverage::run(arguments),
+        Command::History(arguments) => block_on(history::run(arguments, format)),
+        Command::Deny { create, quarantine: true } => {
+            block_on(request::create(create, RuleAction::Quarantine))
+        }
+        Command::Deny { create, .. } => block_on(request::create(create, RuleAction::Deny)),
+        Command::Allow(create) => block_on(request::create(create, RuleAction::Allow)),
+        Command::Sync(arguments) => block_on(sync::run(arguments)),
+        Command::Approve(arguments) => block_on(approve::run(arguments)),
+        Command::Lift(arguments) => block_on(lift::run(arguments)),
+        Command::Suspend(suspend) => block_on(request::suspend(suspend)),
+        Command::Resume(switch) => block_on(request::resume(switch)),
     }
 }
 
-fn list_rules(List { scope, nodes, .. }: &List) -> Result<Answer, Failure> {
+fn list_rules(List { scope, pending, nodes }: &List) -> Result<Answer, Failure> {
     let tenant = scope.clone().unwrap_or_default();
-    let list = block_on(nodes.find()?.ask(pb::ListRulesRequest { tenant, ..Default::default() }))?;
-    let answer = with_proof(
-        Answer::new(plural(list.rules.len(), "active rule")),
-        list.as_of.as_ref(),
-        scope.as_deref(),
-    );
+    let cluster = nodes.find()?;
+    if *pending {
+        let list = block_on(cluster.ask(pb::ListPendingRulesRequest { tenant, ..Default::default() }))?;
+        let answer = Answer::new(plural(list.pending_rules.len(), "pending rule"));
+        let answer = with_proof(answer, list.as_of.as_ref(), scope.as_deref());
+        return Ok(pending::with_table(answer, &list.pending_rules).of(&list));
+    }
+
+    let list = block_on(cluster.ask(pb::ListRulesRequest { tenant, ..Default::default() }))?;
+    let answer = Answer::new(plural(list.rules.len(), "active rule"));
+    let answer = with_proof(answer, list.as_of.as_ref(), scope.as_deref());
     Ok(answer.entries("rules", &COLUMNS, &list.rules, line).of(&list))
 }
 
-fn list_pending_rules(List { scope, nodes, .. }: &List) -> Result<Answer, Failure> {
-    let tenant = scope.clone().unwrap_or_default();
-    let list = block_on(nodes.find()?.ask(pb::ListPendingRulesRequest { tenant, ..Default::default() }))?;
-    let answer = Answer::new(plural(list.pending_rules.len(), "pending rule"));
-    let answer = with_proof(answer, list.as_of.as_ref(), scope.as_deref());
-    Ok(pending::with_table(answer, &list.pending_rules).of(&list))
-}
-
-fn explain_subject(Explain { target, scope, nodes }: &Explain, format: Format) -> Result<Answer, Failure> {
+fn explain_subject(arguments: &Explain, format: Format) -> Result<Answer, Failure> {
+    let Explain { target, coverage, wait, scope, nodes } = arguments;
     let scope = scope.as_deref();
-    let question = about(&target.find(scope)?, scope);
+    let question = about(&target.persons.subject(target.read()?, scope, None)?, scope);
+    if *coverage {
+        return block_on(coverage::run(&nodes.find()?, &question, *wait));
+    }
+
     block_on(nodes.find()?.query(async |mut client| {
         let subject = client.ask(question.clone()).await?;
         let answer = describe(&subject);
@@ -149,9 +172,8 @@ fn explain_subject(Explain { target, scope, nodes }: &Explain, format: Format) -
                     lines.push(event(&mut client, id).await?);
                 }
                 let columns = ["event", "title", "sensor", "severity", "decided at"];
-                answer
-                    .field("agents", coverage::summary(&mut client, &question).await?)
-                    .table("rests on", &columns, lines)
+                let agents = client.ask_all(coverage::agents(&question)).await?;
+                answer.field("agents", coverage::summary(&agents)).table("rests on", &columns, lines)
             }
             None => answer.optional("last rule", history::last_ending(&client, &subject, scope).await),
         };
@@ -174,11 +196,8 @@ fn describe(subject: &pb::Subject) -> Answer {
             vec![count.policy.clone(), count.clause.clone(), counted, within, shown(count.last_rule_ended_at)]
         });
         let answer = with_score(answer.field("because", &subject.why), score).optional("counts from", lifted);
-        return answer.table(
-            "counters",
-            &["policy", "clause", "counted", "within", "last rule ended"],
-            counts.collect(),
-        );
+        let columns = ["policy", "clause", "counted", "within", "last rule ended"];
+        return answer.table("counters", &columns, counts.collect());
     };
 
     let score =
@@ -207,15 +226,14 @@ fn with_other_rules(answer: Answer, subject: &pb::Subject) -> Answer {
     let switches =
         switches.map(|switch| vec![describe_switch(switch, subject.as_of.as_ref()), switch.reason.clone()]);
     let answer = answer.table("other rules", &columns, subject.other_rules.iter().map(line).collect());
-    pending::with_table(
-        answer.table("switches", &["suspended by", "reason"], switches.collect()),
-        &subject.pending_rules,
-    )
+    let answer = answer.table("switches", &["suspended by", "reason"], switches.collect());
+    pending::with_table(answer, &subject.pending_rules)
 }
 
 /// Returns the line of an event on which a rule rests, after verifying its receipt.
 async fn event(client: &mut Client, id: &str) -> Result<Vec<String>, Failure> {
-    let item = match client.event(outcome::identity(id)?).await {
+    let whole = outcome::identity(id)?.item(client).await?;
+    let item = match client.event(whole).await {
         // A client may read rules without the right to read events.
         Err(failure) if failure.exit == Exit::Access => return Ok(vec![id.into(), "not visible".into()]),
         Err(failure) if matches!(failure.refusal_code(), Some(Code::ApiNotFound | Code::ApiPruned)) => {

@@ -28,11 +28,9 @@ pub(crate) fn with_content(answer: Answer, event: &pb::Event, details: &pb::Even
             .field_as("migration", text, serde_json::json!(event.migration))
             .field("payload", String::from_utf8_lossy(&event.payload));
     }
-    let answer = with_attributes(
-        answer.optional("agent's key", details.agent_key.as_ref()),
-        &details.agent_attributes,
-    );
-    with_enforcement(answer, details.acknowledgement.as_ref())
+
+    let answer = answer.optional("agent's key", details.agent_key.as_ref());
+    with_enforcement(with_attributes(answer, &details.agent_attributes), details.acknowledgement.as_ref())
 }
 
 pub(crate) fn with_attributes(answer: Answer, attributes: &BTreeMap<String, String>) -> Answer {
@@ -75,10 +73,8 @@ pub(crate) fn subject(event: &pb::Event) -> String {
 /// Names the detector and the device that an event claims, and the owner of the key that has signed it.
 pub(crate) fn sensor(event: &pb::Event, owner: &str) -> String {
     let claimed = Vec::from_iter(event.labels.get("detector").into_iter().chain(&event.device_id).cloned());
-    let migrated =
-        event.migration.as_ref().map(|mark| format!("migrated by service key {:.16}", mark.operator));
-    Vec::from_iter(
-        [optional(&claimed.join(" on ")), Some(format!("key {owner}")), migrated].into_iter().flatten(),
-    )
-    .join(", ")
+    let mut parts = Vec::from_iter(optional(&claimed.join(" on ")));
+    parts.push(format!("key {owner}"));
+    parts.extend(event.migration.iter().map(|mark| format!("migrated by service key {:.16}", mark.operator)));
+    parts.join(", ")
 }

@@ -3,6 +3,8 @@
 use clap::Args;
 use cybermesh_answers::at;
 use cybermesh_api::pb;
+use cybermesh_client::Cluster;
+use cybermesh_client::prefix::Prefix;
 use cybermesh_proto::Code;
 use cybermesh_service::Failure;
 use cybermesh_service::time::parse_time;
@@ -20,13 +22,17 @@ const EMPTY_PAGES_MAX: u32 = 1000;
 /// A range of time within one or all tenants.
 #[derive(Args)]
 pub(crate) struct Range {
-    /// Begin at this age, such as 30m, 24h or 7d, or at this time in UTC, such as 2026-11-21 or 2026-11-21T12:00:00Z.
+    /// Begin at this age or time, such as 24h or 2026-11-21.
+    ///
+    /// A time is in UTC, and can be exact: 2026-11-21T12:00:00Z.
     #[arg(long, value_name = "TIME", value_parser = parse_time_or_date)]
     pub(crate) since: Option<u64>,
     /// End before this age or time.
-    #[arg(long, value_name = "TIME", value_parser = parse_time_or_date)]
+    #[arg(long, hide_short_help = true, value_name = "TIME", value_parser = parse_time_or_date)]
     pub(crate) until: Option<u64>,
-    /// Cover only this tenant. The default is every tenant that you may read.
+    /// Cover only this tenant.
+    ///
+    /// The default is every tenant that you may read.
     #[arg(long, value_parser = parse_one_tenant)]
     pub(crate) tenant: Option<String>,
 }
@@ -51,29 +57,38 @@ impl Range {
 pub(crate) struct Filter {
     #[command(flatten)]
     range: Range,
-    /// Select the events of this producer, by its name in `producer list` or by key id (repeatable).
+    /// Select the events of this producer (repeatable).
+    ///
+    /// Give its name in `gateway list`, or the start of its key id.
     #[arg(long, value_name = "NAME")]
     producer: Vec<String>,
-    /// Select this type, as `top types` shows it (repeatable).
+    /// Select this type (repeatable).
+    ///
+    /// `event top types` shows the types.
     #[arg(long = "type", value_name = "TYPE")]
     types: Vec<String>,
-    /// Select this severity and above: informational, low, medium, high, critical, fatal, or 1 to 6.
+    /// Select this severity and above, such as high or 4.
+    ///
+    /// Write informational, low, medium, high, critical, fatal, or 1 to 6.
     #[arg(long, value_parser = parse_severity)]
     severity: Option<u32>,
-    /// Select this outcome, such as event.applied or policy.denied (repeatable).
+    /// Select this outcome, such as policy.denied (repeatable).
     #[arg(long, value_name = "CODE", value_parser = parse_outcome)]
     outcome: Vec<String>,
-    /// Select the events that have all of these labels, such as detector=suricata (repeatable).
+    /// Demand this label, such as detector=suricata (repeatable).
     #[arg(long, value_name = "NAME=VALUE")]
     label: Vec<String>,
     /// Select the events about this resource.
-    #[arg(long, value_name = "URN")]
+    #[arg(long, hide_short_help = true, value_name = "URN")]
     resource: Option<String>,
-    /// Select the events about this subject, such as 203.0.113.66. An IPv6 address also finds its /64.
+    /// Select the events about this subject, such as 10.0.0.5.
+    ///
+    /// An IPv6 address also finds its /64.
     #[arg(long)]
     subject: Option<String>,
-    /// The kind of --subject, such as user. Addresses, prefixes and hosts need no --kind. Without --subject, select
-    /// all subjects of this kind, such as ip.
+    /// The kind of --subject, such as user.
+    ///
+    /// Addresses, prefixes and hosts need no --kind. Without --subject, select all subjects of this kind, such as ip.
     #[arg(long)]
     kind: Option<String>,
     /// Select the events of this case.
@@ -96,6 +111,7 @@ impl Filter {
             correlation_id: self.case.clone().unwrap_or_default(),
             ..self.range.filter()?
         };
+
         let tenant = self.range.tenant.as_deref();
         for label in &mut filter.labels {
             if let Some((key, value)) = label.split_once('=')
@@ -104,6 +120,7 @@ impl Filter {
                 *label = format!("{key}={}", self.persons.pseudonym(name, tenant, None)?);
             }
         }
+
         if let Some(text) = &self.subject {
             let subject = self.persons.subject(parse_subject(text, self.kind.as_deref())?, tenant, None)?;
             filter.kind = subject.kind.to_string();
@@ -111,6 +128,18 @@ impl Filter {
         }
         Ok(filter)
     }
+}
+
+/// Completes the key ids among a filter's producers. A producer's name wins over an id that begins alike.
+pub(crate) async fn with_whole_ids(mut filter: pb::Filter, cluster: &Cluster) -> Result<pb::Filter, Failure> {
+    for producer in &mut filter.producers {
+        let Some(prefix) = Prefix::parse(producer).filter(|id| id.whole().is_none()) else { continue };
+        let (_, keys) = cluster.registered_keys().await?;
+        if keys.values().all(|key| key.subject.as_str() != producer.as_str()) {
+            *producer = prefix.pick("key", keys.into_keys())?.to_string();
+        }
+    }
+    Ok(filter)
 }
 
 /// Parses a time, an age, or a date, which stands for its first moment in UTC.
@@ -134,21 +163,16 @@ fn parse_outcome(text: &str) -> Result<String, &'static str> {
 pub(crate) struct Paging {
     /// The most rows to list.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
-    limit: u32,
+    pub(crate) limit: u32,
     /// Continue an earlier list, with the cursor that it has printed.
-    #[arg(long, value_name = "CURSOR")]
+    #[arg(long, hide_short_help = true, value_name = "CURSOR")]
     from: Option<String>,
-    /// List every row, for example to export them with --output csv.
+    /// List every row, for example for --output csv.
     #[arg(long, conflicts_with = "limit")]
     all: bool,
 }
 
 impl Paging {
-    /// Selects the first rows of a list.
-    pub(crate) const fn first(limit: u32) -> Self {
-        Self { limit, from: None, all: false }
-    }
-
     /// Calls `page` with a cursor and a limit until the list is long enough. `page` returns its number of rows and the
     /// next cursor. The result is the number of all rows and the last cursor, which is empty at the end of the list.
     pub(crate) async fn read(
@@ -159,6 +183,7 @@ impl Paging {
         let mut cursor = self.from.clone().unwrap_or_default();
         let mut count = 0;
         let mut empty_pages = 0;
+
         while count < limit && empty_pages < EMPTY_PAGES_MAX {
             let wanted = u32::try_from(limit - count).unwrap_or(u32::MAX).min(PAGE_MAX);
             let (rows, next) = page(cursor, wanted).await?;

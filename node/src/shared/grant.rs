@@ -1,52 +1,52 @@
-//! The options that describe a grant.
+//! The options that describe a grant, and the groups of a key.
 
 use std::collections::BTreeSet;
 
 use clap::Args;
-use cybermesh_proto::access::{ALL_TENANTS, Grant, GrantTypes, Permission, is_short_name};
-use cybermesh_proto::event_type::is_type_pattern;
-use cybermesh_proto::scope::is_tenant;
-use cybermesh_proto::wire::Text;
+use cybermesh_client::rights::parse::{parse_clearance, read_types};
+pub(crate) use cybermesh_client::rights::parse::{parse_key_name, parse_name, parse_tenant, text};
+use cybermesh_client::rights::{ProvenRights, unknown_role};
+use cybermesh_proto::access::{ALL_TENANTS, Grant};
+use cybermesh_proto::limits::GROUPS_MAX;
 use cybermesh_service::Failure;
 use cybermesh_service::time::{duration_ms, now_ms, utc_from_ms};
 
-use super::rights::{ProvenRights, limited, unknown_role};
-
+/// The limits of a grant. The command has an argument `role`.
 #[derive(Args)]
+#[group(requires = "role")]
 pub(crate) struct GrantArgs {
-    /// The role, as `authz role list` shows it.
-    #[arg(long, value_parser = parse_name)]
-    role: String,
-    /// The tenant, or `*` for all tenants.
+    /// The tenant, or `*`; by default the chain's only tenant.
     #[arg(long, value_parser = parse_tenant)]
-    tenant: String,
-    /// Highest clearance of the covered events: a number, or `any`.
-    #[arg(long, default_value = "0", value_parser = parse_clearance)]
+    tenant: Option<String>,
+    /// Highest clearance of events, or `any`.
+    #[arg(long, value_name = "N", default_value = "0", value_parser = parse_clearance)]
     clearance: u32,
-    /// Highest layer of the covered events. The default is all layers.
-    #[arg(long)]
+    /// Highest layer of events; by default all layers.
+    #[arg(long, hide_short_help = true)]
     layer: Option<u32>,
     /// Cover only the events of this device.
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     device: Option<String>,
-    /// Cover only the events of this type (repeatable): a full name or `Entity.*`. The default is all types.
+    /// Cover only this type, or `Entity.*` (repeatable).
+    ///
     /// A new grant replaces the one with the same role, tenant and device, so name all its types again.
     #[arg(long = "type", value_name = "TYPE")]
     types: Vec<String>,
-    /// Lifetime of the grant, such as 30m, 12h or 7d. By default, the grant does not expire.
+    /// End the grant after this time, such as 12h or 7d.
     #[arg(long, value_parser = duration_ms)]
     ttl: Option<u64>,
 }
 
 impl GrantArgs {
     /// Builds the grant. The function refuses a role that the chain does not have.
-    pub(crate) async fn read(&self, rights: &mut ProvenRights) -> Result<Grant, Failure> {
-        if rights.role(&self.role).await?.is_none() {
-            return Err(unknown_role(&self.role));
+    pub(crate) async fn read(&self, role: &str, rights: &mut ProvenRights) -> Result<Grant, Failure> {
+        if rights.role(role).await?.is_none() {
+            return Err(unknown_role(role));
         }
+
         Ok(Grant {
-            role: text("--role", &self.role)?,
-            tenant: text("--tenant", &self.tenant)?,
+            role: text("--role", role)?,
+            tenant: text("--tenant", &self.tenant(rights).await?)?,
             clearance: self.clearance,
             layer: self.layer,
             device: self.device.as_deref().map(|device| text("--device", device)).transpose()?,
@@ -54,29 +54,18 @@ impl GrantArgs {
             types: read_types("the grant", &self.types)?,
         })
     }
-}
 
-/// Checks and sorts the patterns of event types. An error names `owner` as their place.
-pub(crate) fn read_types(owner: &str, patterns: &[String]) -> Result<GrantTypes, Failure> {
-    let mut types = Vec::new();
-    for pattern in BTreeSet::from_iter(patterns) {
-        if !is_type_pattern(pattern) {
-            let what = format!("invalid type {pattern:?} in {owner}");
-            return Err(Failure::usage(what, "write a type such as Login.Fail.v1, or `Login.*`"));
+    async fn tenant(&self, rights: &ProvenRights) -> Result<String, Failure> {
+        if let Some(tenant) = &self.tenant {
+            return Ok(tenant.clone());
         }
-        types.push(text("type", pattern)?);
-    }
-    limited(owner, "types", types)
-}
 
-/// Refuses an empty text, because a transaction reads an empty device as all devices.
-pub(crate) fn text<const MAX: usize>(option: &str, value: &str) -> Result<Text<MAX>, Failure> {
-    match Text::new(value) {
-        Some(text) if !value.is_empty() => Ok(text),
-        _ => Err(Failure::usage(
-            format!("invalid {option}"),
-            format!("write 1 to {MAX} printable ASCII characters"),
-        )),
+        let (_, keys) = rights.cluster.registered_keys().await?;
+        let tenants = BTreeSet::from_iter(keys.values().map(|key| key.tenant.as_str()));
+        match tenants.first() {
+            Some(&only) if tenants.len() == 1 && only != ALL_TENANTS => Ok(only.to_owned()),
+            _ => Err(Failure::usage("the grant needs --tenant", "`cybermesh key list` shows the tenants")),
+        }
     }
 }
 
@@ -88,27 +77,16 @@ pub(crate) fn describe(grant: &Grant) -> String {
     }
 }
 
-/// Parses the name of a role.
-pub(crate) fn parse_name(text: &str) -> Result<String, &'static str> {
-    if is_short_name(text) {
-        Ok(text.to_owned())
-    } else {
-        Err("write 1 to 64 letters, digits, `.`, `_` and `-`")
+/// Sorts the values of `--group`, and refuses too many.
+pub(crate) fn checked_groups(groups: &[String]) -> Result<Vec<String>, Failure> {
+    let groups = sorted(groups);
+    if groups.len() > GROUPS_MAX {
+        return Err(Failure::usage(format!("a key has at most {GROUPS_MAX} groups"), "leave a --group out"));
     }
+    Ok(groups)
 }
 
-pub(crate) fn parse_tenant(text: &str) -> Result<String, &'static str> {
-    if text != ALL_TENANTS && !is_tenant(text) {
-        return Err("write a tenant's name, which contains no `/`, or `*`");
-    }
-    Ok(text.to_owned())
-}
-
-pub(crate) fn parse_clearance(text: &str) -> Result<u32, &'static str> {
-    if text == "any" { Ok(u32::MAX) } else { text.parse().map_err(|_| "write a whole number, or `any`") }
-}
-
-pub(crate) fn parse_permission(text: &str) -> Result<Permission, String> {
-    let unknown = || format!("use one of {}", Permission::ALL.map(Permission::name).join(", "));
-    Permission::from_name(text).ok_or_else(unknown)
+/// Sorts names, and drops repeated ones.
+pub(crate) fn sorted(names: &[String]) -> Vec<String> {
+    BTreeSet::from_iter(names).into_iter().cloned().collect()
 }

@@ -1,6 +1,7 @@
 //! The options and texts that several groups of commands share. This folder imports no group.
 
 pub(crate) mod agent_rows;
+pub(crate) mod dead_letter;
 pub(crate) mod filter;
 pub(crate) mod first_changes;
 pub(crate) mod grant;
@@ -12,8 +13,8 @@ pub(crate) mod outcome;
 pub(crate) mod passphrase;
 pub(crate) mod pending;
 pub(crate) mod person;
-pub(crate) mod policies;
 pub(crate) mod policy_file;
+pub(crate) mod readers;
 pub(crate) mod rights;
-pub(crate) mod rows;
 pub(crate) mod rule_rows;
+pub(crate) mod snapshot;

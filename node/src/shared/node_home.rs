@@ -1,4 +1,4 @@
-//! The option `--home` of the commands that work on one node.
+//! The options `--home` and `--set` of the commands that work on one node.
 //!
 //! `CYBERMESH_NODE_HOME` names the home of one node. `CYBERMESH_HOME` names the folder of a cluster, which is not a home.
 
@@ -12,7 +12,9 @@ const ENTRIES_MAX: usize = 1024;
 
 #[derive(Args)]
 pub(crate) struct NodeHome {
-    /// The home of one node, such as net/node-1.
+    /// The node's home.
+    ///
+    /// An example is net/node-1.
     #[arg(long, env = "CYBERMESH_NODE_HOME", default_value = ".")]
     home: PathBuf,
 }
@@ -29,15 +31,16 @@ impl NodeHome {
         if !missing("config.toml") || !missing("data/instance") {
             return Ok(&self.home);
         }
+
         let mut homes = homes_in(&self.home);
         if homes.is_empty()
             && let Some(cluster) = std::env::var_os("CYBERMESH_HOME")
         {
             homes = homes_in(cluster.as_ref());
         }
+
         let remedy = if homes.is_empty() {
-            "pass a home with --home, or create one with `cybermesh init` or `cybermesh card install`"
-                .to_owned()
+            "pass a home with --home, or create one with `cybermesh cluster init`".to_owned()
         } else {
             format!("pass one of these with --home: {}", homes.join(", "))
         };
@@ -54,4 +57,28 @@ fn homes_in(folder: &Path) -> Vec<String> {
     let mut homes: Vec<_> = homes.map(|path| path.display().to_string()).collect();
     homes.sort();
     homes
+}
+
+#[derive(Args)]
+pub(crate) struct Settings {
+    /// Override a setting, such as log.level=debug (repeatable).
+    ///
+    /// The option wins over the environment and config.toml.
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+}
+
+impl Settings {
+    pub(crate) fn pairs(&self) -> Result<Vec<(String, String)>, Failure> {
+        pairs(&self.set, "--set", "section.key=value")
+    }
+}
+
+/// Splits each value of the option `flag` at its `=`. An error shows `form`.
+pub(crate) fn pairs(texts: &[String], flag: &str, form: &str) -> Result<Vec<(String, String)>, Failure> {
+    let pair = |text: &String| {
+        let pair = text.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
+        pair.ok_or_else(|| Failure::usage(format!("invalid {flag} {text}"), format!("write {flag} {form}")))
+    };
+    texts.iter().map(pair).collect()
 }

@@ -2,6 +2,7 @@
 //!
 //! Commands trust only the genesis hash, never a node.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -10,10 +11,8 @@ use cybermesh_client::{Channels, Cluster, Endpoint, Endpoints};
 use cybermesh_kafka::Connection;
 use cybermesh_local::pointer;
 use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::genesis::TrustedGenesis;
-use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{ChainId, Digest};
-use cybermesh_server::home::{CLIENT_TOKEN, GENESIS, make_folder};
+use cybermesh_server::home::CLIENT_TOKEN;
 use cybermesh_service::time::{format_duration, now_ms, utc_from_ms};
 use cybermesh_service::tls::TlsSettings;
 use cybermesh_service::{Failure, files};
@@ -56,41 +55,46 @@ pub(crate) fn read_token(file: &Path) -> Result<String, Failure> {
 
 impl NodeArgs {
     pub(crate) fn find(&self) -> Result<Cluster, Failure> {
+        self.find_with(Endpoints::select)
+    }
+
+    /// Works like [`Self::find`], but `--node` may be the address of any port.
+    pub(crate) fn find_any_port(&self) -> Result<Cluster, Failure> {
+        self.find_with(Endpoints::select_any_port)
+    }
+
+    fn find_with(
+        &self,
+        select: fn(&Endpoints, &str) -> Result<Endpoint, Failure>,
+    ) -> Result<Cluster, Failure> {
         let (folder, known) = self.endpoints()?;
-        let genesis = match &self.genesis {
-            Some(text) => Some(parse_genesis(text)?),
-            None => known.as_ref().map(|known| known.genesis),
-        };
-        let chain = genesis.ok_or_else(|| {
-            Failure::usage(
-                "no trusted genesis hash is configured",
-                "start `cybermesh dev`, set CYBERMESH_HOME to the folder of endpoints.json, or give --genesis and --node",
-            )
-        })?;
-        // A command for another chain must not send this cluster's token.
-        let is_listed_chain = known.as_ref().is_some_and(|known| known.genesis == chain);
-        let token = self.token(is_listed_chain.then(|| folder.join(CLIENT_TOKEN)))?;
-        let (known, brokers, tls) =
-            known.map(|known| (known.nodes, known.brokers, known.tls)).unwrap_or_default();
-        let listed_tls = tls.map(|tls| TlsSettings::in_directory(&folder.join(tls)));
+        let listed_chain = known.as_ref().map(|known| known.genesis);
+        let chain = self.named_chain()?.or(listed_chain).ok_or_else(no_cluster)?;
+        let known = known.unwrap_or_else(|| Endpoints::new(chain, Vec::new()));
+
         let nodes = match &self.node {
-            Some(wanted) => {
-                vec![
-                    known
-                        .into_iter()
-                        .find(|node| node.name == *wanted)
-                        .unwrap_or_else(|| endpoint_at(wanted)),
-                ]
-            }
-            None => known,
+            Some(wanted) => vec![select(&known, wanted)?],
+            None => known.nodes,
         };
         if nodes.is_empty() {
-            return Err(Failure::usage(
-                "no node is configured",
-                "set CYBERMESH_HOME to the folder of endpoints.json, or give --node",
-            ));
+            let remedy = "set CYBERMESH_HOME to the folder of endpoints.json, or give --node";
+            return Err(Failure::usage(with_wrong_home("no node is configured"), remedy));
         }
-        Ok(Cluster { chain, folder, nodes, brokers, channels: self.channels(listed_tls, token)? })
+
+        // A command for another chain must not send this cluster's token.
+        let token = self.token((listed_chain == Some(chain)).then(|| folder.join(CLIENT_TOKEN)))?;
+        let tls = known.tls.map(|tls| TlsSettings::in_directory(&folder.join(tls)));
+        Ok(Cluster { chain, folder, nodes, brokers: known.brokers, channels: self.channels(tls, token)? })
+    }
+
+    /// Returns the chain of a command that asks no node, as [`GenesisArg::trusted`] does.
+    pub(crate) fn trusted(&self) -> Result<ChainId, Failure> {
+        GenesisArg { genesis: self.genesis.clone() }.trusted()
+    }
+
+    /// Returns the chain of `--genesis`.
+    pub(crate) fn named_chain(&self) -> Result<Option<ChainId>, Failure> {
+        self.genesis.as_deref().map(parse_genesis).transpose()
     }
 
     /// Returns all nodes of `cluster` that endpoints.json lists, whatever `--node` selects, and the file of their CA.
@@ -116,18 +120,13 @@ impl NodeArgs {
             }
             return read_endpoints(&folder).map(|endpoints| (folder, Some(endpoints)));
         }
+
         // Neither a mistyped CYBERMESH_HOME nor the hash of another chain may lead to the cluster of `dev`.
         if home.is_none()
             && let Some(folder) = pointer::follow()
         {
             let endpoints = read_endpoints(&folder)?;
-            if self
-                .genesis
-                .as_deref()
-                .map(parse_genesis)
-                .transpose()?
-                .is_none_or(|chain| chain == endpoints.genesis)
-            {
+            if self.named_chain()?.is_none_or(|chain| chain == endpoints.genesis) {
                 note_dev(&folder);
                 return Ok((folder, Some(endpoints)));
             }
@@ -152,6 +151,7 @@ impl NodeArgs {
         };
         let channels =
             channels.map_err(|refusal| Failure::refused("the TLS files cannot be used", refusal))?;
+
         let Some(token) = token else { return Ok(channels) };
         channels.with_token(&token).map_err(|refusal| {
             let what = format!("invalid token: {}", refusal.note);
@@ -220,26 +220,17 @@ pub(crate) fn read_endpoints(folder: &Path) -> Result<Endpoints, Failure> {
     endpoints.map_err(|refusal| Failure::refused(format!("{} is invalid", file.display()), refusal))
 }
 
-/// Writes the public part of a client's folder.
-pub(crate) fn write_client_folder(
-    folder: &Path,
-    endpoints: &Endpoints,
-    genesis: &TrustedGenesis,
-) -> Result<(), Failure> {
-    files::create(&folder.join(GENESIS), &encode_canonical(genesis.genesis()))?;
-    endpoints.write(folder).map_err(|error| Failure::file(folder, &error))
+fn no_cluster() -> Failure {
+    let remedy = "start `cybermesh dev`, set CYBERMESH_HOME to the folder of endpoints.json, or give --genesis and --node";
+    Failure::usage(with_wrong_home("no trusted genesis hash is configured"), remedy)
 }
 
-/// Copies a file into a client's folder.
-pub(crate) fn copy_file(from: &Path, to: &Path) -> Result<(), Failure> {
-    to.parent().map(make_folder).transpose()?;
-    std::fs::copy(from, to).map(drop).map_err(|error| Failure::file(from, &error))
-}
-
-fn endpoint_at(address: &str) -> Endpoint {
-    let name = address.to_owned();
-    let grpc = address.to_owned();
-    Endpoint { name, grpc, http: None, admin: None, p2p: None, pid: None }
+/// Adds the folder of CYBERMESH_HOME to a message, if that folder describes no cluster.
+fn with_wrong_home(what: &str) -> String {
+    match std::env::var_os("CYBERMESH_HOME").filter(|home| !Path::new(home).join(Endpoints::FILE).exists()) {
+        Some(home) => format!("{what}: CYBERMESH_HOME is {home:?}, which has no readable endpoints.json"),
+        None => what.to_owned(),
+    }
 }
 
 /// Maximum size of the Kafka settings file, which may contain inline keys.
@@ -266,21 +257,25 @@ impl BrokerArgs {
                 "pass --broker, or set CYBERMESH_HOME to a cluster whose endpoints.json lists brokers",
             ));
         }
+
         let text = match &self.kafka_settings {
             Some(file) => String::from_utf8_lossy(&files::read(file, SETTINGS_BYTES_MAX)?).into_owned(),
             None => String::new(),
         };
         let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-        let setting = |line: &str| {
-            let pair =
-                line.split_once('=').map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned()));
+        let mut properties = BTreeMap::new();
+        for line in lines {
             // The error does not quote the line, which may contain a secret.
-            pair.ok_or_else(|| {
-                Failure::usage("the file of --kafka-settings has an invalid line", "write name=value")
-            })
-        };
-        let more = lines.map(setting).collect::<Result<_, _>>()?;
-        Ok(Connection { bootstrap: brokers.join(","), properties: more, embedded: false })
+            let Some((name, value)) = line.split_once('=') else {
+                return Err(Failure::usage(
+                    "the file of --kafka-settings has an invalid line",
+                    "write name=value",
+                ));
+            };
+            properties.insert(name.trim().to_owned(), value.trim().to_owned());
+        }
+
+        Ok(Connection { bootstrap: brokers.join(","), properties, embedded: false })
     }
 
     /// Returns whether the command line names a broker.
@@ -297,8 +292,10 @@ impl BrokerArgs {
 /// The option `--genesis` of the commands that ask no node.
 #[derive(Args)]
 pub(crate) struct GenesisArg {
-    /// The genesis hash you trust: 64 hex digits. The default comes from endpoints.json in CYBERMESH_HOME.
-    #[arg(long, env = "CYBERMESH_GENESIS")]
+    /// The genesis hash you trust.
+    ///
+    /// It has 64 hex digits. The default comes from endpoints.json in CYBERMESH_HOME.
+    #[arg(long, env = "CYBERMESH_GENESIS", hide_env_values = true, value_name = "HASH")]
     genesis: Option<String>,
 }
 

@@ -3,9 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use cybermesh_keys::{KeySet, Signer as _};
+use cybermesh_keys::KeySet;
 use cybermesh_server::home::{KeyProtection, open_keys, passphrase_from};
 use cybermesh_service::{Failure, files};
+use cybermesh_terminal::progress;
 
 /// Minimum passphrase length in characters. No key derivation makes a shorter passphrase safe.
 const PASSPHRASE_MIN: usize = 12;
@@ -16,8 +17,7 @@ const PASSPHRASE_BYTES_MAX: usize = 4096;
 /// The options `--passphrase-file` and `--passphrase-command`.
 #[derive(Args, Clone)]
 pub(crate) struct PassphraseFile {
-    /// File with the passphrase on its first line. Without this option, the command prompts for the
-    /// passphrase.
+    /// File with the passphrase on its first line.
     #[arg(long, env = "CYBERMESH_PASSPHRASE_FILE")]
     passphrase_file: Option<PathBuf>,
     /// Shell command that prints the passphrase, such as the client of a KMS.
@@ -43,16 +43,14 @@ impl PassphraseFile {
     /// Opens a key file. The function reads the passphrase only if the file is encrypted.
     pub(crate) fn open(&self, file: &Path) -> Result<KeySet, Failure> {
         std::fs::metadata(file).map_err(|error| Failure::file(file, &error))?;
-        let keys = open_keys(file, || self.read(file))?;
-        debug_assert!(!keys.key_list().keys().is_empty());
-        Ok(keys)
+        open_keys(file, || self.read(file))
     }
 
     /// Reads the passphrase of an existing key file.
     pub(crate) fn read(&self, file: &Path) -> Result<String, Failure> {
         match (&self.passphrase_file, &self.passphrase_command) {
             (Some(path), _) => from_file(path),
-            (None, Some(command)) => Ok(passphrase_from(command)?),
+            (None, Some(command)) => progress::suspend(|| passphrase_from(command)),
             (None, None) => prompt(&format!("Passphrase of {}: ", file.display()), "--passphrase-file"),
         }
     }
@@ -82,7 +80,7 @@ impl PassphraseFile {
         let Some(command) = &self.passphrase_command else {
             return new_protection(self.passphrase_file.as_deref(), "New passphrase: ", "--passphrase-file");
         };
-        let text = long_enough(passphrase_from(command)?)?;
+        let text = long_enough(progress::suspend(|| passphrase_from(command))?)?;
         Ok(KeyProtection::Passphrase { text, file: None, command: Some(command.clone()) })
     }
 }
@@ -116,19 +114,16 @@ fn long_enough(text: String) -> Result<String, Failure> {
 
 fn from_file(path: &Path) -> Result<String, Failure> {
     let bytes = files::read(path, PASSPHRASE_BYTES_MAX)?;
-    let text = String::from_utf8(bytes).ok();
-    let line = text.as_deref().and_then(|text| text.lines().next()).filter(|line| !line.is_empty());
-    let nothing = || {
-        Failure::usage(
-            format!("{} contains no passphrase", path.display()),
-            "put the passphrase on the first line",
-        )
-    };
-    line.map(str::to_owned).ok_or_else(nothing)
+    let line = str::from_utf8(&bytes).unwrap_or_default().lines().next().unwrap_or_default();
+    if line.is_empty() {
+        let what = format!("{} contains no passphrase", path.display());
+        return Err(Failure::usage(what, "put the passphrase on the first line"));
+    }
+    Ok(line.to_owned())
 }
 
 fn prompt(question: &str, flag: &str) -> Result<String, Failure> {
     let remedy = format!("pass {flag} when no terminal is available");
-    rpassword::prompt_password(question)
+    progress::suspend(|| rpassword::prompt_password(question))
         .map_err(|error| Failure::usage(format!("cannot read the passphrase: {error}"), remedy))
 }

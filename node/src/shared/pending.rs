@@ -44,20 +44,10 @@ pub(crate) fn approve_command(pending: &pb::PendingRule) -> String {
 }
 
 pub(crate) fn with_table(answer: Answer, all: &[pb::PendingRule]) -> Answer {
-    answer.entries(
-        "pending rules",
-        &["id", "pending rule", "because", "proposed by", "open until", "reason"],
-        all,
-        |pending| {
-            let rule = rule(pending);
-            vec![
-                short_id(pending),
-                effect(pending),
-                pending.held.clone(),
-                creator(&rule),
-                shown(pending.expires_at),
-                rule.reason,
-            ]
-        },
-    )
+    let columns = ["id", "pending rule", "because", "proposed by", "open until", "reason"];
+    answer.entries("pending rules", &columns, all, |pending| {
+        let rule = rule(pending);
+        let until = shown(pending.expires_at);
+        vec![short_id(pending), effect(pending), pending.held.clone(), creator(&rule), until, rule.reason]
+    })
 }

@@ -21,8 +21,10 @@ pub(crate) const UNENFORCED: &str =
 /// The `--persons` option.
 #[derive(Args, Default)]
 pub(crate) struct PersonsArg {
-    /// The gateway's store of persons: a folder, a redis:// URL, or a .toml file with the table `persons`. With it,
-    /// the text person:NAME stands for that person's pseudonym.
+    /// The gateway's store of persons.
+    ///
+    /// It is a folder, a redis:// URL, or a .toml file with the table `persons`. With it, the text person:NAME stands
+    /// for that person's pseudonym.
     #[arg(long, env = "CYBERMESH_PERSONS", value_name = "STORE", hide_env_values = true)]
     persons: Option<String>,
 }
@@ -41,13 +43,11 @@ impl PersonsArg {
             let settings = PersonSettings { store, ..PersonSettings::default() };
             return PersonStore::existing(&settings, Path::new("")).map(Some);
         }
+
         let text = read_text(file)?;
-        let settings: SettingsFile = toml::from_str(&text).map_err(|error| {
-            Failure::usage(
-                format!("{store}: {}", toml_error(&text, &error)),
-                "name a file with the table [persons]",
-            )
-        })?;
+        let remedy = "name a file with the table [persons]";
+        let settings: SettingsFile = toml::from_str(&text)
+            .map_err(|error| Failure::usage(format!("{store}: {}", toml_error(&text, &error)), remedy))?;
         PersonStore::existing(&settings.persons, &file.with_file_name("")).map(Some)
     }
 
@@ -65,8 +65,9 @@ impl PersonsArg {
     ) -> Result<String, Failure> {
         let store = self.required()?;
         let Some(tenant) = scope.map(tenant_of).filter(|tenant| is_tenant(tenant)) else {
-            return Err(Failure::usage("a person belongs to one tenant", "name that tenant with --tenant"));
+            return Err(Failure::usage("a person belongs to one tenant", "name it with --scope or --tenant"));
         };
+
         if let Some(keep) = keep {
             return Ok(store.retain(tenant, name, keep)?.pseudonym());
         }
@@ -100,15 +101,14 @@ impl PersonsArg {
                     _ => next.is_whitespace() || ",]}\"'".contains(next),
                 };
                 let (name, tail) = after.split_at(after.find(is_end).unwrap_or(after.len()));
+
                 translated.push_str(before);
                 if name.is_empty() || opening.is_alphanumeric() {
                     translated.extend([PERSON, name]);
                 } else if name.contains(['\\', '\n']) {
                     let what = "a person's name in a policy has a backslash, or lacks its closing quote";
-                    return Err(Failure::usage(
-                        what,
-                        "write the name without escapes, or write the pseudonym",
-                    ));
+                    let remedy = "write the name without escapes, or write the pseudonym";
+                    return Err(Failure::usage(what, remedy));
                 } else {
                     translated.push_str(&self.pseudonym(name, Some(tenant), keep)?);
                 }

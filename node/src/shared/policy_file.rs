@@ -1,27 +1,18 @@
-//! `cybermesh policy validate|test`: reads a policy file, without a node.
+//! Reads and tests a policy file, without a node.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use clap::Args;
-use cybermesh_answers::plural;
 use cybermesh_local::presets::POLICIES;
 use cybermesh_model::condition::{Node, NumberField};
 use cybermesh_model::policy::Policy;
 use cybermesh_policy::{FILE_BYTES_MAX, FileError, PolicyFile, TestResult};
 use cybermesh_service::persons::KEEP_MAX;
 use cybermesh_service::{Exit, Failure, files};
-use cybermesh_terminal::Answer;
 
 use super::person::PersonsArg;
 
-#[derive(Args)]
-pub(crate) struct FileArgs {
-    /// The policy file, or the name of a preset such as sshd; `-` is standard input.
-    pub(crate) file: PathBuf,
-}
-
 /// Reads and checks a policy file. An error shows the line of the mistake.
-fn load(path: &Path) -> Result<PolicyFile, Failure> {
+pub(crate) fn load(path: &Path) -> Result<PolicyFile, Failure> {
     parse_policy(path, &read(path)?)
 }
 
@@ -53,17 +44,11 @@ pub(crate) fn parse_policy(path: &Path, text: &str) -> Result<PolicyFile, Failur
     let conditions =
         file.policy.clauses.iter().flat_map(|clause| clause.require.iter().chain([&clause.condition]));
     for node in conditions.chain(&file.policy.propose_if).flat_map(|condition| &condition.0) {
-        if let Node::Number((
-            field @ (NumberField::Score | NumberField::Conduct),
-            _,
-            number @ (2..=100 | 10_001..),
-        )) = node
-        {
-            let what = format!(
-                "{}: {} is in basis points, so {number} looks like a mistake",
-                path.display(),
-                field.name()
-            );
+        let Node::Number((field, _, number @ (2..=100 | 10_001..))) = node else { continue };
+        if matches!(field, NumberField::Score | NumberField::Conduct) {
+            let name = field.name();
+            let what =
+                format!("{}: {name} is in basis points, so {number} looks like a mistake", path.display());
             return Err(Failure::usage(what, "write 8000 for 80 %"));
         }
     }
@@ -91,30 +76,7 @@ pub(crate) fn tested_policy(
         let remedy = "correct the policy or the test; `cybermesh policy test` shows all results";
         return Err(Failure { exit: Exit::Error, ..Failure::usage(what, remedy) });
     }
+
     let text = persons.policy(&text, tenant.unwrap_or(file.policy.id.tenant.as_str()), Some(KEEP_MAX))?;
     Ok(parse_policy(path, &text)?.policy)
-}
-
-pub(crate) fn validate(FileArgs { file: path }: &FileArgs) -> Result<Answer, Failure> {
-    let policy = load(path)?.policy;
-    Ok(Answer::new(format!("valid: the policy {} {}", policy.id, policy.version))
-        .field_as("clauses", policy.clauses.len().to_string(), policy.clauses.len())
-        .field_as("quotas", policy.quotas.len().to_string(), policy.quotas.len()))
-}
-
-pub(crate) fn test(FileArgs { file: path }: &FileArgs) -> Result<Answer, Failure> {
-    let results = run_tests(path, &load(path)?)?;
-    if results.is_empty() {
-        let remedy = "add `tests`; docs/guides/policies.md has examples";
-        return Err(Failure::usage(format!("{} has no tests", path.display()), remedy));
-    }
-    let line = |test: &TestResult| {
-        let result = if test.passed() { "passed" } else { "FAILED" };
-        vec![result.into(), test.name.clone(), test.expected.into(), test.got.into()]
-    };
-    let passed = results.iter().filter(|test| test.passed()).count();
-    let answer = Answer::new(format!("{passed} of {} passed", plural(results.len(), "test")));
-    let answer =
-        answer.table("tests", &["result", "test", "expected", "got"], results.iter().map(line).collect());
-    Ok(if passed == results.len() { answer } else { answer.with_exit(Exit::Error) })
 }

@@ -1,32 +1,26 @@
 //! Parses the subject and the scope of a `rule` command, and formats rules.
 
-use std::time::Duration;
-
 use clap::Args;
 use cybermesh_answers::json::names::ruleaction;
 use cybermesh_answers::{ms, pb};
-use cybermesh_client::Client;
-use cybermesh_model::rows::{RuleAction, RuleRow};
+use cybermesh_client::operator::scope_label;
 use cybermesh_model::subject::Subject;
-use cybermesh_model::winner::{matches, ranked};
-use cybermesh_proto::access::ALL_TENANTS;
-use cybermesh_proto::scope::{binds, is_scope, is_tenant};
+use cybermesh_proto::scope::{is_scope, is_tenant};
 use cybermesh_service::Failure;
 use cybermesh_service::time::format_duration;
 use cybermesh_terminal::answer::shown;
-use tokio::time::timeout;
 
 use super::person::{PERSON, PersonsArg};
 
-/// A hint delays an operator's request by at most 5 s, however many rules the chain has.
-pub(crate) const HINT_TIMEOUT: Duration = Duration::from_secs(5);
-
 #[derive(Args)]
 pub(crate) struct Target {
-    /// The subject, such as 10.0.0.5, 10.0.0.0/24, evil.example or `*.evil.example`.
+    /// An address, a prefix or a name.
+    ///
+    /// Examples: 10.0.0.5, 10.0.0.0/24, evil.example, `*.evil.example`.
     subject: String,
-    /// The kind of the subject: user, service, process, file or device. Addresses, prefixes and hosts need no
-    /// --kind.
+    /// The subject's kind: user, service, process, file or device.
+    ///
+    /// Addresses, prefixes and hosts need no --kind.
     #[arg(long)]
     kind: Option<String>,
     #[command(flatten)]
@@ -37,23 +31,14 @@ impl Target {
     pub(crate) fn read(&self) -> Result<Subject, Failure> {
         parse_subject(&self.subject, self.kind.as_deref())
     }
-
-    /// Reads the subject, and puts the pseudonym in place of a person's name.
-    pub(crate) fn find(&self, scope: Option<&str>) -> Result<Subject, Failure> {
-        self.persons.subject(self.read()?, scope, None)
-    }
 }
 
 /// Parses a subject. Without a `kind`, the subject is an address, a prefix, a host or `person:NAME`.
 pub(crate) fn parse_subject(text: &str, kind: Option<&str>) -> Result<Subject, Failure> {
     let guess = if text.starts_with(PERSON) { "user" } else { "" };
-    cybermesh_answers::parse_subject(text, kind.unwrap_or(guess)).map_err(|_| {
-        let kind = kind.unwrap_or("address, prefix or host name");
-        Failure::usage(
-            format!("{text} is not a valid {kind}"),
-            "correct the subject, or set its kind with --kind",
-        )
-    })
+    let what = format!("{text} is not a valid {}", kind.unwrap_or("address, prefix or host name"));
+    cybermesh_answers::parse_subject(text, kind.unwrap_or(guess))
+        .map_err(|_| Failure::usage(what, "correct the subject, or set its kind with --kind"))
 }
 
 /// Parses the value of `--scope`.
@@ -72,52 +57,6 @@ pub(crate) fn parse_one_tenant(text: &str) -> Result<String, &'static str> {
         return Ok(text.to_owned());
     }
     Err("a tenant's name has 1 to 64 printable ASCII characters, contains no `/`, and is not `*`")
-}
-
-/// Returns the question about a subject in a scope.
-pub(crate) fn about(subject: &Subject, scope: Option<&str>) -> pb::GetSubjectRequest {
-    let tenant = scope.unwrap_or_default().into();
-    pb::GetSubjectRequest {
-        tenant,
-        subject: subject.value.to_string(),
-        kind: subject.kind.to_string(),
-        ..Default::default()
-    }
-}
-
-/// Returns the strongest of the `wanted` rules that cover a subject in a scope. The result is only a hint, so a failed query
-/// gives `None` and does not stop the operator's command.
-pub(crate) async fn strongest(
-    client: &mut Client,
-    subject: &Subject,
-    scope: &str,
-    wanted: impl Fn(&RuleRow) -> bool,
-) -> Option<RuleRow> {
-    // The scope `*` meets the rules of every tenant.
-    let path = if scope == ALL_TENANTS { None } else { Some(scope) };
-    let found = client.read(|state| {
-        let rules = state.rules(path, &|rule| {
-            matches(rule, subject) && (rule.action == RuleAction::Suspend || wanted(rule))
-        })?;
-        Ok(ranked(&rules, path, state.now_ms).first().copied().cloned())
-    });
-    timeout(HINT_TIMEOUT, found).await.ok()?.ok()?
-}
-
-/// Returns whether a scope provably binds no agent. The result is only a hint, like that of [`strongest`].
-pub(crate) async fn binds_no_agent(client: &mut Client, scope: &str) -> bool {
-    let first =
-        client.ask(pb::ListAgentsRequest { tenant: scope.into(), page_size: 1, ..Default::default() });
-    matches!(timeout(HINT_TIMEOUT, first).await, Ok(Ok(list)) if list.agents.is_empty())
-}
-
-/// Describes a kill switch of a wider scope that also binds `scope`. The text is only a hint.
-pub(crate) async fn wider_switch(client: &mut Client, scope: &str) -> Option<String> {
-    let first = client.ask(pb::ListRulesRequest { tenant: scope.into(), page_size: 1, ..Default::default() });
-    let list = timeout(HINT_TIMEOUT, first).await.ok()?.ok()?;
-    let switch =
-        list.kill_switches.iter().find(|switch| switch.scope != scope && binds(&switch.scope, scope))?;
-    Some(describe_switch(switch, list.as_of.as_ref()))
 }
 
 /// Describes a rule with its scope.
@@ -156,14 +95,6 @@ pub(crate) fn subject_label(rule: &pb::Rule) -> String {
         return "automatic rules".into();
     }
     format!("{} {}", rule.kind, rule.value)
-}
-
-pub(crate) fn scope_label(scope: &str) -> String {
-    match scope {
-        ALL_TENANTS => "all tenants".into(),
-        path if path.contains('/') => format!("scope {path}"),
-        tenant => format!("tenant {tenant}"),
-    }
 }
 
 /// Names the policy, the list, the partners or the operator behind a rule.

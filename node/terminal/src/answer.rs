@@ -4,14 +4,16 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use console::{Style, Term};
 use cybermesh_proto::Code;
 use cybermesh_service::logs::{self, Levels, LogFormat};
 use cybermesh_service::time::{now_ms, utc_from_ms};
 use cybermesh_service::{Exit, Failure};
 use serde_json::{Map, Value, json};
 
-use crate::table::{Format, printable};
-use crate::table::{Table, field_name, write_out};
+use crate::progress;
+use crate::screen::{Screen, printable};
+use crate::table::{Format, Table, field_name, write_out};
 
 /// The severities of events, by their number.
 pub const SEVERITIES: [&str; 7] = ["unknown", "informational", "low", "medium", "high", "critical", "fatal"];
@@ -20,7 +22,7 @@ pub const SEVERITIES: [&str; 7] = ["unknown", "informational", "low", "medium", 
 #[derive(Default)]
 pub struct Answer {
     headline: String,
-    fields: Vec<(&'static str, String, Value)>,
+    fields: Vec<Field>,
     /// Fields that appear only in JSON.
     json_fields: Map<String, Value>,
     /// With an answer type: the number of leading fields that only the text has.
@@ -31,6 +33,12 @@ pub struct Answer {
     /// The text after the tables.
     ending: String,
     exit: Option<Exit>,
+}
+
+struct Field {
+    name: &'static str,
+    text: String,
+    value: Value,
 }
 
 impl Answer {
@@ -53,7 +61,7 @@ impl Answer {
 
     /// Adds a field with separate values for text and JSON.
     pub fn field_as(mut self, name: &'static str, text: impl Into<String>, value: impl Into<Value>) -> Self {
-        self.fields.push((name, text.into(), value.into()));
+        self.fields.push(Field { name, text: text.into(), value: value.into() });
         self
     }
 
@@ -139,8 +147,9 @@ impl Answer {
         if self.headline.is_empty() {
             return Ok(());
         }
+
         match (format, self.tables.first()) {
-            (Format::Table, _) => write_out(&self.to_text()),
+            (Format::Table, _) => write_out(&self.render(Screen::of(&Term::stdout()))),
             (Format::Json, _) => write_out(&format!("{}\n", self.to_json())),
             (Format::Jsonl, list)
                 if self.text_fields.is_some() && list.is_none_or(|list| list.entries.is_none()) =>
@@ -149,11 +158,13 @@ impl Answer {
             }
             (Format::Csv | Format::Jsonl, Some(list)) => {
                 write_out(&list.to_lines(format))?;
-                eprint!("{}{}", self.head(), printable_lines(&self.ending));
+                progress::suspend(|| {
+                    eprint!("{}{}", self.head(Screen::default()), printable_lines(&self.ending))
+                });
                 Ok(())
             }
             (Format::Csv | Format::Jsonl, None) => {
-                let fields = self.fields.iter().map(|(name, _, value)| (*name, value.clone()));
+                let fields = self.fields.iter().map(|field| (field.name, field.value.clone()));
                 let (names, row): (Vec<_>, _) =
                     [("result", json!(self.headline))].into_iter().chain(fields).unzip();
                 write_out(&Table::new("", &names, &[], vec![row]).to_lines(format))
@@ -162,17 +173,22 @@ impl Answer {
     }
 
     /// Renders the headline and the fields.
-    fn head(&self) -> String {
-        let width = self.fields.iter().map(|(name, ..)| name.len()).max().unwrap_or_default();
-        let lines =
-            self.fields.iter().map(|(name, text, _)| format!("  {name:width$}  {}\n", printable(text)));
-        format!("{}\n{}", printable(&self.headline), String::from_iter(lines))
+    fn head(&self, screen: Screen) -> String {
+        let style = if self.exit.is_some() { Style::new().yellow() } else { Style::new() };
+        let headline = screen.paint(&printable(&self.headline), style.bold());
+        let names = Vec::from_iter(self.fields.iter().map(|field| field.name));
+        let texts = Vec::from_iter(self.fields.iter().map(|field| printable(&field.text)));
+        format!("{headline}\n{}", screen.fields(&names, &texts))
     }
 
-    /// Renders the answer as aligned text.
+    /// Renders the answer as aligned text, without colours.
     pub fn to_text(&self) -> String {
-        let tables = String::from_iter(self.tables.iter().map(Table::to_text));
-        format!("{}{}{tables}{}", self.head(), printable_lines(&self.document), printable_lines(&self.ending))
+        self.render(Screen::default())
+    }
+
+    fn render(&self, screen: Screen) -> String {
+        let tables = String::from_iter(self.tables.iter().map(|table| table.render(screen)));
+        [self.head(screen), printable_lines(&self.document), tables, printable_lines(&self.ending)].concat()
     }
 
     /// The answer as one JSON object.
@@ -181,7 +197,7 @@ impl Answer {
         if self.text_fields.is_none() {
             object.insert("result".into(), self.headline.clone().into());
         }
-        for (name, _, value) in self.fields.iter().skip(self.text_fields.unwrap_or(0)) {
+        for Field { name, value, .. } in self.fields.iter().skip(self.text_fields.unwrap_or(0)) {
             object.insert(field_name(name), value.clone());
         }
         for table in self.tables.iter().filter(|table| self.text_fields.is_none() || table.entries.is_some())
@@ -200,7 +216,10 @@ fn printable_lines(text: &str) -> String {
 pub fn print_failure(failure: &Failure, format: Format) -> ExitCode {
     match format {
         _ if failure.exit == Exit::ClosedPipe => {}
-        Format::Table | Format::Csv => eprint!("{}", printable_lines(&failure.explanation())),
+        Format::Table | Format::Csv => {
+            let label = Screen::of(&Term::stderr()).paint("error:", Style::new().red().bold());
+            eprint!("{}", printable_lines(&failure.explanation()).replacen("error:", &label, 1));
+        }
         Format::Json | Format::Jsonl => {
             let note = failure.because.as_ref().map(|refusal| refusal.note.as_ref());
             let code = failure.refusal_code().map(Code::name);
@@ -221,6 +240,7 @@ pub fn note_dev(folder: &Path) {
     if !OWES_NOTE.swap(false, Ordering::Relaxed) {
         return;
     }
+
     let folder = printable(&folder.to_string_lossy());
     if IS_LOG.load(Ordering::Relaxed) {
         // The agent installs its logger only later.
@@ -231,7 +251,7 @@ pub fn note_dev(folder: &Path) {
             json!({"time": time, "level": "info", "part": part, "event": "dev_used", "folder": folder})
         );
     } else {
-        eprintln!("note: using the cluster of `cybermesh dev` in {folder}");
+        progress::suspend(|| eprintln!("note: using the cluster of `cybermesh dev` in {folder}"));
     }
 }
 

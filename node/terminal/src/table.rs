@@ -11,10 +11,16 @@ use cybermesh_proto::message::text_is_clean;
 use cybermesh_service::Failure;
 use serde_json::Value;
 
+use crate::progress;
+use crate::screen::{Screen, printable};
+
 /// Text and JSON keep at most 100,000 rows of a list in memory.
 const ROWS_MAX: usize = 100_000;
 /// A longer cell than 300 characters does not widen its column, because a node chooses the text.
 const WIDTH_MAX: usize = 300;
+
+/// Text shortens the ids of these columns. A file's hash, or a key that people compare, stays whole.
+const ID_COLUMNS: [&str; 2] = ["id", "event"];
 
 /// Output format.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -68,12 +74,14 @@ impl Table {
         let (entries, rows): (Vec<_>, Vec<_>) = page.into_iter().unzip();
         self.entries.get_or_insert_default().extend(entries);
         self.rows.extend(rows);
+
         if matches!(format, Format::Csv | Format::Jsonl) {
             write_out(&self.to_lines(format))?;
             self.rows.clear();
             self.entries = Some(Vec::new());
             self.is_continued = true;
         }
+
         if self.rows.len() > ROWS_MAX {
             let what = format!("the list has more than {ROWS_MAX} rows");
             return Err(Failure::usage(what, "export it with --output csv or --output jsonl"));
@@ -83,22 +91,21 @@ impl Table {
 
     /// Renders an empty line, the header and the rows, with aligned columns. An empty table has no text.
     pub fn to_text(&self) -> String {
-        if self.rows.is_empty() {
+        self.render(Screen::default())
+    }
+
+    pub(crate) fn render(&self, screen: Screen) -> String {
+        if self.rows.is_empty() || self.shown == 0 {
             return String::new();
         }
-        let cell = |value: &Value| if value.is_null() { "–".into() } else { defused(&plain(value)) };
-        let mut all = vec![Vec::from_iter(self.columns.iter().map(|name| (*name).to_owned()))];
-        all.extend(self.rows.iter().map(|row| row.iter().map(cell).collect()));
-        let width = |column| {
-            let cells = all.iter().filter_map(|row| row.get(column));
-            cells.map(|cell: &String| cell.chars().count()).max().unwrap_or_default().min(self.width_max)
-        };
-        let widths: Vec<usize> = (0..self.shown).map(width).collect();
-        let line = |row: &Vec<String>| {
-            let cells = row.iter().zip(&widths).map(|(cell, width)| format!("  {cell:width$}"));
-            format!("{}\n", cells.collect::<String>().trim_end())
-        };
-        std::iter::once("\n".to_owned()).chain(all.iter().map(line)).collect()
+
+        let mut rows = vec![Vec::from_iter(self.columns.iter().take(self.shown).map(ToString::to_string))];
+        rows.extend(
+            self.rows
+                .iter()
+                .map(|row| row.iter().zip(&self.columns).take(self.shown).map(text_cell).collect()),
+        );
+        screen.table(&rows, self.width_max)
     }
 
     /// Returns one JSON object for each row.
@@ -112,6 +119,7 @@ impl Table {
         if format != Format::Csv {
             return self.objects().iter().map(|object| format!("{object}\n")).collect();
         }
+
         let mut lines = Vec::new();
         if !self.is_continued {
             lines.push(Vec::from_iter(self.names()));
@@ -131,7 +139,7 @@ impl Table {
 /// Writes to standard output, and flushes it.
 pub fn write_out(text: &str) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
-    let written = out.write_all(escaped(text).as_bytes()).and_then(|()| out.flush());
+    let written = progress::suspend(|| out.write_all(escaped(text).as_bytes()).and_then(|()| out.flush()));
     written.map_err(|error| Failure::file(Path::new("standard output"), &error))
 }
 
@@ -148,16 +156,24 @@ fn escaped(text: &str) -> String {
     result
 }
 
-/// Replaces the control, invisible and reordering characters of a text that an attacker may have written.
-pub fn printable(text: &str) -> String {
-    text.replace(|character: char| !text_is_clean(character.encode_utf8(&mut [0; 4]), 1, 4), "\u{fffd}")
-}
-
 /// Makes a text printable, and puts an apostrophe before a text that a spreadsheet would run as a formula.
 fn defused(text: &str) -> String {
     let text = printable(text);
     let is_formula = text.trim_start().starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠']);
     if is_formula { format!("'{text}") } else { text }
+}
+
+/// Shortens an id of 64 hex digits to its first 16. Any other text stays whole.
+pub fn short(id: &str) -> &str {
+    if id.len() == 64 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) { &id[..16] } else { id }
+}
+
+fn text_cell((value, column): (&Value, &&str)) -> String {
+    match value {
+        Value::Null => "–".into(),
+        Value::String(id) if ID_COLUMNS.contains(column) => defused(short(id)),
+        _ => defused(&plain(value)),
+    }
 }
 
 /// Formats a cell of RFC 4180.
@@ -200,6 +216,16 @@ mod tests {
         let text =
             "\n  title                per hour\n  ' =cmd|\"x\",�[2J����  7\n  '@a                  –\n";
         assert_eq!(table().to_text(), text);
+    }
+
+    #[test]
+    fn only_text_shortens_an_id() {
+        let id = "0123456789abcdef".repeat(4);
+        let name = "n".repeat(64);
+        let table = Table::new("events", &["id"], &[], vec![vec![json!(id)], vec![json!(name)]]);
+        assert_eq!(table.to_text(), format!("\n  id\n  0123456789abcdef\n  {name}\n"));
+        assert!(table.to_lines(Format::Csv).contains(&id) && table.to_lines(Format::Jsonl).contains(&id));
+        assert!(Table::new("keys", &["kid"], &[], vec![vec![json!(id)]]).to_text().contains(&id));
     }
 
     #[test]

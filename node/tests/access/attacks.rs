@@ -134,7 +134,9 @@ impl World {
     }
 
     fn tx_leaves(&self, height: Height) -> Vec<TxLeaf> {
-        self.node.engine.state.tx_leaves(height, |batch| self.node.payload.batch(&batch.id)).unwrap()
+        let transactions =
+            self.node.engine.state.transactions(height, |batch| self.node.payload.batch(&batch.id));
+        transactions.unwrap().iter().map(|transaction| transaction.leaf()).collect()
     }
 
     fn audit_leaves(&self) -> Vec<Vec<u8>> {

@@ -39,7 +39,7 @@ async fn serve_tls(node: &Node, authority: &Authority, mode: PqcMode) -> (Client
     let access = AccessSettings { token_replaces_certificate: true, ..settings() };
     let (shared, registry) = (Shared::new(access, Recorder::default()).unwrap(), Registry::new());
     let shared = shared.with_key_exchange(KeyExchange { mode, ..KeyExchange::default() });
-    shared.register(&registry).unwrap();
+    let shared = shared.with_metrics(&registry);
     (serve_with(node.engine.clone(), &shared, Some(authority.issue("node"))).await, registry)
 }
 

@@ -1,4 +1,4 @@
-//! The console's open pages, `cybermesh console`, and `cybermesh verify page`.
+//! The console's open pages, `cybermesh console`, and `cybermesh proof save --page`.
 
 use std::net::SocketAddr;
 use std::process::Stdio;
@@ -175,7 +175,7 @@ fn command_listens_only_on_loopback() {
 #[test]
 fn verify_page_prints_the_hash_of_its_file_or_names_the_missing_module() {
     let folder = TempDir::new().unwrap();
-    let output = run(folder.path(), &["verify", "page", "--out", "verify.html"], &[]);
+    let output = run(folder.path(), &["proof", "save", "--page", "--out", "verify.html"], &[]);
     let written = std::fs::read_to_string(folder.path().join("verify.html")).ok();
     assert!(written.as_deref() == verify_page());
     assert_eq!(output.status.success(), written.is_some());

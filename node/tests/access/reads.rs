@@ -117,6 +117,10 @@ async fn hidden_item_answers_like_an_unknown_one_and_a_submitter_learns_only_the
         for (item, reply, json) in &everything {
             let found = grpc.item(with_receipt(item)).await.map(tonic::Response::into_inner);
             let found_json = member.client.get(&path(item)).await.json().await;
+            let id = item_request(item).id;
+            let by_prefix = pb::ItemRequest { id: id[..4].to_vec(), ..Default::default() };
+            let ids = if member.sees(item) { vec![id] } else { Vec::new() };
+            assert_eq!(find(&mut grpc, by_prefix).await, pb::ItemReply { ids, ..no_reply.clone() });
             if member.sees(item) {
                 assert!(found.unwrap() == *reply && found_json == *json, "{json} {:?}", member.grants);
             } else if member.may_submit(item) {

@@ -279,7 +279,7 @@ async fn stream_reports_new_periods_silence_and_a_fresh_proof_without_a_change()
 /// Serves a node, and returns its client `local` with its metrics.
 async fn serve_metered(node: &Node) -> (Client, Registry) {
     let (shared, registry) = (Shared::new(settings(), Recorder::default()).unwrap(), Registry::new());
-    shared.register(&registry).unwrap();
+    let shared = shared.with_metrics(&registry);
     (serve_with(node.engine.clone(), &shared, None).await, registry)
 }
 

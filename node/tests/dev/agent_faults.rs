@@ -75,7 +75,7 @@ impl Site {
 
     fn until_covered(&self, address: &str, state: &str) {
         let has_state = |covered: &Value| covered["agents"][0]["coverage"]["state"] == state;
-        self.dev.until_line(&format!("rule coverage {address} --scope acme/fra-7"), has_state);
+        self.dev.until_line(&format!("rule explain --coverage {address} --scope acme/fra-7"), has_state);
     }
 }
 
@@ -177,8 +177,8 @@ fn broken_output_is_logged_and_fails_the_status(site: &Site) {
 }
 
 fn agent_follows_an_epoch_change(site: &Site) {
-    site.dev.exits(0, "keys create node-5.key --role validator --open-keys");
-    site.dev.govern(&["gov", "propose", "change-validators", "--add", "node-5=node-5.key.pub"]);
+    site.dev.exits(0, "key create node-5.key --role validator --open-keys");
+    site.dev.govern(&["gov", "validators", "--add", "node-5=node-5.key.pub"]);
     site.until_logged(0, &["agent_epoch"]);
     site.deny("198.51.100.4");
     site.until_covered("198.51.100.4", "enforcing");

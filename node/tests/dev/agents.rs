@@ -79,7 +79,7 @@ fn administrators_enrol_watch_and_remove_a_fleet() {
 
 fn ticket_waits_for_its_quorum(dev: &Dev) {
     let issue =
-        "agent ticket --scope acme/edge --count 2 --ttl 1h --peers --out edge.ticket --proposal edge.gov";
+        "agent ticket --scope acme/edge --count 2 --ttl 1h --peers --out edge.ticket --motion edge.gov";
     let proposed = dev.expect(&format!("{issue} {ONE_KEY} --node node-2"), "result", "not in force yet");
     assert_eq!(column(&proposed, "nodes", "node"), ["node-1", "node-2", "node-3", "node-4"]);
     for file in ["edge.ticket", "agent.ticket"] {
@@ -87,10 +87,9 @@ fn ticket_waits_for_its_quorum(dev: &Dev) {
     }
     let shown = dev.expect("gov show edge.gov", "result", "issue a ticket for 2 agents below acme/edge");
     assert_eq!((&shown["peers"], &shown["ticket_id"]), (&json!(true), &proposed["ticket_id"]));
-    dev.expect("agent tickets --scope acme/edge", "result", "0 tickets");
+    dev.expect("agent list --tickets --scope acme/edge", "result", "0 tickets");
     dev.exits(0, "gov sign edge.gov --key administrators/admin-2.key");
-    dev.exits(0, "gov submit edge.gov");
-    let list = dev.until_line("agent tickets --scope acme/edge", |list| list["result"] == "1 ticket");
+    let list = dev.until_line("agent list --tickets --scope acme/edge", |list| list["result"] == "1 ticket");
     assert_eq!(
         (&list["tickets"][0]["id"], &list["tickets"][0]["state"]),
         (&shown["ticket_id"], &json!("open"))
@@ -115,8 +114,11 @@ fn rule_of_a_path_binds_only_its_agents(dev: &Dev) {
     let created =
         dev.expect("rule deny 198.51.100.7 --scope acme/edge --reason test", "result", "for scope acme/edge");
     assert!(created["warning"].is_null(), "{created}");
-    let covered = dev.exits(0, "rule coverage 198.51.100.7 --scope acme/edge --wait 120s");
-    assert_eq!(column(&dev.read("rule coverage 198.51.100.7"), "rows", "agent"), ["acme/edge/fra-7"]);
+    let covered = dev.exits(0, "rule explain --coverage 198.51.100.7 --scope acme/edge --wait 120s");
+    assert_eq!(
+        column(&dev.read("rule explain --coverage 198.51.100.7"), "rows", "agent"),
+        ["acme/edge/fra-7"]
+    );
     assert!(
         covered["agents"][0]["coverage"]["state"] == "enforcing"
             && covered["as_of"]["height"].as_u64() > created["height"].as_u64(),
@@ -125,18 +127,18 @@ fn rule_of_a_path_binds_only_its_agents(dev: &Dev) {
     dev.until_listed("fra", "198.51.100.7", true);
 
     let id = covered["agents"][0]["last"]["id"].as_str().unwrap();
-    assert_eq!(dev.exits(0, &format!("receipt save {id} --out ack.cmr"))["outcome"], "agent.applied");
-    assert_eq!(dev.exits(0, "verify receipt ack.cmr")["outcome"], "agent.applied");
-    let signed = dev.exits(0, &format!("event why {id}"));
+    assert_eq!(dev.exits(0, &format!("proof save {id} --out ack.cmr"))["outcome"], "agent.applied");
+    assert_eq!(dev.exits(0, "proof verify ack.cmr")["outcome"], "agent.applied");
+    let signed = dev.exits(0, &format!("event show {id}"));
     assert!(
         signed["details"]["acknowledgement"]["height"].as_u64() >= created["height"].as_u64(),
         "{signed}"
     );
-    let shown = dev.exits(0, "agent show acme/edge/fra-7");
+    let shown = dev.exits(0, "agent list acme/edge/fra-7");
     assert_eq!(shown["attributes"], json!({"mesh_ip": "10.1.0.7"}));
 
     dev.expect("rule deny 198.51.100.8 --scope acme/edge-2 --reason typo", "warning", "binds no agent");
-    dev.exits(3, "rule coverage 198.51.100.8 --wait 1s");
+    dev.exits(3, "rule explain --coverage 198.51.100.8 --wait 1s");
     let both = ["acme/edge", "acme/edge-2"];
     for (scope, expected) in
         [("acme", &both[..]), ("acme/edge/fra-7", &both[..1]), ("acme/dev", &[]), ("*", &[])]
@@ -158,14 +160,14 @@ fn rule_of_a_path_binds_only_its_agents(dev: &Dev) {
 fn kill_switch_suspends_automatic_rules_of_its_scope(dev: &Dev) {
     dev.report("edge-1", "acme");
     dev.report("edge-2", "acme");
-    dev.says("rule coverage 203.0.113.7 --wait 120s", "result", "by 2 of 2");
+    dev.says("rule explain --coverage 203.0.113.7 --wait 120s", "result", "by 2 of 2");
     dev.exits(0, "rule suspend --scope acme/edge --ttl 1h");
     dev.until_listed("fra", "203.0.113.7", false);
     dev.until_line("agent status --home fra", |status| {
         status["kill_switch"].to_string().contains("acme/edge")
     });
     dev.until_listed("fra", "198.51.100.7", true);
-    let covered = dev.says("rule coverage 203.0.113.7 --wait 120s", "result", "by 1 of 1");
+    let covered = dev.says("rule explain --coverage 203.0.113.7 --wait 120s", "result", "by 1 of 1");
     assert_eq!(column(&covered, "rows", "state"), ["enforcing", "suspended"]);
     dev.says("rule explain 203.0.113.7 --scope acme/edge", "because", "a kill switch suspends");
     assert_eq!(
@@ -193,18 +195,18 @@ fn kill_switch_suspends_automatic_rules_of_its_scope(dev: &Dev) {
 
 fn pause_shows_in_coverage(dev: &Dev) {
     dev.exits(0, "agent pause --ttl 15m --home fra");
-    dev.until_line("rule coverage 198.51.100.7 --scope acme/edge", |covered| {
+    dev.until_line("rule explain --coverage 198.51.100.7 --scope acme/edge", |covered| {
         covered["agents"][0]["coverage"]["state"] == "paused"
     });
     dev.exits(0, "agent resume --home fra");
-    dev.exits(0, "rule coverage 198.51.100.7 --scope acme/edge --wait 120s");
+    dev.exits(0, "rule explain --coverage 198.51.100.7 --scope acme/edge --wait 120s");
 }
 
 fn stopped_agent_falls_silent(dev: &Dev) {
-    dev.until_line("rule coverage 198.51.100.7 --scope acme/edge", |covered| {
+    dev.until_line("rule explain --coverage 198.51.100.7 --scope acme/edge", |covered| {
         covered["agents"][0]["coverage"]["state"] == "silent"
     });
-    dev.exits(3, "rule coverage 198.51.100.7 --scope acme/edge --wait 1s");
+    dev.exits(3, "rule explain --coverage 198.51.100.7 --scope acme/edge --wait 1s");
     let audit = dev.line("audit list --limit 100000");
     let lines = audit["lines"].as_array().unwrap().iter();
     let lines: Vec<_> =
@@ -229,12 +231,13 @@ fn one_administrator_removes_agents_and_tickets(dev: &Dev) {
         "applied: remove the agent acme/dev",
     );
     assert!(removed["warning"].to_string().contains("agent pause"), "{removed}");
-    dev.exits(5, "agent show acme/dev");
-    assert!(dev.exits(0, &format!("agent withdraw agent.ticket {ONE_KEY}"))["warning"].is_null());
+    dev.exits(5, "agent list acme/dev");
+    assert!(dev.exits(0, &format!("agent remove --ticket agent.ticket {ONE_KEY}"))["warning"].is_null());
     assert_eq!(column(&dev.line("agent list"), "agents", "path"), ["acme/edge/fra-7"]);
-    let id = dev.line("agent tickets --scope acme/edge")["tickets"][0]["id"].as_str().unwrap().to_owned();
-    let withdrawn = dev.exits(0, &format!("agent withdraw {id} --with-agents {ONE_KEY}"));
+    let id =
+        dev.line("agent list --tickets --scope acme/edge")["tickets"][0]["id"].as_str().unwrap().to_owned();
+    let withdrawn = dev.exits(0, &format!("agent remove --ticket {id} --with-agents {ONE_KEY}"));
     assert!(withdrawn["warning"].to_string().contains("until they expire"), "{withdrawn}");
     dev.says("agent list", "result", "0 agents");
-    assert_eq!(column(&dev.line("agent tickets"), "tickets", "state"), ["withdrawn", "withdrawn"]);
+    assert_eq!(column(&dev.line("agent list --tickets"), "tickets", "state"), ["withdrawn", "withdrawn"]);
 }

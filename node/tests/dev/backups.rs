@@ -46,7 +46,7 @@ fn backups(dev: &Dev) -> BTreeMap<String, Vec<u8>> {
 #[test]
 fn script_rotates_only_after_success_and_its_backup_restores_the_same_state_root() {
     let dev = Dev::start();
-    dev.until(&["snapshot", "save", "first"], |answer| answer["state_root"].is_string());
+    dev.until(&["node", "backup", "first"], |answer| answer["state_root"].is_string());
     succeeds(&dev, "mkdir backups faulty; age-keygen -o private.key; age-keygen -y private.key >recipients");
     succeeds(&dev, &format!("cd backups; touch notes {}", OLD.join(" ")));
     failures_change_no_backup(&dev);
@@ -64,12 +64,12 @@ fn script_rotates_only_after_success_and_its_backup_restores_the_same_state_root
 
     succeeds(
         &dev,
-        "cybermesh init --join cluster/node-1/genesis.cbor --genesis $CYBERMESH_GENESIS --dir new --open-keys --peer node-1=127.0.0.1:7400",
+        "cybermesh cluster init --join cluster/node-1/genesis.cbor --genesis $CYBERMESH_GENESIS --dir new --open-keys --peer node-1=127.0.0.1:7400",
     );
     let load =
-        format!("age -d -i private.key backups/{new} | cybermesh --output json snapshot load - --home new");
+        format!("age -d -i private.key backups/{new} | cybermesh --output json node restore - --home new");
     let loaded: Value = serde_json::from_str(&succeeds(&dev, &load)).unwrap();
-    let block = dev.ask(&["block", "show", &loaded["height"].to_string()]);
+    let block = dev.ask(&["proof", "show", "block", &loaded["height"].to_string()]);
     let stores = Home::open(&dev.folder.path().join("new"), &[]).unwrap().stores().unwrap();
     assert_eq!(
         block["decision"]["state_root"],

@@ -109,7 +109,7 @@ fn lift_of_a_false_positive_refutes_and_allows(dev: &Dev, detector: &mut Produce
 fn tenth_refuted_rule_casts_doubt_on_the_key(dev: &Dev, detector: &mut Producer) {
     let addresses = Vec::from_iter((3..=10).map(|host| format!("198.51.100.{host}")));
     dev.accuse(detector, &addresses);
-    let conduct = format!("state show conduct {}", detector.keys.key_list().kid());
+    let conduct = format!("proof show conduct {}", detector.keys.key_list().kid());
     until_all(dev, &[("policy_doubted_keys", 0.0)], f64::eq);
 
     for (refuted, address) in (2..).zip(&addresses) {
@@ -123,7 +123,7 @@ fn tenth_refuted_rule_casts_doubt_on_the_key(dev: &Dev, detector: &mut Producer)
         }
     }
     until_all(dev, &[("policy_doubted_keys", 1.0)], f64::eq);
-    let producers = dev.read("producer list");
+    let producers = dev.read("gateway list");
     let listed = producers["rows"].as_array().unwrap().iter().find(|row| row["producer"] == "detector");
     assert_eq!([&listed.unwrap()["conduct"], &listed.unwrap()["state"]], ["0 %", "doubted"]);
 
@@ -153,17 +153,13 @@ fn stolen_key_loses_its_rule_and_its_entry(dev: &Dev) {
     assert_eq!(before["rule"]["cause"]["keys"], json!([kid]));
     assert_eq!(column(&before["scores"][0], "findings", "producer"), [&kid]);
 
-    dev.govern(&["gov", "propose", "revoke-key", &kid, "--stolen"]);
+    dev.govern(&["key", "revoke", &kid, "--stolen"]);
     let score = &dev.until_blocked("198.51.100.20", false)["scores"][0];
     assert_eq!((&score["findings"], &score["score_bp"]), (&json!([]), &json!(0)));
     dev.says("rule explain 198.51.100.20", "last_rule", "lifted by the administrators");
-    dev.expect(
-        "gov propose revoke-key probe --reason lost --until-height 9 --out x.gov",
-        "error",
-        "neither a key's id",
-    );
+    dev.expect("key revoke probe --reason lost", "error", "neither a key's id");
     dev.until_blocked("203.0.113.1", true);
-    let key = dev.says(&format!("state show key {kid}"), "stolen", "yes");
+    let key = dev.says(&format!("proof show key {kid}"), "stolen", "yes");
     assert_eq!(column(&key, "rows", "groups"), ["anomalies, sshd"]);
 }
 

@@ -129,8 +129,8 @@ fn redrives(answer: &Value, outcome: &str) -> u64 {
 #[test]
 fn dead_letters_are_migrated_retried_with_backoff_and_read_from_the_gateway() {
     let dev = Dev::start();
-    dev.line("keys create ops.key --role service --open-keys");
-    dev.govern(&["gov", "propose", "register-key", "ops.key.pub", "--tenant", "acme", "--owner", "ops"]);
+    dev.line("key create ops.key --role service --open-keys");
+    dev.govern(&["key", "register", "ops.key.pub", "--tenant", "acme", "--owner", "ops"]);
     std::fs::write(dev.path("versions.yaml"), POLICY).unwrap();
     std::fs::write(dev.path("gateway.toml"), GATEWAY).unwrap();
     let add = "policy add versions.yaml --key administrators/admin-1.key --key administrators/admin-2.key";
@@ -185,9 +185,9 @@ fn every_view_of_a_migrated_event_names_the_operator(dev: &Dev, event: &str) {
     let keys = open_keys(&dev.path("ops.key"), || panic!("the key is open")).unwrap();
     let operator = keys.key_list().kid().to_string();
     let expected = (json!({ "operator": operator, "from_version": 1 }), json!({ "door": "vault-1" }));
-    dev.line(&format!("receipt save {event} --out migrated.cmr"));
+    dev.line(&format!("proof save {event} --out migrated.cmr"));
     let page = dev.get(&format!("/v1/events/{event}?records=true&proof=true"));
-    let (why, verified) = (dev.line(&format!("event why {event}")), dev.line("verify receipt migrated.cmr"));
+    let (why, verified) = (dev.line(&format!("event show {event}")), dev.line("proof verify migrated.cmr"));
     for view in [&why["event"], &verified, &page["event"]] {
         assert_eq!((view["migration"].clone(), view["labels"].clone()), expected, "{view}");
     }
@@ -212,7 +212,7 @@ fn forged_seq_used_does_not_displace_a_refused_record(scene: &mut Scene) {
     }
     let answer = scene.dev.line(&format!("dlq retry --all --topic {TOPIC}"));
     assert_eq!(answer["result"], "records written again: 1", "{answer}");
-    scene.dev.until(&["event", "why", &id(&event)], |why| why["outcome"]["code"] == "event.applied");
+    scene.dev.until(&["event", "show", &id(&event)], |why| why["outcome"]["code"] == "event.applied");
 }
 
 /// Some forgeries claim another code, and the others would spend all attempts on invalid signatures.
@@ -239,9 +239,9 @@ fn forged_dead_letters_do_not_hinder_the_redrive_of_a_rejected_event(scene: &mut
     let answer = scene.dev.line(&format!("{retry} --code event.seq_used --code event.dated_ahead"));
     assert_eq!(redrives(&answer, "not redriven"), 2, "{answer}");
     assert!(answer["redrives"][0]["because"].to_string().contains("with policy.denied, not"), "{answer}");
-    scene.dev.says(&format!("event why {}", id(&event)), "outcome", "policy.denied");
+    scene.dev.says(&format!("event show {}", id(&event)), "outcome", "policy.denied");
     assert_eq!(redrives(&scene.dev.line(&format!("{retry} --topic control.dlq.v1")), "redrive.applied"), 6);
-    scene.dev.says(&format!("event why {}", id(&event)), "outcome", "redrive.applied");
+    scene.dev.says(&format!("event show {}", id(&event)), "outcome", "redrive.applied");
 }
 
 fn forged_count_of_attempts_does_not_end_the_retries_unseen(scene: &mut Scene) {
@@ -270,7 +270,7 @@ fn refused_bundle_is_retried_whole_and_its_denied_event_alone(scene: &mut Scene)
 
     scene.dev.expect("dlq retry --all --code authz.deny.type", "result", "records written again: 1");
     for (id, outcome) in ids.iter().zip(["event.applied", "policy.denied", "event.applied"]) {
-        scene.dev.until(&["event", "why", id], |why| why["outcome"]["code"] == outcome);
+        scene.dev.until(&["event", "show", id], |why| why["outcome"]["code"] == outcome);
     }
     let denied = scene.dev.until(&["dlq", "list", "--code", "policy.denied"], |list| {
         list["dead_letters"][0]["event"] == ids[1]
@@ -301,7 +301,7 @@ fn event_over_its_quota_is_watched_for_a_bounded_time(scene: &mut Scene) {
     let first = scene.sign("Door.Knock.v1", "203.0.113.203", &json!({}));
     scene.refuse(TOPIC, &first, Code::QuotaExceeded);
     assert_eq!(scene.dev.line(&format!("{retry} 100")).get("still_open"), None);
-    scene.dev.says(&format!("event why {}", id(&first)), "outcome", "event.applied");
+    scene.dev.says(&format!("event show {}", id(&first)), "outcome", "event.applied");
 
     let second = scene.sign("Door.Knock.v1", "203.0.113.204", &json!({}));
     scene.refuse(TOPIC, &second, Code::QuotaExceeded);

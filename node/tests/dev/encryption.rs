@@ -67,7 +67,7 @@ fn redriven_event_decrypts(dev: &Dev, sign: &str) {
     ));
     dev.until(&["dlq", "retry", "--all"], |answer| answer["redrives"][0]["outcome"] == "redrive.applied");
     let answer = dev
-        .until(&["event", "why", "4.bin", "--reader-key", "soc.key"], |answer| answer["kind"] == "redrive");
+        .until(&["event", "show", "4.bin", "--reader-key", "soc.key"], |answer| answer["kind"] == "redrive");
     assert_eq!(answer["payload"], "again");
 }
 
@@ -80,14 +80,16 @@ fn payloads_decrypt_across_periods_until_their_keys_are_destroyed() {
     assert!(!dev.path("1.bin").exists());
 
     // The first period ended an hour ago.
-    dev.succeeds("keys create soc.key --role reader --periods 2 --days 1 --from 25h --open-keys");
-    dev.succeeds(&format!("reader set soc soc.key.pub {ADMINISTRATORS}"));
+    dev.succeeds("key create soc.key --role reader --periods 2 --days 1 --from 25h --open-keys");
+    dev.succeeds(&format!("key register --reader soc soc.key.pub {ADMINISTRATORS}"));
     let left = |count: &str| {
-        dev.until(&["reader", "list", "--tenant", "acme"], |list| list["readers"][0]["periods_left"] == count)
+        dev.until(&["key", "list", "--readers", "--tenant", "acme"], |list| {
+            list["readers"][0]["periods_left"] == count
+        })
     };
     left("1");
     let misspelt = encrypt(1, 0, ("payload_text", &text)).replace("for soc", "for sco");
-    for line in [misspelt, format!("reader remove sco {ADMINISTRATORS}")] {
+    for line in [misspelt, format!("key revoke --reader sco {ADMINISTRATORS}")] {
         let (_, answer) = dev.attempt(&line);
         assert!(answer.to_string().contains("the tenant's readers are soc"), "{line}: {answer}");
     }
@@ -97,17 +99,17 @@ fn payloads_decrypt_across_periods_until_their_keys_are_destroyed() {
         dev.succeeds(&encrypt(seq, age_ms, payload));
         dev.succeeds(&format!("event send {seq}.bin"));
     }
-    assert_eq!(dev.succeeds("event why 1.bin --reader-key soc.key")["payload"], text);
-    assert_eq!(dev.succeeds("event why 2.bin --reader-key soc.key")["payload_hex"], "ff00");
-    let printed = run(&dev.path(""), &["event", "why", "1.bin", "--reader-key", "soc.key"], &[]).stdout;
+    assert_eq!(dev.succeeds("event show 1.bin --reader-key soc.key")["payload"], text);
+    assert_eq!(dev.succeeds("event show 2.bin --reader-key soc.key")["payload_hex"], "ff00");
+    let printed = run(&dev.path(""), &["event", "show", "1.bin", "--reader-key", "soc.key"], &[]).stdout;
     assert!(String::from_utf8(printed).unwrap().contains(&format!("{MARKER}\u{fffd}[2J\u{fffd}  outcome")));
-    let without_key = dev.succeeds("event why 1.bin");
+    let without_key = dev.succeeds("event show 1.bin");
     assert_eq!(
         (&without_key["event"]["encryption"]["reader"], &without_key["payload"]),
         (&json!("soc"), &Value::Null)
     );
-    dev.succeeds("keys create other.key --role reader --open-keys");
-    dev.refuses("event why 1.bin --reader-key other.key", 6, "payload.unreadable");
+    dev.succeeds("key create other.key --role reader --open-keys");
+    dev.refuses("event show 1.bin --reader-key other.key", 6, "payload.unreadable");
 
     // The search finds a payload that was sent in clear, so it would find the other too.
     dev.succeeds(&dev.draft(3, 0, ("payload_text", "clear-5b1e0d")));
@@ -119,21 +121,21 @@ fn payloads_decrypt_across_periods_until_their_keys_are_destroyed() {
 
     redriven_event_decrypts(&dev, &encrypt(4, 0, ("payload_text", "again")));
 
-    dev.succeeds("reader extend soc.key --periods 3");
-    dev.succeeds(&format!("reader set soc soc.key.pub {ADMINISTRATORS}"));
+    dev.succeeds("key extend soc.key --periods 3");
+    dev.succeeds(&format!("key register --reader soc soc.key.pub {ADMINISTRATORS}"));
     left("4");
     std::fs::copy(dev.path("soc.key"), dev.path("backup.key")).unwrap();
     let old_version = std::fs::File::open(dev.path("soc.key")).unwrap();
-    dev.refuses("reader destroy soc.key --before 2999-01-01T00:00:00Z", 2, "");
-    let destroyed = dev.succeeds("reader destroy soc.key --before 1s");
+    dev.refuses("key destroy soc.key --before 2999-01-01T00:00:00Z", 2, "");
+    let destroyed = dev.succeeds("key destroy soc.key --before 1s");
     assert!(destroyed["result"] == "destroyed 1 key" && destroyed["warning"].is_string(), "{destroyed}");
     assert!(std::io::read_to_string(old_version).unwrap().bytes().all(|byte| byte == 0));
-    dev.refuses("event why 1.bin --reader-key soc.key", 6, "payload.unreadable");
-    dev.succeeds("event why 2.bin --reader-key soc.key");
-    assert_eq!(dev.succeeds("event why 1.bin --reader-key backup.key")["payload"], text);
+    dev.refuses("event show 1.bin --reader-key soc.key", 6, "payload.unreadable");
+    dev.succeeds("event show 2.bin --reader-key soc.key");
+    assert_eq!(dev.succeeds("event show 1.bin --reader-key backup.key")["payload"], text);
 
-    dev.succeeds(&format!("reader remove soc {ADMINISTRATORS}"));
-    dev.until(&["reader", "list", "--tenant", "acme"], |list| list["readers"] == json!([]));
+    dev.succeeds(&format!("key revoke --reader soc {ADMINISTRATORS}"));
+    dev.until(&["key", "list", "--readers", "--tenant", "acme"], |list| list["readers"] == json!([]));
     dev.refuses(&encrypt(5, 0, ("payload_text", &text)), 5, "reader.no_key");
 }
 
@@ -146,11 +148,11 @@ fn changed_key_file_keeps_its_passphrase_and_is_never_overwritten() {
         let arguments = Vec::from_iter(line.split(' ').chain(["--passphrase-file", passphrase]));
         run(folder.path(), &arguments, &[]).status.success()
     };
-    assert!(succeeds("keys create soc.key --role reader", "right"));
-    assert!(succeeds("reader extend soc.key", "right"));
-    assert!(!succeeds("keys create soc.key --role reader --open-keys", "right"));
-    assert!(!succeeds("keys show soc.key", "wrong"));
-    assert!(succeeds("keys show soc.key", "right"));
+    assert!(succeeds("key create soc.key --role reader", "right"));
+    assert!(succeeds("key extend soc.key", "right"));
+    assert!(!succeeds("key create soc.key --role reader --open-keys", "right"));
+    assert!(!succeeds("key show soc.key", "wrong"));
+    assert!(succeeds("key show soc.key", "right"));
     assert_eq!(cybermesh_keys::read_reader_periods(&folder.path().join("soc.key.pub")).unwrap().len(), 24);
 }
 
@@ -160,15 +162,15 @@ fn key_file_of_the_wrong_kind_is_named_before_any_passphrase() {
     let said = |line: &str| {
         String::from_utf8(run(folder.path(), &Vec::from_iter(line.split(' ')), &[]).stderr).unwrap()
     };
-    said("keys create soc.key --role reader --open-keys --periods 1");
-    said("keys create edge.key --open-keys");
+    said("key create soc.key --role reader --open-keys --periods 1");
+    said("key create edge.key --open-keys");
     std::fs::write(
         folder.path().join("event.json"),
         r#"{"type": "A.B.v1", "network": "n", "tenant": "t", "seq": 1,
         "entity_kind": "ip", "entity_value": "203.0.113.7"}"#,
     )
     .unwrap();
-    std::fs::copy(folder.path().join("soc.key.pub"), folder.path().join("any.bin")).unwrap();
+    said("event sign event.json --out any.bin --key edge.key");
     for (line, words) in [
         (
             "event sign event.json --out 1.bin --key soc.key",
@@ -178,10 +180,10 @@ fn key_file_of_the_wrong_kind_is_named_before_any_passphrase() {
             "event sign event.json --out 1.bin --key edge.key.pub",
             "has the public keys (.pub) of a signer, but",
         ),
-        ("event verify any.bin --key soc.key.pub", "has the public keys (.pub) of a reader, but"),
-        ("reader extend edge.key", "has private keys that sign, but the private keys of a reader"),
+        ("event show --offline any.bin --key soc.key.pub", "has the public keys (.pub) of a reader, but"),
+        ("key extend edge.key", "has private keys that sign, but the private keys of a reader"),
         (
-            "reader set soc soc.key --tenant acme --key edge.key",
+            "key register --reader soc soc.key --tenant acme --key edge.key",
             "but the public keys (.pub) of a reader are needed",
         ),
     ] {

@@ -120,7 +120,7 @@ fn gateway_refuses_a_link_as_its_lock(dev: &Dev) {
 /// Only root can give a file to another user.
 fn root_trusts_only_the_caller_of_sudo(dev: &Dev) {
     chown(dev.path("node-4/data"), Some(CALLER), None).unwrap();
-    dev.expect("rollback --home node-4", "error", "belongs to another user");
+    dev.expect("node rollback --home node-4", "error", "belongs to another user");
 
     let sudo = |user: u32, line: &str, folder: &std::path::Path| {
         printed(command(dev, line).env("SUDO_UID", user.to_string()).current_dir(folder))

@@ -188,7 +188,7 @@ fn bad_records_leave_the_rest_of_a_batch_alone(dev: &Dev, gateway: &Gateway) {
     let counts = ["filtered", "refused", "pending", "outcomes"].map(|name| report[name].clone());
     assert_eq!((status, json!(counts)), (200, json!([1, 1, 0, { "event.applied": 2 }])), "{report}");
     assert_eq!((&report["refusals"][0]["record"], &report["events"][1]["record"]), (&json!(1), &json!(3)));
-    dev.line(&format!("receipt save {} --out bundled.cmr", report["events"][1]["id"].as_str().unwrap()));
+    dev.line(&format!("proof save {} --out bundled.cmr", report["events"][1]["id"].as_str().unwrap()));
     let receipt: Receipt = decode_canonical(&fs::read(dev.path("bundled.cmr")).unwrap()).unwrap();
     assert!(receipt.leaf.item.event().unwrap().seal().count() >= 2, "the events of a request share a bundle");
     assert_eq!(gateway.request("/alerts", JSON, "{}").0, 200, "a filtered record is a success");

@@ -138,7 +138,7 @@ fn sources_obey_a_new_denying_clause_and_two_keys_count_as_two_producers() {
             json!({ "event": "gateway_counts", "source": source, "events": 2, "filtered": 1, "refused": 1 }),
         );
     }
-    dev.until(&["producer", "list"], |list| {
+    dev.until(&["gateway", "list"], |list| {
         (0..3).all(|number| list.to_string().contains(&format!("/source-{number}")))
     });
     let dead_letter = gateway.logged(json!({ "event": "gateway_dead_letters", "source": "alerts" }));

@@ -82,7 +82,7 @@ fn event_of(dev: &Dev, address: &str) -> String {
 }
 
 fn decrypt(dev: &Dev, event: &str) -> Value {
-    dev.line(&format!("event why {event} --reader-key soc.key --persons producers/persons"))
+    dev.line(&format!("event show {event} --reader-key soc.key --persons producers/persons"))
 }
 
 /// Returns the files below a folder that contain half of a text. A header in RocksDB's log can cut the text in two.
@@ -123,7 +123,7 @@ fn no_file_has_a_record_and_an_erased_person_cannot_be_restored() {
     let mut logs = all_sources_wait_for_the_reader_and_then_encrypt(&dev);
     logs.extend(person_survives_a_crash_and_is_erased(&dev));
     fs::write(dev.path("gateways.log"), json!(logs).to_string()).unwrap();
-    assert_eq!(dev.ask_with_exit(&["snapshot", "save", "state.snapshot"]).0, Some(0));
+    assert_eq!(dev.ask_with_exit(&["node", "backup", "state.snapshot"]).0, Some(0));
     // A snapshot has subjects but no events, so the search below could find only a name in it.
     assert!(fs::read(dev.path("state.snapshot")).unwrap().windows(11).any(|text| text == b"203.0.113.5"));
 
@@ -216,8 +216,12 @@ fn all_sources_wait_for_the_reader_and_then_encrypt(dev: &Dev) -> Vec<Value> {
     dev.until(&["status"], |_| waiting() == 4);
     dev.says("event list", "result", "0 events");
 
-    dev.line("keys create soc.key --role reader --open-keys --periods 4 --days 5 --from 12d");
-    dev.expect(&format!("reader set soc soc.key.pub --tenant acme {KEYS}"), "outcome", "governance.applied");
+    dev.line("key create soc.key --role reader --open-keys --periods 4 --days 5 --from 12d");
+    dev.expect(
+        &format!("key register --reader soc soc.key.pub --tenant acme {KEYS}"),
+        "outcome",
+        "governance.applied",
+    );
     gateway.logged(json!({ "event": "gateway_ready", "source": "/alerts" }));
     gateway.logged(json!({ "event": "gateway_ready", "source": "alerts" }));
     let posted = accepted(|| post(&record(3)));
@@ -227,7 +231,7 @@ fn all_sources_wait_for_the_reader_and_then_encrypt(dev: &Dev) -> Vec<Value> {
     fs::write(dev.path("signed.bin"), &signed[body..]).unwrap();
     dev.expect("event send signed.bin", "outcome", "event.applied");
     // The socket's client has dated its event into the first period, whose key is now destroyed.
-    dev.expect("reader destroy soc.key --before 1d", "result", "destroyed 2 keys");
+    dev.expect("key destroy soc.key --before 1d", "result", "destroyed 2 keys");
     for (host, payload) in (1..).zip([record(1), record(2), record(3), MARKER.to_owned()]) {
         assert_eq!(decrypt(dev, &event_of(dev, &format!("203.0.113.{host}")))["payload"], payload);
     }
@@ -269,23 +273,28 @@ fn person_survives_a_crash_and_is_erased(dev: &Dev) -> Vec<Value> {
     let [event, other] = ["203.0.113.5", "203.0.113.6"].map(|address| event_of(dev, address));
     let opened = decrypt(dev, &event);
     assert_eq!((&opened["person"], &opened["payload"]), (&json!(NAME), &json!(erased)), "{opened}");
-    let without_store = dev.line(&format!("event why {event} --reader-key soc.key"));
+    let without_store = dev.line(&format!("event show {event} --reader-key soc.key"));
     assert!(without_store["do"].as_str().unwrap().contains("--persons"), "{without_store}");
     // These questions lack `person:`, and the search of all files covers the nodes' audit logs.
-    for question in ["event list --label user=", "event list --subject ", "rule explain ", "rule history "] {
-        dev.line(&format!("{question}{NAME} --tenant acme"));
+    for question in [
+        "event list --tenant acme --label user=",
+        "event list --tenant acme --subject ",
+        "rule explain --scope acme ",
+        "rule history --tenant acme ",
+    ] {
+        dev.line(&format!("{question}{NAME}"));
     }
     assert_eq!(files_with(&dev.path("producers/persons"), NAME), secret, "the restart keeps the secret");
-    dev.line(&format!("receipt save {event} --out before.cmr"));
+    dev.line(&format!("proof save {event} --out before.cmr"));
 
-    let answer = dev.ask_with_exit(&["person", "erase", NAME, "--persons", "producers/persons"]);
+    let answer = dev.ask_with_exit(&["gateway", "erase", NAME, "--persons", "producers/persons"]);
     assert_eq!(answer.0, Some(0), "{}", answer.1);
     assert_eq!(decrypt(dev, &event)["code"], "payload.erased");
     assert!(!dev.line("event list --persons producers/persons").to_string().contains(NAME));
     assert_eq!(decrypt(dev, &other)["payload"], kept);
-    dev.line(&format!("receipt save {event} --out after.cmr"));
+    dev.line(&format!("proof save {event} --out after.cmr"));
     for receipt in ["before.cmr", "after.cmr"] {
-        dev.expect(&format!("verify receipt {receipt}"), "result", "verified");
+        dev.expect(&format!("proof verify {receipt}"), "result", "verified");
     }
     log.extend(gateway.kill());
     log

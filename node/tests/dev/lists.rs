@@ -23,8 +23,8 @@ impl Dev {
     }
 
     fn set_parameter(&self, name: &str, value: u64) {
-        self.govern(&["gov", "propose", "change-parameters", &format!("{name}={value}")]);
-        self.until_line("state show parameters", |shown| shown["numbers"][name] == value);
+        self.govern(&["gov", "set", &format!("{name}={value}")]);
+        self.until_line("proof show parameters", |shown| shown["numbers"][name] == value);
     }
 }
 
@@ -180,7 +180,7 @@ fn operator_learns_what_a_deny_reaches_and_can_take_it_back() {
 
 fn spared_or_wide_subject_needs_yes(dev: &Dev) {
     dev.expect("rule deny 10.0.0.5 --reason test", "error", "never_block");
-    dev.expect("rule quarantine 198.18.0.0/15 --reason test", "error", "wider than /16");
+    dev.expect("rule deny --quarantine 198.18.0.0/15 --reason test", "error", "wider than /16");
     dev.act("rule deny 10.0.0.0/8 --reason test --yes", "rule created");
     dev.act("rule allow 10.0.0.0/8 --reason test", "rule created");
     dev.act("rule deny *.bad.example --reason test", "deny host *.bad.example");

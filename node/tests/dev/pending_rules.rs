@@ -74,8 +74,8 @@ impl Dev {
     }
 
     pub(super) fn register(&self, name: &str, role: &str, terms: &str) {
-        self.line(&format!("keys create {name}.key --role {role} --open-keys"));
-        let line = format!("gov propose register-key {name}.key.pub --tenant acme {terms}");
+        self.line(&format!("key create {name}.key --role {role} --open-keys"));
+        let line = format!("key register {name}.key.pub --tenant acme {terms}");
         self.govern(&Vec::from_iter(line.split_whitespace()));
     }
 }
@@ -88,7 +88,7 @@ fn policies_propose_and_deny_and_two_operators_approve() {
     dev.register("bob", "producer", "--owner bob --type Rule.* --all-tenants");
     dev.register("spare", "producer", "--owner operator --type Rule.* --all-tenants");
     dev.register("ops", "service", "--owner ops");
-    dev.administer("policy remove */ssh");
+    dev.administer("policy remove */sshd");
     dev.administer("policy add ssh.yaml");
     dev.administer("policy add trial.yaml --shadow");
     dev.administer("auth register globex --role viewer --tenant globex");
@@ -97,8 +97,8 @@ fn policies_propose_and_deny_and_two_operators_approve() {
     rule_of_a_policy_names_its_cause_and_can_be_lifted(&dev);
     limits_only_propose_and_one_operator_approves(&dev);
     absent_rule_is_explained_by_the_policies(&dev);
-    dev.govern(&["gov", "propose", "change-parameters", "approvals=2"]);
-    dev.until(&["state", "show", "parameters"], |shown| shown["numbers"]["approvals"] == 2);
+    dev.govern(&["gov", "set", "approvals=2"]);
+    dev.until(&["proof", "show", "parameters"], |shown| shown["numbers"]["approvals"] == 2);
     rule_for_all_needs_the_key_of_another_owner(&dev);
     lift_of_a_wide_allow_needs_a_second_operator(&dev);
     wide_automatic_rule_needs_two_operators(&dev);
@@ -113,7 +113,8 @@ fn rule_of_a_policy_names_its_cause_and_can_be_lifted(dev: &Dev) {
     let rule = dev.says("rule explain 203.0.113.7", "made_by", "policy acme/ssh");
     let reason = rule["reason"].as_str().unwrap();
     assert!(reason.starts_with("policy acme/ssh revision 1, clause guessing: 2 events in "), "{rule}");
-    assert!(reason.ends_with("offence 1") && rule["rows"][0]["event"] == second["event_id"], "{rule}");
+    let short_id = &second["event_id"].as_str().unwrap()[..16];
+    assert!(reason.ends_with("offence 1") && rule["rows"][0]["event"] == short_id, "{rule}");
     assert_eq!(dev.line("rule list")["rules"][0]["reason"], reason);
     let listed = &dev.get("/v1/rules")["rules"][0];
     let kid = dev.producer("producers/edge-1.key").keys.key_list().kid().to_string();
@@ -200,7 +201,7 @@ fn rule_for_all_needs_the_key_of_another_owner(dev: &Dev) {
     assert_eq!(until - since, 2 * 86_400_000);
     dev.act("rule lift 198.51.100.7 --scope * --reason over", "rule lifted");
 
-    dev.act("rule quarantine eve --kind user --scope * --reason typo", "pending, not in force");
+    dev.act("rule deny --quarantine eve --kind user --scope * --reason typo", "pending, not in force");
     dev.act("rule lift eve --kind user --scope * --reason typo", "lifted: quarantine");
     assert_eq!(dev.proposed("eve", "id"), [""; 0]);
 }
@@ -248,7 +249,7 @@ fn denied_event_shows_its_message_and_is_retried_after_the_policy_ends(dev: &Dev
     assert_eq!(listed["dead_letters"][0]["message"], MESSAGE);
     let name = listed["dead_letters"][0]["name"].as_str().unwrap();
     dev.expect(&format!("dlq show {name}"), "because", MESSAGE);
-    dev.says("event why 7.bin", "because", MESSAGE);
+    dev.says("event show 7.bin", "because", MESSAGE);
     let page = dev.get(&format!("/v1/events/{}?records=true", denied["event_id"].as_str().unwrap()));
     let mut topics: Vec<_> =
         page["records"].as_array().unwrap().iter().map(|record| record["topic"].to_string()).collect();

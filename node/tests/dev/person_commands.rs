@@ -1,4 +1,4 @@
-//! Commands translate the names of persons, and `person erase` ends that.
+//! Commands translate the names of persons, and `gateway erase` ends that.
 
 use std::fs;
 
@@ -47,7 +47,7 @@ fn names_reach_the_chain_only_as_pseudonyms_until_their_erasure() {
     // Three processes meet a new name at once.
     let answers = std::thread::scope(|scope| {
         let dev = &dev;
-        ["deny person:Alice", "quarantine person:alice", "allow person:ALICE --priority 1"]
+        ["deny person:Alice", "deny --quarantine person:alice", "allow person:ALICE --priority 1"]
             .map(|rule| {
                 scope.spawn(move || dev.line(&format!("rule {rule} --reason test --persons persons")))
             })
@@ -62,7 +62,7 @@ fn names_reach_the_chain_only_as_pseudonyms_until_their_erasure() {
         "result",
         "rule lifted",
     );
-    dev.says("rule explain person:alice --tenant acme --persons persons", "result", "is blocked");
+    dev.says("rule explain person:alice --scope acme --persons persons", "result", "is blocked");
     assert_eq!(exit(&dev, "rule explain person:alice --persons persons"), Some(2));
     assert_eq!(exit(&dev, "rule history person:bob --tenant acme --persons persons"), Some(5));
     assert_eq!(events(&dev, "--subject person:alice --persons persons")[0]["event"]["entity_value"], "alice");
@@ -86,14 +86,14 @@ fn names_reach_the_chain_only_as_pseudonyms_until_their_erasure() {
     );
     assert!(!events(&dev, "").to_string().to_lowercase().contains("alice"));
 
-    let failed = "person erase alice --tenant acme --persons persons --key absent.key";
+    let failed = "gateway erase alice --tenant acme --persons persons --key absent.key";
     dev.expect(failed, "error", "1 erasure still to be recorded");
     assert!(store.by_name("acme", "alice").unwrap().is_none());
-    let erased = dev.expect("person erase --persons persons", "result", "1 person erased");
+    let erased = dev.expect("gateway erase --persons persons", "result", "1 person erased");
     assert_eq!(
         (&erased["erasures"][0]["pseudonym"], erased["rules"].as_array().unwrap().len()),
         (&json!(alice), 2)
     );
     assert_eq!(events(&dev, "--type Person.Erase.v1 --persons persons")[0]["event"]["entity_value"], alice);
-    assert_eq!(exit(&dev, "person erase alice --persons persons"), Some(5));
+    assert_eq!(exit(&dev, "gateway erase alice --persons persons"), Some(5));
 }

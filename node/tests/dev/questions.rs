@@ -70,8 +70,8 @@ fn each_filter_selects_its_events(dev: &Dev) {
     }
     dev.expect("event list --since 1h --until 2h", "error", "range of time is empty");
     dev.says("event list --subject deploy", "searched", "kind host; try another, such as --kind user");
-    dev.expect("event case inc-1042", "note", "case-sensitive");
-    dev.expect(&format!("event show {}", "ab".repeat(32)), "do", "cybermesh event why abab");
+    dev.expect("event list --timeline inc-1042", "note", "case-sensitive");
+    dev.expect(&format!("event show --offline {}", "ab".repeat(32)), "do", "cybermesh event show abab");
 }
 
 fn top_lists_count_by_name(dev: &Dev) {
@@ -80,7 +80,7 @@ fn top_lists_count_by_name(dev: &Dev) {
         ("types", "type", "Login.Fail.v1", 24),
         ("producers", "producer", "edge-1", 25),
     ] {
-        let top = dev.read(&format!("top {options} --since 1h --limit 1"));
+        let top = dev.read(&format!("event top {options} --since 1h --limit 1"));
         assert_eq!(
             [column(&top, "rows", noun), column(&top, "rows", "events")],
             [[&json!(name)], [&json!(events.to_string())]]
@@ -89,7 +89,7 @@ fn top_lists_count_by_name(dev: &Dev) {
 }
 
 fn producers_show_verdicts_conduct_and_quota(dev: &Dev) {
-    let list = dev.read("producer list");
+    let list = dev.read("gateway list");
     let of =
         |name: &str| list["rows"].as_array().unwrap().iter().find(|row| row["producer"] == name).unwrap();
     assert_eq!([&of("edge-2")["confirmed"], &of("edge-2")["false_positives"]], ["1", "0"], "{list}");
@@ -103,11 +103,11 @@ fn producers_show_verdicts_conduct_and_quota(dev: &Dev) {
             .clone()
     };
     let [now, later] = ["", "--since 2100-01-01T00:00:00Z --tenant acme"]
-        .map(|options| activity(dev.line(&format!("producer list {options}"))));
+        .map(|options| activity(dev.line(&format!("gateway list {options}"))));
     assert_eq!((&later["events"], &later["last_event_at"]), (&json!(0), &now["last_event_at"]));
-    let first = dev.line("producer list --limit 1");
+    let first = dev.line("gateway list --limit 1");
     let second =
-        dev.line(&format!("producer list --limit 1 --from {}", first["next_page_token"].as_str().unwrap()));
+        dev.line(&format!("gateway list --limit 1 --from {}", first["next_page_token"].as_str().unwrap()));
     assert!(
         first["detectors"][0]["id"].as_str() < second["detectors"][0]["id"].as_str(),
         "pages follow the keys"

@@ -13,7 +13,7 @@ const WEB: &str = r#"policy:
 
 /// Waits until each series of the first node meets the condition, which gets the value and the expected number.
 pub(super) fn until_all(dev: &Dev, series: &[(&str, f64)], condition: fn(&f64, &f64) -> bool) {
-    dev.until_line("debug report --out - --home node-1", |report| {
+    dev.until_line("node doctor --report - --home node-1", |report| {
         let lines = report["metrics"].as_array().unwrap();
         series.iter().all(|(name, expected)| {
             let prefix = format!("cybermesh_{name} ");
@@ -26,18 +26,18 @@ pub(super) fn until_all(dev: &Dev, series: &[(&str, f64)], condition: fn(&f64, &
 /// Registers a reader with one period, extends it, and checks the metrics of the alert.
 pub(super) fn count_the_periods_of_a_reader(dev: &Dev) {
     let left = r#"reader_periods_left{reader="soc",tenant="acme"}"#;
-    dev.exits(0, "keys create soc.key --role reader --periods 1 --open-keys");
-    dev.administer("reader set soc soc.key.pub --tenant acme");
+    dev.exits(0, "key create soc.key --role reader --periods 1 --open-keys");
+    dev.administer("key register --reader soc soc.key.pub --tenant acme");
     until_all(dev, &[(left, 1.0), ("readers_ending", 1.0)], f64::eq);
-    dev.exits(0, "reader extend soc.key --periods 35");
-    dev.administer("reader set soc soc.key.pub --tenant acme");
+    dev.exits(0, "key extend soc.key --periods 35");
+    dev.administer("key register --reader soc soc.key.pub --tenant acme");
     until_all(dev, &[(left, 36.0), ("readers_ending", 0.0)], f64::eq);
     until_all(
         dev,
         &[(r#"reader_seconds_left{reader="soc",tenant="acme"}"#, 35.0 * 30.0 * 86_400.0)],
         f64::ge,
     );
-    assert_eq!(dev.line("reader list --tenant acme")["result"], "acme has 1 reader");
+    assert_eq!(dev.line("key list --readers --tenant acme")["result"], "acme has 1 reader");
 }
 
 /// Makes a rule of each origin, a denial and a verdict, and checks their metrics.
@@ -48,7 +48,7 @@ pub(super) fn count_an_attack(dev: &Dev) {
     let finding = dev.report("edge-1", "acme");
     dev.report("edge-2", "acme");
     // The node does not measure an agent's first acknowledgement.
-    dev.exits(0, "rule coverage 203.0.113.7 --wait 120s");
+    dev.exits(0, "rule explain --coverage 203.0.113.7 --wait 120s");
     dev.send_finding(101, "198.51.100.1", "web");
     assert_eq!(dev.send_finding(102, "198.51.100.2", "crm")["outcome"], "policy.denied");
     dev.exits(0, "rule deny 198.51.100.3 --scope acme/edge --reason test");

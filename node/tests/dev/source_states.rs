@@ -25,7 +25,7 @@ fn report(dev: &Dev, name: &str, unread_age_ms: u64) {
 }
 
 fn until_sources(dev: &Dev, expected: &[(&str, &str)]) {
-    dev.until_line("producer list", |list| {
+    dev.until_line("gateway list", |list| {
         let detectors = list["detectors"].as_array().into_iter().flatten();
         let sources = detectors.flat_map(|detector| detector["sources"].as_array().unwrap());
         let found = sources.map(|source| json!([source["name"], source["state"], source["read"]]));
@@ -37,18 +37,18 @@ fn until_sources(dev: &Dev, expected: &[(&str, &str)]) {
 fn each_source_shows_its_state_until_it_is_forgotten() {
     let dev = Dev::start_with(&["--bus", "none"]);
     // A deadline keeps the period of its report, so only the third source falls silent.
-    dev.govern(&["gov", "propose", "change-parameters", "agent_ack_quiet_ms=600000"]);
+    dev.govern(&["gov", "set", "agent_ack_quiet_ms=600000"]);
     report(&dev, "web/sshd", 0);
     report(&dev, "web/suricata", 3_600_000);
-    dev.govern(&["gov", "propose", "change-parameters", "agent_ack_min_ms=100", "agent_ack_quiet_ms=1000"]);
+    dev.govern(&["gov", "set", "agent_ack_min_ms=100", "agent_ack_quiet_ms=1000"]);
     report(&dev, "web/zeek", 0);
     let all = [("web/sshd", "healthy"), ("web/suricata", "behind"), ("web/zeek", "unreachable")];
     until_sources(&dev, &all);
     until_all(&dev, &[("sources_silent", 1.0), (r#"sources{state="behind"}"#, 1.0)], f64::eq);
 
-    let by_another_owner = dev.line("producer forget web/zeek");
+    let by_another_owner = dev.line("gateway forget web/zeek");
     assert!(by_another_owner.to_string().contains("operator has no source web/zeek"), "{by_another_owner}");
-    dev.exits(0, &format!("producer forget web/zeek --key {KEY}"));
+    dev.exits(0, &format!("gateway forget web/zeek --key {KEY}"));
     until_sources(&dev, &all[..2]);
     until_all(&dev, &[("sources_silent", 0.0)], f64::eq);
 }

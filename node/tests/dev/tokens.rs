@@ -47,7 +47,7 @@ fn gateway_waits_while_its_token_is_away() {
         command
     };
     let key = "producers/edge-2.key";
-    let moved = command(&["keys", "move", key, "--pkcs11", &SoftToken::uri("edge")]).output().unwrap();
+    let moved = command(&["key", "move", key, "--pkcs11", &SoftToken::uri("edge")]).output().unwrap();
     assert!(moved.status.success(), "{moved:?}");
     std::fs::write(dev.path("gateway.toml"), SOURCES).unwrap();
     let mut start = command(&["gateway", "--config", "gateway.toml", "--key", key]);

@@ -74,7 +74,7 @@ fn operator_creates_rules_and_reviews_findings_after_demo() {
         assert!(dev.printed.contains(part), "{part}: {}", dev.printed);
     }
     // The genesis hash comes from CYBERMESH_GENESIS.
-    dev.expect("verify receipt event.cmr", "result", "verified");
+    dev.expect("proof verify event.cmr", "result", "verified");
     super::questions::demo_has_an_answer_to_each_question(&dev);
     suggested_commands_have_an_answer(&dev);
     rules_are_created_and_lifted(&dev);
@@ -100,23 +100,27 @@ fn suggested_commands_have_an_answer(dev: &Dev) {
 }
 
 fn rules_are_created_and_lifted(dev: &Dev) {
-    dev.expect("rule quarantine eve --kind user --tenant * --ttl 2d --reason theft", "result", "created");
-    let rule = dev.says("rule explain eve --kind user --tenant globex", "result", "in quarantine");
+    dev.expect(
+        "rule deny --quarantine eve --kind user --scope * --ttl 2d --reason theft",
+        "result",
+        "created",
+    );
+    let rule = dev.says("rule explain eve --kind user --scope globex", "result", "in quarantine");
     let [since, until] = ["since", "until"]
         .map(|name| cybermesh_service::time::ms_from_rfc3339(&rule[name].as_str().unwrap()[..24]).unwrap());
     assert_eq!(until - since, 2 * 86_400_000);
     assert_eq!(rule["reason"], "theft");
-    dev.expect("rule lift eve --kind user --tenant * --reason done", "result", "lifted: quarantine");
+    dev.expect("rule lift eve --kind user --scope * --reason done", "result", "lifted: quarantine");
 
     // The demo has already created an automatic rule for its attacker.
     dev.expect("rule lift 203.0.113.66 --scope acme/edge --reason ours", "error", "has no rule");
     let allowed = dev.expect("rule allow 203.0.113.66 --reason ours", "result", "created");
     assert!(allowed["overridden_by"].is_null(), "{allowed}");
     dev.expect("rule deny 203.0.113.66 --priority 499 --reason weaker", "overridden_by", "allow ip");
-    dev.says("rule explain 203.0.113.66 --tenant globex", "result", "is not blocked");
-    dev.expect("rule deny 203.0.113.66 --tenant globex --priority 1 --reason theirs", "result", "created");
+    dev.says("rule explain 203.0.113.66 --scope globex", "result", "is not blocked");
+    dev.expect("rule deny 203.0.113.66 --scope globex --priority 1 --reason theirs", "result", "created");
     dev.says("rule explain 203.0.113.66", "result", "is allowed, but not for globex");
-    dev.says("rule explain 203.0.113.66 --tenant globex", "result", "is blocked");
+    dev.says("rule explain 203.0.113.66 --scope globex", "result", "is blocked");
     dev.expect("rule lift 203.0.113.66 --reason done", "do", "--action");
     dev.expect("rule lift 203.0.113.66 --action allow --reason done", "still_in_force", "priority 499");
     dev.says("rule explain 203.0.113.66", "result", "is blocked");
@@ -125,7 +129,8 @@ fn rules_are_created_and_lifted(dev: &Dev) {
 fn mistakes_are_explained(dev: &Dev) {
     dev.expect("rule explain 203.0.113.300", "error", "not a valid address");
     dev.expect("event send endpoints.json", "do", "event sign");
-    dev.expect("event why 09db24380a14cc9e", "do", "64 hex digits");
+    dev.expect("event show 09db243", "do", "at least 8 hex digits");
+    dev.exits(5, "event show 09db24380a14cc9e");
     dev.expect("rule deny 127.0.0.1 --reason test", "result", "ended with rule.protected");
     dev.expect("rule deny 192.0.2.1 --reason test --ttl 31d", "error", "at most 30 days");
     dev.expect("rule deny 192.0.2.1 --reason=", "error", "reason");
@@ -143,7 +148,7 @@ fn concurrent_commands_all_take_effect(dev: &Dev) {
 }
 
 fn false_positive_ends_the_rule_and_leaves_the_score(dev: &Dev) {
-    let explain = format!("rule explain {SUBJECT} --tenant acme");
+    let explain = format!("rule explain {SUBJECT} --scope acme");
     let first = dev.report("edge-1", "acme");
     assert_eq!(dev.says(&explain, "result", "is not blocked")["producers"], "1");
     // The command reports a reused sequence number immediately, despite a long timeout and one unreachable
@@ -165,13 +170,13 @@ fn false_positive_ends_the_rule_and_leaves_the_score(dev: &Dev) {
     assert_eq!(judged["result"], format!("finding {first} is a false positive"));
     let repeated = dev.exits(0, &judge);
     assert_eq!(repeated["result"], format!("finding {first} is a false positive; nothing else changed"));
-    dev.says(&format!("event why {first}"), "weighs", "nothing");
+    dev.says(&format!("event show {first}"), "weighs", "nothing");
     let rule = dev.says(&explain, "last_rule", "a verdict has refuted its event");
     let state = dev.get(&format!("/v1/state/ip/{SUBJECT}?tenant=acme"));
     assert_eq!(super::agents::column(&state["score"], "findings", "event"), [second]);
 
     let height = rule["proven"].as_str().unwrap().split([' ', ',']).nth(1).unwrap();
-    let get = format!("state show ip {SUBJECT} --at-height {height}");
+    let get = format!("proof show ip {SUBJECT} --at-height {height}");
     dev.says(&format!("{get} --tenant acme"), "score", rule["score"].as_str().unwrap());
     dev.says(&get, "searched_tenants", "acme, globex");
 }

@@ -37,7 +37,7 @@ terminal() {
 
 cybermesh() {
     case "$*" in
-        'dev --demo') terminal 'cybermesh event case' "$@" ;;
+        'dev --demo') terminal 'cybermesh event list --timeline' "$@" ;;
         dev*) terminal 'cybermesh bench' "$@" ;;
         'gateway --'*) terminal 'gateway_following|gateway_listening' "$@" ;;
         'agent --'*) terminal agent_enforces "$@" ;;

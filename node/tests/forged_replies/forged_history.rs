@@ -30,7 +30,7 @@ async fn auditor_takes_what_one_node_forges_or_withholds_from_the_next() {
     auditor.connect(vec![endpoint_at(&proxied.address)], &[&node]).await;
     let follow = |folder: &str, problem: &str| {
         auditor.expect(&format!("audit follow {folder} --records"), 0, problem);
-        auditor.expect(&format!("verify records {folder}"), 0, "1 to 4");
+        auditor.expect(&format!("proof verify --records {folder}"), 0, "1 to 4");
     };
 
     for (folder, wanted) in [("decision", time.to_be_bytes()), ("record", *b"203.0.11")] {
@@ -82,7 +82,7 @@ async fn longer_fork_that_withholds_the_evidence_still_stops_the_folder() {
     auditor.expect("audit follow log", 6, "log.broken");
     auditor.connect(Vec::new(), &[&node]).await;
     auditor.expect("audit follow log", 6, "log.broken");
-    auditor.expect("verify records log", 6, "log.broken");
+    auditor.expect("proof verify --records log", 6, "log.broken");
 }
 
 #[tokio::test(flavor = "multi_thread")]

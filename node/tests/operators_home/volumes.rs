@@ -29,7 +29,8 @@ impl Volumes {
     }
 
     fn ask(&self, command: &str) -> Value {
-        let output = run(self.0.path(), &["--output", "json", command], &[]);
+        let words = Vec::from_iter(["--output", "json"].into_iter().chain(command.split(' ')));
+        let output = run(self.0.path(), &words, &[]);
         serde_json::from_slice(if output.status.success() { &output.stdout } else { &output.stderr }).unwrap()
     }
 
@@ -46,9 +47,9 @@ impl Volumes {
 #[test]
 fn introduction_has_the_token_of_the_genesis_and_the_published_ports() {
     let volumes = Volumes::empty();
-    assert!(volumes.ask("hello")["do"].as_str().unwrap().contains("docker compose up"));
-    volumes.ask("init-volumes");
-    let (printed, home) = (volumes.ask("hello"), volumes.home("node-3"));
+    assert!(volumes.ask("status --hello")["do"].as_str().unwrap().contains("docker compose up"));
+    volumes.ask("cluster init --volumes");
+    let (printed, home) = (volumes.ask("status --hello"), volumes.home("node-3"));
     assert_eq!(printed["genesis"], home.genesis.chain().to_string());
     let hash = sha256(&[printed["token"].as_str().unwrap().as_bytes()]);
     assert!(home.genesis.genesis().principals.iter().any(|principal| principal.api_keys.contains(&hash)));
@@ -59,16 +60,16 @@ fn introduction_has_the_token_of_the_genesis_and_the_published_ports() {
     }
 
     let other = Volumes::empty();
-    other.ask("init-volumes");
+    other.ask("cluster init --volumes");
     for secret in ["token", "grafana_password"] {
-        assert_ne!(other.ask("hello")[secret], printed[secret]);
+        assert_ne!(other.ask("status --hello")[secret], printed[secret]);
     }
 }
 
 #[test]
 fn folder_for_the_host_has_the_published_ports_and_no_key_of_an_administrator() {
     let volumes = Volumes::empty();
-    let created = volumes.ask("init-volumes");
+    let created = volumes.ask("cluster init --volumes");
     let host = volumes.0.path().join("host");
     let ticket: Ticket = fs::read_to_string(host.join("agent.ticket")).unwrap().parse().unwrap();
     assert_eq!(created["genesis"], ticket.info.genesis.to_string());
@@ -87,7 +88,7 @@ fn folder_for_the_host_has_the_published_ports_and_no_key_of_an_administrator() 
 #[test]
 fn each_bridge_gets_the_addresses_and_a_certificate_with_only_its_role() {
     let volumes = Volumes::empty();
-    volumes.ask("init-volumes");
+    volumes.ask("cluster init --volumes");
     let home = volumes.home("node-3");
     for (bridge, node) in BRIDGES.into_iter().zip(1..) {
         let folder = volumes.0.path().join(bridge);
@@ -108,20 +109,20 @@ fn each_bridge_gets_the_addresses_and_a_certificate_with_only_its_role() {
 #[test]
 fn second_init_keeps_the_chain_even_if_a_node_and_cli_have_lost_their_files() {
     let volumes = Volumes::empty();
-    let created = volumes.ask("init-volumes");
+    let created = volumes.ask("cluster init --volumes");
     volumes.clear("node-1");
     fs::remove_file(volumes.0.path().join("endpoints.json")).unwrap();
-    assert_eq!(volumes.ask("init-volumes")["result"], "kept the existing chain");
+    assert_eq!(volumes.ask("cluster init --volumes")["result"], "kept the existing chain");
     assert_eq!(created["genesis"], volumes.home("node-2").genesis.chain().to_string());
 }
 
 #[test]
 fn interrupted_init_begins_again() {
     let volumes = Volumes::empty();
-    let first = volumes.ask("init-volumes");
+    let first = volumes.ask("cluster init --volumes");
     let marker = volumes.0.path().join("init-volumes.unfinished");
     fs::write(&marker, "").unwrap();
-    let second = volumes.ask("init-volumes");
+    let second = volumes.ask("cluster init --volumes");
     assert_ne!(second["genesis"], first["genesis"]);
     assert_eq!(second["genesis"], volumes.home("node-4").genesis.chain().to_string());
     assert!(!marker.exists());
@@ -130,11 +131,11 @@ fn interrupted_init_begins_again() {
 #[test]
 fn init_begins_a_new_chain_if_only_the_volumes_of_cli_are_left() {
     let volumes = Volumes::empty();
-    let first = volumes.ask("init-volumes");
+    let first = volumes.ask("cluster init --volumes");
     for name in ["node-1", "node-2", "node-3", "node-4"] {
         volumes.clear(name);
     }
-    let second = volumes.ask("init-volumes");
+    let second = volumes.ask("cluster init --volumes");
     assert_ne!(second["genesis"], first["genesis"]);
     assert_eq!(second["genesis"], volumes.home("node-1").genesis.chain().to_string());
 }
@@ -144,6 +145,6 @@ fn init_refuses_a_folder_with_other_files_and_deletes_none() {
     let volumes = Volumes::empty();
     let notes = volumes.0.path().join("notes");
     fs::write(&notes, "").unwrap();
-    assert!(volumes.ask("init-volumes")["error"].as_str().unwrap().contains("is not empty"));
+    assert!(volumes.ask("cluster init --volumes")["error"].as_str().unwrap().contains("is not empty"));
     assert!(notes.exists());
 }

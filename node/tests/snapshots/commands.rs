@@ -1,4 +1,4 @@
-//! `cybermesh snapshot`, against an in-process API server.
+//! `cybermesh node backup` and `node restore`, against an in-process API server.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,6 +27,7 @@ pub async fn save(workspace: &Workspace, node: &Node) -> Value {
     fs::write(workspace.folder.path().join("genesis"), encode_canonical(node.genesis.genesis())).unwrap();
     let peer = "node-1=127.0.0.1:7400";
     workspace.json(&[
+        "cluster",
         "init",
         "--join",
         "genesis",
@@ -38,7 +39,7 @@ pub async fn save(workspace: &Workspace, node: &Node) -> Value {
         "--peer",
         peer,
     ]);
-    let save = ["snapshot", "save", "backup", "--genesis", &chain, "--node", &endpoint.grpc];
+    let save = ["node", "backup", "backup", "--genesis", &chain, "--node", &endpoint.grpc];
     let saved = workspace.json(&save);
     assert!(workspace.fails(&save, &[]).1.contains("exists"));
     saved
@@ -53,11 +54,17 @@ async fn saved_snapshot_verifies_and_loads_with_the_same_root() {
     let workspace = Workspace::new();
     let saved = save(&workspace, &node).await;
     assert!(saved["rows"].as_u64() > Some(4096), "the snapshot has several parts: {saved}");
-    let verified =
-        workspace.json(&["snapshot", "verify", "backup", "--genesis", &node.chain_id().to_string()]);
+    let verified = workspace.json(&[
+        "proof",
+        "verify",
+        "--snapshot",
+        "backup",
+        "--genesis",
+        &node.chain_id().to_string(),
+    ]);
     let home = workspace.folder.path().join("new");
     fs::remove_dir_all(home.join("data")).unwrap();
-    let load = ["snapshot", "load", "backup", "--home", "new"];
+    let load = ["node", "restore", "backup", "--home", "new"];
     for answer in [saved, verified, workspace.json(&load)] {
         assert_eq!(answer["state_root"], certified.state_root.to_string());
     }
@@ -84,7 +91,7 @@ async fn saved_file_equals_the_frozen_vector_and_loads() {
         );
     }
     fs::remove_dir_all(workspace.folder.path().join("new/data")).unwrap();
-    assert_eq!(workspace.json(&["snapshot", "load", "backup", "--home", "new"])["height"], 3);
+    assert_eq!(workspace.json(&["node", "restore", "backup", "--home", "new"])["height"], 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -110,7 +117,7 @@ async fn bad_files_are_refused_and_change_nothing() {
         let entries = || fs::read_dir(path(home).join("data")).unwrap().map(|entry| entry.unwrap().path());
         let before: BTreeSet<_> = entries().collect();
         fs::write(path("bad"), bytes).unwrap();
-        let (exit, _, code) = workspace.fails(&["snapshot", "load", "bad", "--home", home], &[]);
+        let (exit, _, code) = workspace.fails(&["node", "restore", "bad", "--home", home], &[]);
         assert_eq!((exit, code.as_str()), (6, expected));
         assert_eq!(entries().collect::<BTreeSet<_>>(), before);
     }
@@ -143,7 +150,7 @@ async fn pipes_carry_the_same_bytes_and_a_bad_stream_changes_nothing() {
     let saved = save(&workspace, &node).await;
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let chain = node.chain_id().to_string();
-    let piped = workspace.run(&["snapshot", "save", "-", "--genesis", &chain, "--node", &endpoint.grpc], &[]);
+    let piped = workspace.run(&["node", "backup", "-", "--genesis", &chain, "--node", &endpoint.grpc], &[]);
     let good = piped.stdout;
     assert!(good == fs::read(workspace.folder.path().join("backup")).unwrap());
     assert!(String::from_utf8_lossy(&piped.stderr).contains(saved["state_root"].as_str().unwrap()));
@@ -153,7 +160,7 @@ async fn pipes_carry_the_same_bytes_and_a_bad_stream_changes_nothing() {
     let load = |bytes: &[u8]| {
         fs::write(workspace.folder.path().join("stream"), bytes).unwrap();
         // A copy in the temporary folder would fail.
-        let line = r#"cat stream | TMPDIR=/nowhere "$0" --output json snapshot load - --home new"#;
+        let line = r#"cat stream | TMPDIR=/nowhere "$0" --output json node restore - --home new"#;
         let mut shell = Command::new("sh");
         shell.args(["-c", line, env!("CARGO_BIN_EXE_cybermesh")]).current_dir(workspace.folder.path());
         shell.output().unwrap()
@@ -175,7 +182,7 @@ async fn failed_save_leaves_no_file() {
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
     let workspace = Workspace::new();
     let chain = node.chain_id().to_string();
-    let save = ["snapshot", "save", "backup", "--genesis", &chain, "--node", &endpoint.grpc];
+    let save = ["node", "backup", "backup", "--genesis", &chain, "--node", &endpoint.grpc];
     assert_eq!(workspace.fails(&save, &[]).2, "node.not_ready");
     assert_eq!(fs::read_dir(workspace.folder.path()).unwrap().count(), 1, "only the cluster is there");
 }

@@ -1,4 +1,4 @@
-//! `cybermesh recover`. The scenario `drill` runs the continued chain.
+//! `cybermesh cluster recover`. The scenario `drill` runs the continued chain.
 
 use std::fs;
 
@@ -14,13 +14,20 @@ use crate::test_node::Node;
 
 /// Writes the genesis `out`, and returns its hash.
 fn recover(workspace: &Workspace, node: &Node, out: &str) -> String {
-    let answer =
-        workspace.json(&["recover", "backup", "--genesis", &node.chain_id().to_string(), "--out", out]);
+    let answer = workspace.json(&[
+        "cluster",
+        "recover",
+        "backup",
+        "--genesis",
+        &node.chain_id().to_string(),
+        "--out",
+        out,
+    ]);
     answer["genesis"].as_str().unwrap().to_owned()
 }
 
-fn install<'a>(file: &'a str, hash: &'a str, home: &'a str) -> [&'a str; 8] {
-    ["recover", file, "--install", "genesis.new.cbor", "--genesis", hash, "--home", home]
+fn install<'a>(file: &'a str, hash: &'a str, home: &'a str) -> [&'a str; 9] {
+    ["cluster", "recover", file, "--install", "genesis.new.cbor", "--genesis", hash, "--home", home]
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -54,8 +61,10 @@ async fn new_validators_take_over_with_equal_states() {
     save(&workspace, &node).await;
     let old = node.chain_id().to_string();
     let flags = [1, 2, 3, 4].map(|n| format!("--validator=node-{n}=cluster/node-{n}/keys/validator.key.pub"));
-    let command = [["recover", "backup", "--genesis", &old], flags.each_ref().map(String::as_str)].concat();
-    assert_eq!(workspace.fails(&command[..7], &[]).2, "validator_set.size");
+    let command =
+        [&["cluster", "recover", "backup", "--genesis", &old][..], &flags.each_ref().map(String::as_str)]
+            .concat();
+    assert_eq!(workspace.fails(&command[..8], &[]).2, "validator_set.size");
     let answer = workspace.json(&command);
     assert_eq!(answer["validators"], json!(["node-1", "node-2", "node-3", "node-4"]));
     let [one, other] = [1, 2].map(|number| {
@@ -78,7 +87,7 @@ async fn cut_or_later_snapshot_and_old_hash_are_refused_and_change_nothing() {
     let bytes = fs::read(path("backup")).unwrap();
     fs::write(path("cut"), &bytes[..bytes.len() - 1]).unwrap();
     let old = node.chain_id().to_string();
-    let cut = workspace.fails(&["recover", "cut", "--genesis", &old], &[]).2;
+    let cut = workspace.fails(&["cluster", "recover", "cut", "--genesis", &old], &[]).2;
     let hash = recover(&workspace, &node, "genesis.new.cbor");
     node.decide(Vec::new());
     let later = Workspace::new();

@@ -116,8 +116,7 @@ impl Node {
         let owner = Owner { chain: trusted.chain(), instance: InstanceId([1; 16]) };
         let state = first_state(&trusted);
         let block = trusted.genesis().first_header().id();
-        let first =
-            InitialState { writes: &state.writes, tree: &state.tree, block, quarantines: &[], due: None };
+        let first = InitialState { writes: &state.writes, tree: &state.tree, block };
         let (state_path, payload_path) = (folder.path().join("state"), folder.path().join("payload"));
         StateStore::create(&state_path, &owner, memory, &first).unwrap();
         PayloadStore::create(&payload_path, &owner, memory).unwrap();

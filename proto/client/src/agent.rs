@@ -29,10 +29,7 @@ impl AgentStream {
     pub async fn next(&mut self) -> Result<pb::AgentUpdate, ClientError> {
         match self.updates.message().await {
             Ok(Some(update)) => Ok(update),
-            Ok(None) => Err(ClientError::Unreachable {
-                node: self.node.clone(),
-                cause: "the stream has ended".into(),
-            }),
+            Ok(None) => Err(ClientError::unreachable(&self.node, "the stream has ended")),
             Err(status) => Err(ClientError::from_status(&self.node, &status)),
         }
     }

@@ -41,8 +41,6 @@ impl Client {
     /// Returns a page of the node's own log. The lines are not proven, and `cybermesh audit verify` checks them.
     pub async fn node_log(&mut self, from_index: u64) -> Result<pb::NodeLogReply, ClientError> {
         let reply = self.raw().node_log(pb::NodeLogRequest { from_index }).await;
-        reply
-            .map(tonic::Response::into_inner)
-            .map_err(|status| ClientError::from_status(self.name(), &status))
+        self.reply_of(reply)
     }
 }

@@ -44,9 +44,8 @@ impl Backoff {
 
 /// Returns a random delay between `pause / 2` and `pause`.
 fn jittered(pause: Duration) -> Duration {
-    let mut random = [0; 1];
     // If the random source fails, the full delay is used.
-    let part = if getrandom::fill(&mut random).is_ok() { u32::from(random[0]) } else { 255 };
+    let part = getrandom::u32().map_or(255, |random| random % 256);
     pause / 2 + pause / 510 * part
 }
 

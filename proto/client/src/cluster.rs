@@ -2,13 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use cybermesh_answers::{Error, Question, State};
-use cybermesh_proto::{ChainId, Code};
+use cybermesh_proto::consensus::ItemKind;
+use cybermesh_proto::{ChainId, Code, Refusal};
 use cybermesh_service::Failure;
 
 use crate::race::{Order, Race};
-use crate::{Channels, Client, ClientError, Endpoint};
+use crate::rpc::first_id;
+use crate::{Channels, Client, ClientError, Endpoint, Sent, send};
+
+/// A delivery lasts at most one year, so that its deadline cannot overflow the clock.
+const WITHIN_S_MAX: u64 = 365 * 86_400;
 
 /// The addresses and connection settings of a cluster.
 #[derive(Clone)]
@@ -56,6 +62,17 @@ impl Cluster {
     /// Runs [`Client::read`] on the first node that answers.
     pub async fn read<T>(&self, build: impl Fn(&mut State<'_>) -> Result<T, Error>) -> Result<T, Failure> {
         self.query(async |mut client| client.read(&build).await).await
+    }
+
+    /// Checks the form of an item, and sends it until it has an outcome.
+    pub async fn deliver(&self, kind: ItemKind, bytes: Vec<u8>, within_s: u64) -> Result<Sent, Failure> {
+        let refused = |refusal| Failure::refused("the item is invalid and was not sent", refusal);
+        let too_large = || Refusal::new(Code::WireTooLarge, "the item exceeds the size limit");
+        let item = kind.item(bytes).ok_or_else(too_large).map_err(refused)?;
+        first_id(&item).map_err(refused)?;
+
+        let within = Duration::from_secs(within_s.min(WITHIN_S_MAX));
+        Ok(Box::pin(send(&self.channels, &self.nodes, self.chain, &item, within)).await?)
     }
 
     /// Runs `query` on the first reachable node that has neither halted nor pruned the data.

@@ -16,9 +16,10 @@ use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
+use rustls::client::WantsClientCert;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -29,6 +30,7 @@ use tonic::codegen::http::{HeaderValue, Request, Response, Uri, header};
 use tonic::transport::{Channel, Endpoint};
 
 use super::{ClientError, NodeChannel};
+use crate::error::Result;
 
 /// Timeout for opening a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,7 +49,10 @@ pub struct Channels {
 impl Channels {
     /// Uses mutual TLS if `tls` is given, and plaintext otherwise.
     pub fn new(tls: Option<&TlsSettings>) -> Result<Self, Refusal> {
-        Ok(Self { tls: tls.map(client_tls).transpose()?.map(Arc::new), authorization: None })
+        let Some(files) = tls else { return Ok(Self::default()) };
+        let tls::Identity { chain, key, authority } = files.read()?;
+        let config = tls_builder(authority).and_then(|builder| builder.with_client_auth_cert(chain, key));
+        config.map(Self::secured).map_err(|cause| tls::invalid_file(&files.certificate, &cause))
     }
 
     /// Uses TLS without a client certificate, and trusts the CA certificates in this PEM file.
@@ -67,12 +72,13 @@ impl Channels {
         if roots.is_empty() {
             return Err(invalid(&"the CA has no certificate in PEM format"));
         }
-        let config = ClientConfig::builder_with_provider(tls::provider(KeyExchange::client_groups()))
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(|cause| invalid(&cause))?;
-        let mut config = config.with_root_certificates(roots).with_no_client_auth();
+        let builder = tls_builder(roots).map_err(|cause| invalid(&cause))?;
+        Ok(Self::secured(builder.with_no_client_auth()))
+    }
+
+    fn secured(mut config: ClientConfig) -> Self {
         config.alpn_protocols = vec![tls::PROTOCOL.to_vec()];
-        Ok(Self { tls: Some(Arc::new(config)), authorization: None })
+        Self { tls: Some(Arc::new(config)), authorization: None }
     }
 
     /// Sends this API key or JWT with every call of a [`super::Client`].
@@ -88,7 +94,7 @@ impl Channels {
     }
 
     /// Opens a channel that sends the token with every call.
-    pub async fn open(&self, node: &super::Endpoint) -> Result<NodeChannel, ClientError> {
+    pub async fn open(&self, node: &super::Endpoint) -> Result<NodeChannel> {
         self.check_token_is_protected(&node.grpc)?;
         let channel = connect(self, &node.name, &node.grpc).await?;
         Ok(NodeChannel { channel, authorization: self.authorization.clone() })
@@ -101,9 +107,9 @@ impl Channels {
         node: &str,
         address: &str,
         mut request: Request<Body>,
-    ) -> Result<Response<Incoming>, ClientError> {
+    ) -> Result<Response<Incoming>> {
         self.check_token_is_protected(address)?;
-        let unreachable = |cause: String| ClientError::Unreachable { node: node.to_owned(), cause };
+        let unreachable = |cause: String| ClientError::unreachable(node, cause);
         let host = HeaderValue::from_str(address).map_err(|cause| unreachable(cause.to_string()))?;
         request.headers_mut().insert(header::HOST, host);
         if let Some(authorization) = &self.authorization {
@@ -125,11 +131,10 @@ impl Channels {
         start_http(TlsConnector::from(Arc::new(config)).connect(name, tcp).await?).await
     }
 
-    fn check_token_is_protected(&self, address: &str) -> Result<(), ClientError> {
+    fn check_token_is_protected(&self, address: &str) -> Result<()> {
         if self.authorization.is_some() && self.tls.is_none() && !is_loopback(address) {
             let note = format!("a token for {address} needs TLS: name the nodes' CA with --tls-authority");
-            let refusal = Refusal::new(Code::ConfigUnsafe, note);
-            return Err(ClientError::Refused { node: "this program".into(), refusal });
+            return Err(ClientError::unsent(Refusal::new(Code::ConfigUnsafe, note)));
         }
         Ok(())
     }
@@ -162,27 +167,13 @@ pub fn is_loopback(address: &str) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
-/// Builds the client's TLS configuration: its certificate and the trusted CA.
-fn client_tls(files: &TlsSettings) -> Result<ClientConfig, Refusal> {
-    let identity = files.read()?;
-    let config = ClientConfig::builder_with_provider(tls::provider(KeyExchange::client_groups()))
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|cause| tls::invalid_file(&files.certificate, &cause))?;
-    let config = config.with_root_certificates(identity.authority);
-    let config = config.with_client_auth_cert(identity.chain, identity.key);
-    let mut config = config.map_err(|cause| tls::invalid_file(&files.certificate, &cause))?;
-    config.alpn_protocols = vec![tls::PROTOCOL.to_vec()];
-    Ok(config)
-}
-
 /// Connects to a node's `host:port`. The channel sends no token.
-pub async fn connect(channels: &Channels, node: &str, address: &str) -> Result<Channel, ClientError> {
-    let malformed = |cause: String| ClientError::Refused {
-        node: node.to_owned(),
-        refusal: Refusal::new(Code::ApiArgument, format!("{address} is not a valid host:port: {cause}")),
-    };
-    let endpoint =
-        Endpoint::from_shared(format!("http://{address}")).map_err(|cause| malformed(cause.to_string()))?;
+pub async fn connect(channels: &Channels, node: &str, address: &str) -> Result<Channel> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|cause| {
+        let note = format!("{address} is not a valid host:port: {cause}");
+        ClientError::refused(node, Refusal::new(Code::ApiArgument, note))
+    })?;
+
     let endpoint = endpoint
         .connect_timeout(CONNECT_TIMEOUT)
         .timeout(CALL_TIMEOUT)
@@ -191,13 +182,9 @@ pub async fn connect(channels: &Channels, node: &str, address: &str) -> Result<C
         .initial_connection_window_size(WINDOW_BYTES);
     let connected = match &channels.tls {
         None => endpoint.connect().await,
-        Some(tls) => {
-            endpoint
-                .connect_with_connector(TlsChannelConnector { tls: TlsConnector::from(Arc::clone(tls)) })
-                .await
-        }
+        Some(tls) => endpoint.connect_with_connector(TlsChannelConnector(Arc::clone(tls))).await,
     };
-    connected.map_err(|error| ClientError::Unreachable { node: node.to_owned(), cause: root_cause(&error) })
+    connected.map_err(|error| ClientError::unreachable(node, root_cause(&error)))
 }
 
 /// Returns the innermost cause, such as `Connection refused` instead of `transport error`.
@@ -205,11 +192,15 @@ fn root_cause(error: &dyn std::error::Error) -> String {
     error.source().map_or_else(|| error.to_string(), root_cause)
 }
 
+/// Begins the configuration of a client that speaks only TLS 1.3.
+fn tls_builder(roots: RootCertStore) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error> {
+    let builder = ClientConfig::builder_with_provider(tls::provider(KeyExchange::client_groups()));
+    Ok(builder.with_protocol_versions(&[&rustls::version::TLS13])?.with_root_certificates(roots))
+}
+
 /// Opens TLS connections for tonic.
 #[derive(Clone)]
-struct TlsChannelConnector {
-    tls: TlsConnector,
-}
+struct TlsChannelConnector(Arc<ClientConfig>);
 
 impl Service<Uri> for TlsChannelConnector {
     type Response = TokioIo<TlsStream<TcpStream>>;
@@ -221,7 +212,7 @@ impl Service<Uri> for TlsChannelConnector {
     }
 
     fn call(&mut self, address: Uri) -> Self::Future {
-        let tls = self.tls.clone();
+        let tls = TlsConnector::from(Arc::clone(&self.0));
         Box::pin(async move {
             let (host, tcp) = connect_tcp(&address).await?;
             let name = ServerName::try_from(host).map_err(io::Error::other)?;

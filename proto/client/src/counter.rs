@@ -28,9 +28,7 @@ pub struct Counter {
 impl Counter {
     /// Returns the path of the key file with `.STREAM.seq` added.
     pub fn default_path(key_file: &Path, stream: u32) -> PathBuf {
-        let mut path = key_file.as_os_str().to_owned();
-        path.push(format!(".{stream}.seq"));
-        path.into()
+        key_file.with_added_extension(format!("{stream}.seq"))
     }
 
     /// Writes a new file, and fails if the file exists.
@@ -44,6 +42,7 @@ impl Counter {
         let file = files::open_no_link(path, File::options().read(true).write(true)).map_err(failed)?;
         let remedy = "stop the other gateway, or give the source another `number`";
         file.try_lock().map_err(|error| Failure::lock(path, &error, remedy))?;
+
         let mut text = String::new();
         (&file).take(FILE_BYTES_MAX).read_to_string(&mut text).map_err(failed)?;
         match text.trim_end().rsplit(' ').next().map(str::parse::<u64>) {
@@ -52,10 +51,9 @@ impl Counter {
             }
             _ => {
                 let what = format!("{} is not the counter of this key and stream {stream}", path.display());
-                Err(Failure::usage(
-                    what,
-                    "name the right file as the `counter` of the source, or move a damaged file away",
-                ))
+                let remedy =
+                    "name the right file as the `counter` of the source, or move a damaged file away";
+                Err(Failure::usage(what, remedy))
             }
         }
     }

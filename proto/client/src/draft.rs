@@ -44,7 +44,6 @@ pub struct Draft {
     severity_id: u32,
     #[serde(default)]
     confidence_bp: u32,
-    #[serde(default)]
     trace: Option<DraftTrace>,
     #[serde(default)]
     layer: u32,
@@ -52,9 +51,7 @@ pub struct Draft {
     device_id: String,
     #[serde(default)]
     clearance: u32,
-    #[serde(default)]
     tlp: Option<String>,
-    #[serde(default)]
     content_type: Option<String>,
     #[serde(default)]
     labels: BTreeMap<String, String>,
@@ -66,18 +63,13 @@ pub struct Draft {
     payload: Option<IgnoredAny>,
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Deserialize, Default)]
+#[serde(default, deny_unknown_fields)]
 struct DraftTrace {
-    #[serde(default)]
     correlation_id: String,
-    #[serde(default)]
     user: String,
-    #[serde(default)]
     tenant_user: String,
-    #[serde(default)]
     device: String,
-    #[serde(default)]
     traceparent: String,
 }
 
@@ -95,11 +87,7 @@ impl Draft {
         let drafts =
             serde_json::Deserializer::from_slice(bytes).into_iter().collect::<Result<Vec<Self>, _>>();
         let drafts = drafts.map_err(|error| Self::invalid(&error))?;
-        if drafts.is_empty() {
-            Err(Self::invalid(&serde::de::Error::custom("the file is empty")))
-        } else {
-            Ok(drafts)
-        }
+        if drafts.is_empty() { Err(Self::invalid(&"the file is empty")) } else { Ok(drafts) }
     }
 
     /// Reads JSON that is parsed already, so an error names no position.
@@ -107,13 +95,8 @@ impl Draft {
         serde_json::from_value(value).map_err(|error| Self::invalid(&error))
     }
 
-    fn invalid(error: &serde_json::Error) -> Failure {
+    fn invalid(error: &dyn std::fmt::Display) -> Failure {
         Failure::usage(format!("invalid event JSON: {error}"), "see `cybermesh event sign --help`")
-    }
-
-    /// Signs events as one bundle, unless an event is malformed, is out of sequence, or is denied by one of the rules.
-    pub fn sign(drafts: Vec<Self>, keys: &KeySet, rules: &DenyClauses) -> Result<Bundle, Failure> {
-        Self::sign_for(None, drafts, keys, rules)
     }
 
     /// Returns the event's tenant.
@@ -122,7 +105,8 @@ impl Draft {
         &self.tenant
     }
 
-    /// Works like [`Self::sign`], but first encrypts each payload for the reader, if one is given.
+    /// Signs events as one bundle, unless an event is malformed, is out of sequence, or is denied by one of the rules.
+    /// Each payload is first encrypted for the reader, if one is given.
     pub fn sign_for(
         reader: Option<&Reader>,
         drafts: Vec<Self>,
@@ -157,6 +141,15 @@ impl Draft {
     fn into_event(self, producer: &[u8; 32]) -> Result<Event, Failure> {
         let (payload, media_type) = payload(&self)?;
         let tlp = self.tlp.as_deref().map_or(Ok(Tlp::Unspecified), marking)?;
+        let trace =
+            self.trace.map(|DraftTrace { correlation_id, user, tenant_user, device, traceparent }| Trace {
+                correlation_id,
+                user,
+                tenant_user,
+                device,
+                traceparent,
+            });
+
         Ok(Event {
             r#type: self.r#type,
             schema_version: self.schema_version,
@@ -171,7 +164,7 @@ impl Draft {
             resource: self.resource,
             severity_id: self.severity_id,
             confidence_bp: self.confidence_bp,
-            trace: self.trace.map(DraftTrace::into_trace),
+            trace,
             layer: self.layer,
             device_id: self.device_id,
             clearance: self.clearance,
@@ -184,18 +177,6 @@ impl Draft {
             labels: self.labels.into_iter().map(|(name, value)| Label { name, value }).collect(),
             title: self.title,
         })
-    }
-}
-
-impl DraftTrace {
-    fn into_trace(self) -> Trace {
-        Trace {
-            correlation_id: self.correlation_id,
-            user: self.user,
-            tenant_user: self.tenant_user,
-            device: self.device,
-            traceparent: self.traceparent,
-        }
     }
 }
 

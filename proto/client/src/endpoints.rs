@@ -7,6 +7,7 @@
 use std::path::{Path, PathBuf};
 
 use cybermesh_proto::{ChainId, Code, Digest, Refusal};
+use cybermesh_service::Failure;
 use cybermesh_service::files::{SHARED, replace_with_mode};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -15,7 +16,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 #[serde(deny_unknown_fields)]
 pub struct Endpoints {
     /// The genesis hash.
-    #[serde(serialize_with = "to_hex", deserialize_with = "from_hex")]
+    #[serde(with = "genesis_as_hex")]
     pub genesis: ChainId,
     /// The nodes.
     pub nodes: Vec<Endpoint>,
@@ -42,7 +43,7 @@ pub struct OwnProducer {
 }
 
 /// The addresses of one node.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Endpoint {
     /// The node's name. A validator must use its name from the validator set.
@@ -80,6 +81,35 @@ impl Endpoints {
         serde_json::from_slice(bytes).map_err(|error| Refusal::new(Code::ConfigField, error.to_string()))
     }
 
+    /// Returns the node with this name, or else a node at this `host:port`.
+    pub fn select_any_port(&self, wanted: &str) -> Result<Endpoint, Failure> {
+        if let Some(node) = self.nodes.iter().find(|node| node.name == wanted) {
+            return Ok(node.clone());
+        }
+        if !wanted.contains(':') {
+            return Err(self.wrong_node(format!("no endpoints.json lists a node with the name {wanted}")));
+        }
+        Ok(Endpoint { name: wanted.into(), grpc: wanted.into(), ..Endpoint::default() })
+    }
+
+    /// Works like [`Self::select_any_port`], but refuses a listed port that does not serve gRPC.
+    pub fn select(&self, wanted: &str) -> Result<Endpoint, Failure> {
+        let address = Some(wanted.replace("localhost:", "127.0.0.1:"));
+        for node in self.nodes.iter().filter(|node| node.grpc != wanted) {
+            if [&node.http, &node.admin, &node.p2p].contains(&&address) {
+                let what = format!("{wanted} is a port of {}, but not that of gRPC", node.name);
+                return Err(self.wrong_node(what));
+            }
+        }
+        self.select_any_port(wanted)
+    }
+
+    fn wrong_node(&self, what: String) -> Failure {
+        let listed =
+            String::from_iter(self.nodes.iter().map(|node| format!("{} ({}), ", node.name, node.grpc)));
+        Failure::usage(what, format!("give --node one of: {listed}any node's host:port of gRPC"))
+    }
+
     /// Writes `endpoints.json` into `folder` atomically: a reader sees either the old or the new file.
     pub fn write(&self, folder: &Path) -> std::io::Result<()> {
         let text = serde_json::to_string_pretty(self).map_err(std::io::Error::other)?;
@@ -87,13 +117,20 @@ impl Endpoints {
     }
 }
 
-fn to_hex<S: Serializer>(chain: &ChainId, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(&chain.0.to_string())
-}
+/// Writes and reads a genesis hash as hex digits, for `#[serde(with)]`.
+pub mod genesis_as_hex {
+    use super::{ChainId, Deserialize as _, Deserializer, Digest, Serializer};
 
-fn from_hex<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ChainId, D::Error> {
-    let text = String::deserialize(deserializer)?;
-    Digest::from_hex(&text).map(ChainId).ok_or_else(|| serde::de::Error::custom("genesis: not 64 hex digits"))
+    /// Writes the hash.
+    pub fn serialize<S: Serializer>(chain: &ChainId, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&chain.0.to_string())
+    }
+
+    /// Reads the hash.
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ChainId, D::Error> {
+        let digest = Digest::from_hex(&String::deserialize(deserializer)?);
+        digest.map(ChainId).ok_or_else(|| serde::de::Error::custom("genesis: not 64 hex digits"))
+    }
 }
 
 #[cfg(test)]

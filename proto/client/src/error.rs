@@ -4,7 +4,7 @@ use cybermesh_api::status;
 use cybermesh_proto::{Code, ItemId, Refusal};
 use cybermesh_service::{Exit, Failure};
 use thiserror::Error;
-use tonic::Status;
+use tonic::{Response, Status};
 
 /// The reason why a request gave no usable reply.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -45,17 +45,40 @@ pub enum ClientError {
     },
 }
 
+/// The result of a request to a node.
+pub(crate) type Result<T, E = ClientError> = std::result::Result<T, E>;
+
+/// Takes the message out of a node's answer.
+pub(crate) fn reply_of<T>(node: &str, answer: Result<Response<T>, Status>) -> Result<T> {
+    answer.map(Response::into_inner).map_err(|status| ClientError::from_status(node, &status))
+}
+
 impl ClientError {
-    pub(crate) fn unreachable(node: &str, cause: &str) -> Self {
-        Self::Unreachable { node: node.to_owned(), cause: cause.to_owned() }
+    /// Returns the error of a node that gives no answer.
+    pub fn unreachable(node: &str, cause: impl Into<String>) -> Self {
+        Self::Unreachable { node: node.to_owned(), cause: cause.into() }
+    }
+
+    /// Returns the error of a node that refuses a request.
+    pub fn refused(node: &str, refusal: Refusal) -> Self {
+        Self::Refused { node: node.to_owned(), refusal }
+    }
+
+    /// Returns the error of a request that this program does not send.
+    pub fn unsent(refusal: Refusal) -> Self {
+        Self::refused("this program", refusal)
+    }
+
+    /// Returns the code of a refused request.
+    pub const fn refusal_code(&self) -> Option<Code> {
+        if let Self::Refused { refusal, .. } = self { Some(refusal.code) } else { None }
     }
 
     /// Converts a gRPC status. A status without a refusal code counts as unreachable.
     pub fn from_status(node: &str, status: &Status) -> Self {
-        let node = node.to_owned();
         match status::to_refusal(status) {
-            Some(refusal) => Self::Refused { node, refusal },
-            None => Self::Unreachable { node, cause: status.message().to_owned() },
+            Some(refusal) => Self::refused(node, refusal),
+            None => Self::unreachable(node, status.message()),
         }
     }
 
@@ -67,13 +90,8 @@ impl ClientError {
 
     /// Returns whether the node serves no request of this client for now, so that the client asks the next node.
     pub fn is_outage(&self) -> bool {
-        match self {
-            Self::Unreachable { .. } => true,
-            Self::Refused { refusal, .. } => {
-                matches!(refusal.code, Code::NodeAuditLog | Code::NodeIssuerKeys)
-            }
-            Self::Undecided { .. } | Self::InvalidReply { .. } => false,
-        }
+        matches!(self, Self::Unreachable { .. })
+            || matches!(self.refusal_code(), Some(Code::NodeAuditLog | Code::NodeIssuerKeys))
     }
 
     /// Returns the error for a reply that a check has refused.
@@ -88,11 +106,11 @@ impl From<ClientError> for Failure {
         match error {
             ClientError::Unreachable { .. } => Self::unhealthy(
                 error.to_string(),
-                "start the node, or choose another with --node; `cybermesh status` lists all nodes",
+                "start the node, or give --node another name or gRPC port; `cybermesh status` lists all nodes",
             ),
             ClientError::Undecided { .. } => Self::unhealthy(
                 error.to_string(),
-                "see `cybermesh status`; ask for the outcome later with `cybermesh event why ID`",
+                "see `cybermesh status`; ask for the outcome later with `cybermesh event show ID`",
             ),
             ClientError::Refused { node, refusal } => Self {
                 exit: Exit::of(refusal.code),

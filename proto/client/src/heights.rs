@@ -20,9 +20,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::pruning::{Claim, Offers};
-use crate::{ClientError, Cluster, Endpoint, ProvenHeight, Source, SourceError};
+use crate::{ClientError, Cluster, Endpoint, ProvenHeight, ReadHeights, SourceError};
 use pace::{PERIOD, Pace, Verdict};
-use queries::{Queries, unreachable};
+use queries::{NodeFailure, Queries, unreachable};
 use subscription::Subscription;
 
 /// A stream has 500 ms for a height that another node has proven, which covers the pause between pages.
@@ -125,10 +125,8 @@ impl HeightSource {
                 self.rival = Some(Subscription::open(&self.queries, node, self.next, self.detail));
             }
             Verdict::GiveUp => {
-                return Err(unreachable(
-                    &self.nodes[0],
-                    "it does not send heights that are already certified",
-                ));
+                let cause = "it does not send heights that are already certified";
+                return Err(unreachable(&self.nodes[0], cause));
             }
         }
         Ok(())
@@ -149,14 +147,10 @@ impl HeightSource {
     }
 
     /// Asks the nodes that have refused `from` as pruned for their oldest height, and weighs their claims.
-    async fn agreed_gap(
-        &mut self,
-        from: Height,
-        failures: &[(Endpoint, ClientError)],
-    ) -> Option<SourceError> {
+    async fn agreed_gap(&mut self, from: Height, failures: &[NodeFailure]) -> Option<SourceError> {
         let mut claims = Vec::new();
         for (node, error) in failures {
-            if matches!(error, ClientError::Refused { refusal, .. } if refusal.code == Code::ApiPruned)
+            if error.refusal_code() == Some(Code::ApiPruned)
                 && let Ok(status) = self.queries.status(node).await
                 && status.oldest > from
                 && status.newest.as_ref().is_some_and(|newest| status.oldest <= newest.height.next())
@@ -168,7 +162,7 @@ impl HeightSource {
     }
 }
 
-impl Source for HeightSource {
+impl ReadHeights for HeightSource {
     async fn read(&mut self, from: Height) -> Result<Vec<ProvenHeight>, SourceError> {
         // Height 0 has no block, and a node would take it for the newest height.
         let from = from.max(Height::new(1));
@@ -210,11 +204,11 @@ impl Source for HeightSource {
     }
 }
 
-fn has_failed(node: &Endpoint, failures: &[(Endpoint, ClientError)]) -> bool {
+fn has_failed(node: &Endpoint, failures: &[NodeFailure]) -> bool {
     failures.iter().any(|(failed, _)| failed.grpc == node.grpc)
 }
 
-fn unavailable(wanted: &str, failures: &[(Endpoint, ClientError)]) -> SourceError {
+fn unavailable(wanted: &str, failures: &[NodeFailure]) -> SourceError {
     let is_denied = failures.iter().any(|(_, error)| error.is_denial());
     // The advice comes first, because the log cuts long texts.
     let advice = if is_denied {

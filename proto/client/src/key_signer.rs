@@ -1,7 +1,7 @@
 //! Reads the registration of a producer's key from the chain.
 
 use cybermesh_keys::{KeySet, Signer as _};
-use cybermesh_model::rows::{KeyRow, RowName, decode};
+use cybermesh_model::rows::KeyRow;
 use cybermesh_proto::Kid;
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
@@ -30,8 +30,7 @@ impl KeySigner {
         let kid = self.kid();
         let asked = block_on(async {
             let mut client = self.cluster.client().await?;
-            let network = client.light_client().genesis().genesis().network.as_str().to_owned();
-            Ok((network, client.row(RowName::Key(kid).key(), 0).await?))
+            Ok((client.genesis().network.to_string(), client.key_row(kid).await?))
         });
         let (chain_network, proven_row) = match asked {
             Ok(answer) => answer,
@@ -40,11 +39,13 @@ impl KeySigner {
                 return Ok(false);
             }
         };
-        let row = proven_row.proof.value.and_then(|value| decode::<KeyRow>(&[], value.as_slice()).ok());
+
+        let row = proven_row.read::<KeyRow>().ok().flatten();
         let Some(row) = row.filter(|row| row.at(proven_row.decision.height).is_some()) else {
             let what = format!("the key {kid} is not registered, or was revoked");
-            return Err(Failure::usage(what, "register a key with `cybermesh gov propose register-key`"));
+            return Err(Failure::usage(what, "register a key with `cybermesh key register`"));
         };
+
         let pairs = [("network", network, chain_network.as_str()), ("tenant", tenant, row.tenant.as_str())];
         for (name, configured, registered) in pairs {
             if configured != registered {

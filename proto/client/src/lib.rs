@@ -15,11 +15,16 @@
 //! | ask one node, or the first node that answers | [`Client`], [`Cluster`] |
 //! | follow all decided records, across failing nodes | [`HeightSource`] |
 //! | get a verified answer of the service `Query` | [`Client::ask`], [`Client::event`], [`Client::height`] |
+//! | read tickets, revisions and the usage of quotas | [`lookup`] |
 //! | read other rows and complete lists at one height | [`Client::read`] |
 //! | read the keys for which payloads are encrypted | [`Client::reader`], [`Client::readers`] |
 //! | follow the rows of an agent | [`Client::agent_events`] |
 //! | get signed bundles decided, with proof | [`Nodes`] |
-//! | send one signed item | [`send()`] |
+//! | sign and submit a change of the administrators | [`motion`] |
+//! | read and change roles and grants | [`rights`] |
+//! | send one signed item | [`Cluster::deliver`], [`send()`] |
+//! | deny, allow, lift, judge, approve, suspend and resume | [`operator`] |
+//! | complete the first digits of an id | [`prefix`] |
 //! | execute a rejected event again | [`redrive`] |
 //! | number, bundle and resend events until each has a proven fate | [`Counter`], [`submitter::Submitter`], [`Pipeline`] |
 
@@ -37,15 +42,19 @@ mod endpoints;
 mod error;
 mod heights;
 mod key_signer;
+pub mod lookup;
+pub mod motion;
 mod nodes;
 mod numbering;
+pub mod operator;
 mod own_stream;
 mod pipeline;
-
+pub mod prefix;
 mod pruning;
 mod race;
 mod readers;
 pub mod redrive;
+pub mod rights;
 mod rpc;
 pub mod schedule;
 pub mod send;
@@ -53,6 +62,7 @@ mod source;
 mod state;
 mod stored;
 pub mod submitter;
+pub mod survey;
 
 pub use agent::AgentStream;
 pub use audit::FirstLeaf;
@@ -65,7 +75,7 @@ pub use counter::Counter;
 pub use cybermesh_verify::heights::Detail;
 pub use deny_clauses::DenyClauses;
 pub use draft::{DRAFT_BYTES_MAX, Draft, marking};
-pub use endpoints::{Endpoint, Endpoints, OwnProducer};
+pub use endpoints::{Endpoint, Endpoints, OwnProducer, genesis_as_hex};
 pub use error::ClientError;
 pub use heights::HeightSource;
 pub use key_signer::KeySigner;
@@ -77,6 +87,6 @@ pub use race::PATIENCE;
 pub use readers::{DECISION_AGE_MS_MAX, check_recent, unknown_reader};
 pub use rpc::{Client, ProvenItem, ProvenRow};
 pub use send::{Sent, send};
-pub use source::{Contents, ProvenHeight, Source, SourceError};
+pub use source::{Contents, ProvenHeight, ReadHeights, SourceError};
 pub use state::ProvenSubtree;
-pub use stored::{next_seq, read_row};
+pub use stored::{next_seq, read_row, require_audit, tenant_of_key};

@@ -48,6 +48,7 @@ impl Offers {
         if claims.len() <= faults && claims.len() < nodes.len() {
             return None;
         }
+
         // One of the f + 1 highest claims is honest, so no liar can raise the result above the lowest of them.
         claims.sort_by_key(|claim| claim.oldest);
         let mut oldest = claims.get(claims.len().saturating_sub(faults + 1))?.oldest;
@@ -60,12 +61,14 @@ impl Offers {
                 oldest = oldest.min(claim.oldest);
             }
         }
+
         if let [lowest, second, ..] = claims.as_slice()
             && lowest.oldest == oldest
             && oldest < second.oldest
         {
             tracing::info!(event = "oldest_offer", sink, node = %lowest.node.name, oldest = oldest.get());
         }
+
         let unheard = nodes.iter().filter(|node| claims.iter().all(|claim| claim.node.grpc != node.grpc));
         let unheard: Vec<_> = unheard.map(|node| node.name.as_str()).collect();
         if oldest > wanted && !unheard.is_empty() {

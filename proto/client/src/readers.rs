@@ -5,8 +5,9 @@
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::reader::Reader;
-use cybermesh_service::Failure;
+use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::time::{format_duration, now_ms};
+use cybermesh_service::{Exit, Failure};
 
 use crate::{Client, read_row};
 
@@ -28,14 +29,8 @@ pub fn check_recent(decision: &Decision) -> Result<(), Failure> {
 pub fn unknown_reader<'a>(name: &str, readers: impl IntoIterator<Item = &'a Reader>) -> String {
     let usable = readers.into_iter().filter(|reader| !reader.periods.is_empty());
     let names = Vec::from_iter(usable.map(|reader| reader.name.as_str())).join(", ");
-    format!(
-        "no recent decision shows the reader {name}; {}",
-        if names.is_empty() {
-            "no other reader is known".to_owned()
-        } else {
-            format!("the tenant's readers are {names}")
-        }
-    )
+    let known = if names.is_empty() { "no other reader is known" } else { "the tenant's readers are " };
+    format!("no recent decision shows the reader {name}; {known}{names}")
 }
 
 impl Client {
@@ -44,7 +39,18 @@ impl Client {
     pub async fn reader(&mut self, tenant: &str, name: &str) -> Result<Option<Reader>, Failure> {
         let proven = self.row(keys::reader(tenant, name), 0).await?;
         check_recent(&proven.decision)?;
-        proven.proof.value.map(|value| read_row(value.as_slice())).transpose()
+        proven.read()
+    }
+
+    /// Reads a reader for which the caller is about to encrypt an event, and demands a key for the present time.
+    pub async fn present_reader(&mut self, tenant: &str, name: &str) -> Result<Reader, Failure> {
+        let note = match self.reader(tenant, name).await?.filter(|reader| !reader.periods.is_empty()) {
+            Some(reader) if reader.period_at(now_ms()).is_some() => return Ok(reader),
+            Some(_) => format!("the reader {name} of {tenant} has no key for the present time"),
+            None => unknown_reader(name, self.readers(tenant).await.iter().flat_map(|(_, readers)| readers)),
+        };
+        let refusal = Refusal::new(Code::ReaderNoKey, note);
+        Err(Failure { exit: Exit::NotFound, ..Failure::refused("the event was not signed", refusal) })
     }
 
     /// Reads all readers of a tenant, ascending by name. The list is proven to be complete, and includes removed readers.

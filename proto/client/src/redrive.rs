@@ -28,7 +28,7 @@ use futures::{StreamExt as _, stream};
 use prost::Message as _;
 use tokio::time::Instant;
 
-use crate::rpc::CALLS_MAX;
+use crate::rpc::{CALLS_MAX, receipt_request};
 use crate::send::is_permanent;
 use crate::stored::read_row;
 use crate::{Backoff, Client, ClientError, Cluster};
@@ -89,11 +89,8 @@ impl Candidate {
     /// Returns the key of the row that counts the attempts. The last 8 bytes are the sequence number.
     fn row_key(&self) -> Vec<u8> {
         let event = self.event.event();
-        keys::redriven(
-            ProducerId { tenant: &event.tenant, kid: self.event.producer() },
-            event.stream,
-            event.seq,
-        )
+        let producer = ProducerId { tenant: &event.tenant, kid: self.event.producer() };
+        keys::redriven(producer, event.stream, event.seq)
     }
 
     /// Nodes report the same code for a used and for a skipped sequence number.
@@ -107,9 +104,7 @@ impl Outcome {
     fn can_heal(&self, has_asked_all_nodes: bool) -> bool {
         match self {
             Self::Ready | Self::Decided(Code::RedriveRootUnknown | Code::RedriveAttempt) => true,
-            Self::Failed(ClientError::Refused { refusal, .. }) if refusal.code == Code::ApiPruned => {
-                !has_asked_all_nodes
-            }
+            Self::Failed(error) if error.refusal_code() == Some(Code::ApiPruned) => !has_asked_all_nodes,
             Self::Failed(ClientError::Refused { refusal, .. }) => !is_permanent(refusal.code),
             Self::Failed(error) => !matches!(error, ClientError::InvalidReply { .. }),
             Self::NotNeeded | Self::Decided(_) | Self::Impossible(_) => false,
@@ -124,6 +119,7 @@ pub async fn run(cluster: &Cluster, operator: &KeySet, candidates: &mut [Candida
             candidate.gap = Err(format!("cannot search the audit log for a closed gap: {failure}"));
         }
     }
+
     candidates.sort_by_cached_key(Candidate::row_key);
     for group in candidates.chunks_mut(GROUP_MAX) {
         let until = Instant::now() + GROUP_TIMEOUT;
@@ -138,6 +134,7 @@ pub async fn run(cluster: &Cluster, operator: &KeySet, candidates: &mut [Candida
             if round > 0 {
                 backoff.wait().await;
             }
+
             match Client::connect(&cluster.channels, node, cluster.chain).await {
                 Ok(mut client) => attempt(&mut client, operator, open).await?,
                 Err(error) => {
@@ -164,6 +161,7 @@ async fn attempt(
     })
     .await?;
     open.retain(|candidate| matches!(candidate.outcome, Outcome::Ready));
+
     let without_gap = open.iter().filter(|candidate| candidate.gap.is_err());
     let rejections = rejections(client, without_gap.map(|candidate| candidate.event.id()).collect()).await;
     // All redrives are signed first. A burst fills few blocks, and each block costs every node signatures and syncs.
@@ -175,11 +173,8 @@ async fn attempt(
     let submitted: Vec<_> = stream::iter(submissions).buffered(CALLS_MAX).collect().await;
     // A node decides the items of one key in their order. The rows then show most outcomes without a call for each.
     client.outcomes(submitted.iter().flatten().rev().take(CALLS_MAX).copied(), OUTCOME_WAIT).await;
-    read_rows(client, &mut open, |tried| match tried.applied {
-        0 => Outcome::Ready,
-        _ => Outcome::Decided(Code::RedriveApplied),
-    })
-    .await?;
+    read_rows(client, &mut open, |tried| applied_or(tried, &Outcome::Ready)).await?;
+
     let (mut open, submitted): (Vec<_>, Vec<_>) = open
         .into_iter()
         .zip(submitted)
@@ -201,17 +196,19 @@ async fn attempt(
             Err(outcome) => outcome,
         };
     }
+
     open.retain(|candidate| {
         matches!(candidate.outcome, Outcome::Decided(Code::RedriveApplied | Code::RedriveRepeated))
     });
+
     let unproven =
         Refusal::new(Code::ApiArgument, "the state lacks a redrive that the node reports as applied");
-    let unproven = ClientError::invalid_reply(client.name(), unproven);
-    read_rows(client, &mut open, |tried| match tried.applied {
-        0 => Outcome::Failed(unproven.clone()),
-        _ => Outcome::Decided(Code::RedriveApplied),
-    })
-    .await
+    let unproven = Outcome::Failed(ClientError::invalid_reply(client.name(), unproven));
+    read_rows(client, &mut open, |tried| applied_or(tried, &unproven)).await
+}
+
+fn applied_or(tried: &Redriven, otherwise: &Outcome) -> Outcome {
+    if tried.applied == 0 { otherwise.clone() } else { Outcome::Decided(Code::RedriveApplied) }
 }
 
 /// Sets each outcome from the candidate's proven row. The candidates ascend by key, so each stream is one range.
@@ -226,13 +223,10 @@ async fn read_rows(
         let (Some(first), Some(last)) = (stream.first(), stream.last()) else { continue };
         let rows = client.all_rows((first.row_key(), keys::successor(&last.row_key())), 0).await;
         for candidate in stream {
-            let key = candidate.row_key();
             candidate.outcome = match &rows {
                 Ok((_, rows)) => {
-                    let position = rows.binary_search_by(|row| row.key.as_slice().cmp(&key)).ok();
-                    let value = position.and_then(|position| rows.get(position)?.value.as_ref());
-                    let tried: Redriven =
-                        value.map(|row| read_row(row.as_slice())).transpose()?.unwrap_or_default();
+                    let row = rows.get(&candidate.row_key()).map(|value| read_row::<Redriven>(value));
+                    let tried = row.transpose()?.unwrap_or_default();
                     candidate.attempts = tried.attempts;
                     outcome(&tried)
                 }
@@ -266,6 +260,7 @@ fn sign(
         (Some(Err(error)), _) => return Err(Outcome::Failed(error.clone())),
         (None, Err(why)) => return Err(Outcome::Impossible(why.clone())),
     };
+
     let kid = operator.key_list().kid();
     let redrive = Redrive {
         chain: client.light_client().genesis().chain().0.as_bytes().to_vec(),
@@ -275,6 +270,7 @@ fn sign(
         migration: candidate.migration.clone(),
         proof: Some(proof),
     };
+
     let redrive = redrive.encode_to_vec();
     let halves = operator.sign(&redrive_signing_bytes(&redrive));
     let signatures = signature_list(kid, halves.map_err(|error| Outcome::Impossible(error.to_string()))?);
@@ -311,9 +307,7 @@ async fn read_from(
     wanted: &mut BTreeSet<ItemId>,
     found: &mut BTreeMap<ItemId, Rejection>,
 ) -> Result<(), ClientError> {
-    let request =
-        pb::ItemRequest { id: id.0.as_bytes().to_vec(), wait_ms: 0, receipt: true, by_newest: true };
-    let reply = client.raw().item(request).await;
+    let reply = client.raw().item(pb::ItemRequest { by_newest: true, ..receipt_request(id) }).await;
     let Some(decided) = client.reply_of(reply)?.decided else { return Ok(()) };
     let receipt: Receipt = client.check(decode_canonical(&decided.receipt))?;
     let of_height = if let DecisionProof::History(newer) = &receipt.decision_proof {
@@ -325,9 +319,9 @@ async fn read_from(
         })
     } else {
         let note = "no height above the rejection is certified; check `cybermesh status`";
-        let refusal = Refusal::new(Code::NodeNotReady, note);
-        Err(ClientError::Refused { node: client.name().to_owned(), refusal })
+        Err(ClientError::refused(client.name(), Refusal::new(Code::NodeNotReady, note)))
     };
+
     let mut page = vec![pb::ProvenItem { leaf: encode_canonical(&receipt.leaf), path: steps(&receipt.path) }];
     loop {
         let before = wanted.len();
@@ -342,17 +336,12 @@ async fn read_from(
                 found.insert(id, proof.map(|proof| (outcome, item.bytes().to_vec(), proof)));
             }
         }
+
         if wanted.len() == before || wanted.is_empty() || next >= receipt.decision.tx.size.get() {
             return Ok(());
         }
-        let request = pb::GetHeightRequest {
-            height: decided.height,
-            page_size: Some(u32::MAX),
-            page_token: next.to_string(),
-            proof: true,
-        };
-        let proof = client.reply_of(client.queries().get_height(request).await)?.proof;
-        page = proof.and_then(|proof| proof.block).unwrap_or_default().items;
+        let proof = client.unverified_height(decided.height, next, u32::MAX).await?;
+        page = proof.block.unwrap_or_default().items;
     }
 }
 
@@ -364,9 +353,11 @@ async fn find_gaps(client: &mut Client, candidates: &mut [Candidate]) -> Result<
     if open.is_empty() {
         return Ok(());
     }
+
     for candidate in &mut open {
         candidate.gap = Err("its sequence number was used: sign the event again with a new seq".into());
     }
+
     let size = client.status().await?.1.map_or(0, |newest| newest.audit_log.size.get());
     let mut index = client.first_audit_leaf(size, 0).await?.index;
     while !open.is_empty() {
@@ -375,8 +366,8 @@ async fn find_gaps(client: &mut Client, candidates: &mut [Candidate]) -> Result<
             if let AuditEntry::GapClosed(range) = &leaf.entry
                 && open.iter().any(|candidate| was_unused(range, &candidate.event))
             {
-                let (proof, (key_list, demand)) =
-                    (gap(client, index).await?, producer(client, range.kid).await?);
+                let proof = gap(client, index).await?;
+                let (key_list, demand) = producer(client, range.kid).await?;
                 for candidate in open.extract_if(.., |candidate| was_unused(range, &candidate.event)) {
                     let signer = Signer { key_list: &key_list.0, demand };
                     candidate.gap = match candidate.event.verify(signer, &PureRust) {
@@ -387,6 +378,7 @@ async fn find_gaps(client: &mut Client, candidates: &mut [Candidate]) -> Result<
             }
             index = index.saturating_add(1);
         }
+
         if index >= decision.audit_log.size.get() {
             break;
         }
@@ -396,13 +388,11 @@ async fn find_gaps(client: &mut Client, candidates: &mut [Candidate]) -> Result<
 
 /// Returns the proven public keys of a producer, and the signatures that the chain demands of it now.
 async fn producer(client: &mut Client, kid: Kid) -> Result<(KeyListRow, Demand), Failure> {
-    let key = client.row(keys::by_kid(Space::Keys, &kid), 0).await?;
-    let key_list = client.row(keys::by_kid(Space::KeyLists, &kid), 0).await?;
-    let (row, key_list) = (key.proof.value.zip(key_list.proof.value))
-        .ok_or_else(|| Failure::not_found(format!("the registry has no key {kid}")))?;
-    let row: KeyRow = read_row(row.as_slice())?;
-    let demand = row.at(key.decision.height).map_or(Demand::AllKeys, |terms| terms.demand);
-    Ok((read_row(key_list.as_slice())?, demand))
+    let unknown = || Failure::not_found(format!("the registry has no key {kid}"));
+    let key = client.key_row(kid).await?;
+    let key_list: KeyListRow = client.get(keys::by_kid(Space::KeyLists, &kid)).await?.ok_or_else(unknown)?;
+    let row: KeyRow = key.read()?.ok_or_else(unknown)?;
+    Ok((key_list, row.at(key.decision.height).map_or(Demand::AllKeys, |terms| terms.demand)))
 }
 
 async fn gap(client: &mut Client, index: u64) -> Result<GapProof, Failure> {
@@ -416,9 +406,8 @@ async fn gap(client: &mut Client, index: u64) -> Result<GapProof, Failure> {
 /// Returns the code with which the registry denies the event now. The key may have been revoked or amended
 /// since the first rejection.
 pub async fn denial(cluster: &Cluster, event: &SignedEvent) -> Result<Option<Code>, Failure> {
-    let proven_row = cluster.client().await?.row(keys::by_kid(Space::Keys, &event.producer()), 0).await?;
-    let Some(row) = proven_row.proof.value else { return Ok(Some(Code::AuthnDenyUnknownKey)) };
-    let row: KeyRow = read_row(row.as_slice())?;
+    let proven_row = cluster.client().await?.key_row(event.producer()).await?;
+    let Some(row) = proven_row.read::<KeyRow>()? else { return Ok(Some(Code::AuthnDenyUnknownKey)) };
     Ok(match row.at(proven_row.decision.height) {
         None => Some(Code::AuthnDenyRevoked),
         Some(terms) if !terms.allows(&event.event().r#type) => Some(Code::AuthzDenyType),

@@ -8,20 +8,22 @@ use cybermesh_api::pb::node_client::NodeClient;
 use cybermesh_api::pb::query_client::QueryClient;
 use cybermesh_api::{ANSWER_BYTES_MAX, pb};
 use cybermesh_keys::Fast;
+use cybermesh_model::rows::keys::Bounds;
 use cybermesh_proto::audit::AuditLeaf;
 use cybermesh_proto::consensus::{Decision, EpochChange, Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
-use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::genesis::{Genesis, TrustedGenesis};
 use cybermesh_proto::receipt::Receipt;
 use cybermesh_proto::state_proof::StateProof;
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_proto::{ChainId, Code, Digest, ItemId, Outcome, Refusal};
+use cybermesh_proto::{ChainId, Code, Digest, Epoch, ItemId, Outcome, Refusal};
 use cybermesh_verify::replies::{self, CheckedItem, ClaimedDecision};
 use cybermesh_verify::{EpochMemory, LightClient, PureRust, Trust, VerifiedReceipt};
 use futures::{StreamExt as _, stream};
 use tokio::time::Instant;
 
 use super::{Channels, ClientError, Endpoint, NodeChannel};
+use crate::error::{Result, reply_of};
 
 /// A client makes at most 64 calls at once, half of what a node allows for a connection.
 pub(crate) const CALLS_MAX: usize = 64;
@@ -57,14 +59,16 @@ pub struct ProvenItem {
     pub receipt: Vec<u8>,
 }
 
+/// The values of proven rows, by their keys.
+pub(crate) type Values = BTreeMap<Vec<u8>, Vec<u8>>;
+
 impl Client {
     /// Connects to a node, fetches its genesis, and verifies the genesis against `chain`.
-    pub async fn connect(channels: &Channels, node: &Endpoint, chain: ChainId) -> Result<Self, ClientError> {
+    pub async fn connect(channels: &Channels, node: &Endpoint, chain: ChainId) -> Result<Self> {
         let channel = channels.open(node).await?;
         let mut client = NodeClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
         let name = node.name.clone();
-        let answer = client.genesis(pb::GenesisRequest {}).await;
-        let genesis = answer.map_err(|status| ClientError::from_status(&name, &status))?.into_inner().genesis;
+        let genesis = reply_of(&name, client.genesis(pb::GenesisRequest {}).await)?.genesis;
         let genesis = TrustedGenesis::read(&genesis, chain);
         let genesis = genesis.map_err(|refusal| ClientError::invalid_reply(&name, refusal))?;
         Ok(Self { name, channel, node: client, light_client: LightClient::new(genesis) })
@@ -86,7 +90,7 @@ impl Client {
     }
 
     /// Refuses from now on what contradicts the epoch ends of an earlier connection.
-    pub fn remember(&mut self, memory: &EpochMemory) -> Result<(), ClientError> {
+    pub fn remember(&mut self, memory: &EpochMemory) -> Result<()> {
         let remembered = self.light_client.remember(memory);
         self.check(remembered)
     }
@@ -103,6 +107,11 @@ impl Client {
         &self.light_client
     }
 
+    /// Returns the verified genesis.
+    pub fn genesis(&self) -> &Genesis {
+        self.light_client.genesis().genesis()
+    }
+
     /// Returns the raw gRPC client, which verifies nothing.
     pub const fn raw(&mut self) -> &mut NodeClient<NodeChannel> {
         &mut self.node
@@ -115,7 +124,7 @@ impl Client {
     }
 
     /// Returns the node's unproven status and its newest certified decision, which is verified.
-    pub async fn status(&mut self) -> Result<(pb::Status, Option<Decision>), ClientError> {
+    pub async fn status(&mut self) -> Result<(pb::Status, Option<Decision>)> {
         let status = self.reply_of(self.queries().get_status(pb::GetStatusRequest { proof: true }).await)?;
         let newest = match &status.proof {
             Some(proof) => Some(self.prove(proof.decision.as_ref(), 0).await?),
@@ -125,13 +134,13 @@ impl Client {
     }
 
     /// Returns the node's unproven report about its peers.
-    pub async fn peers(&mut self) -> Result<Vec<pb::Peer>, ClientError> {
+    pub async fn peers(&mut self) -> Result<Vec<pb::Peer>> {
         let answer = self.node.peers(pb::PeersRequest {}).await;
         Ok(self.reply_of(answer)?.peers)
     }
 
     /// Reads a state key at a recent `height`; 0 means the newest certified height.
-    pub async fn row(&mut self, key: Vec<u8>, height: u64) -> Result<ProvenRow, ClientError> {
+    pub async fn row(&mut self, key: Vec<u8>, height: u64) -> Result<ProvenRow> {
         let answer = self.node.row(pb::RowRequest { key: key.clone(), height }).await;
         let reply = self.reply_of(answer)?;
         let decision = self.prove(reply.decision.as_ref(), height).await?;
@@ -140,10 +149,7 @@ impl Client {
     }
 
     /// Reads at most 200 keys at the newest certified height. Each key that the answer leaves out is proven absent.
-    pub(crate) async fn values(
-        &mut self,
-        keys: Vec<Vec<u8>>,
-    ) -> Result<(Decision, BTreeMap<Vec<u8>, Vec<u8>>), ClientError> {
+    pub(crate) async fn values(&mut self, keys: Vec<Vec<u8>>) -> Result<(Decision, Values)> {
         let answer = self.node.rows(pb::RowsRequest { keys: keys.clone(), ..Default::default() }).await;
         let reply = self.reply_of(answer)?;
         let decision = self.prove(reply.decision.as_ref(), 0).await?;
@@ -153,14 +159,13 @@ impl Client {
 
         let mut values = BTreeMap::new();
         for (key, proof) in keys.into_iter().zip(&reply.proofs) {
-            let value = self.check(replies::check_row(proof, &key, &decision))?.value;
-            values.extend(value.map(|value| (key, value.as_slice().to_vec())));
+            values.extend(key_and_value(self.check(replies::check_row(proof, &key, &decision))?));
         }
         Ok((decision, values))
     }
 
     /// Fails unless the node lets this client submit, and follow heights.
-    pub async fn may_submit_and_follow(&mut self) -> Result<(), ClientError> {
+    pub async fn may_submit_and_follow(&mut self) -> Result<()> {
         let answer = self.node.heights(pb::HeightsRequest::default()).await;
         self.reply_of(answer)?;
         let answer = self.node.load(stream::empty::<pb::LoadRequest>()).await;
@@ -168,7 +173,7 @@ impl Client {
     }
 
     /// Returns the verified changes that end the first `count` epochs. The client must not have proven anything yet.
-    pub async fn epoch_changes(mut self, count: u64) -> Result<Vec<EpochChange>, ClientError> {
+    pub async fn epoch_changes(mut self, count: u64) -> Result<Vec<EpochChange>> {
         let mut changes = Vec::new();
         while self.light_client.epoch().get() < count {
             for bytes in self.follow().await? {
@@ -183,9 +188,9 @@ impl Client {
     /// but completeness is not.
     pub async fn rows(
         &mut self,
-        range: (Vec<u8>, Vec<u8>),
+        range: Bounds,
         height: u64,
-    ) -> Result<(Decision, Vec<StateProof>, Option<Vec<u8>>), ClientError> {
+    ) -> Result<(Decision, Vec<StateProof>, Option<Vec<u8>>)> {
         let (from, below) = range.clone();
         let request = pb::RowsRequest { from, below, height, ..Default::default() };
         let answer = self.node.rows(request).await;
@@ -197,11 +202,7 @@ impl Client {
     }
 
     /// Reads all pages of a key range at one height. Each row is proven, but completeness is not.
-    pub async fn all_rows(
-        &mut self,
-        (from, below): (Vec<u8>, Vec<u8>),
-        height: u64,
-    ) -> Result<(Decision, Vec<StateProof>), ClientError> {
+    pub async fn all_rows(&mut self, (from, below): Bounds, height: u64) -> Result<(Decision, Values)> {
         let (decision, mut rows, mut next) = self.rows((from, below.clone()), height).await?;
         // The loop terminates, because each page must add a proven row at the same height.
         while let Some(from) = next {
@@ -212,11 +213,11 @@ impl Client {
             rows.extend(page);
             next = after;
         }
-        Ok((decision, rows))
+        Ok((decision, rows.into_iter().filter_map(key_and_value).collect()))
     }
 
     /// Reads a block and a range of its items; height 0 means the newest certified block.
-    pub async fn block(&mut self, height: u64, first: u32, items: u32) -> Result<Block, ClientError> {
+    pub async fn block(&mut self, height: u64, first: u32, items: u32) -> Result<Block> {
         Ok(self.block_with_proof(height, first, items).await?.0)
     }
 
@@ -225,17 +226,17 @@ impl Client {
         height: u64,
         first: u32,
         items: u32,
-    ) -> Result<(Block, pb::Proof), ClientError> {
-        let request = pb::GetHeightRequest {
-            height,
-            page_size: Some(items),
-            page_token: first.to_string(),
-            proof: true,
-        };
-        let mut proof = self.reply_of(self.queries().get_height(request).await)?.proof.unwrap_or_default();
+    ) -> Result<(Block, pb::Proof)> {
+        let mut proof = self.unverified_height(height, first.into(), items).await?;
         let block = proof.block.take().unwrap_or_default();
         let decision = self.prove(block.decision.as_ref(), height).await?;
         Ok((self.check(Block::new(decision, &block, first))?, proof))
+    }
+
+    pub(crate) async fn unverified_height(&self, height: u64, first: u64, items: u32) -> Result<pb::Proof> {
+        let page_token = first.to_string();
+        let request = pb::GetHeightRequest { height, page_size: Some(items), page_token, proof: true };
+        Ok(self.reply_of(self.queries().get_height(request).await)?.proof.unwrap_or_default())
     }
 
     /// Reads audit leaves from `from_index`, with the inclusion path of the last leaf. The list is empty past
@@ -244,7 +245,7 @@ impl Client {
         &mut self,
         from_index: u64,
         limit: u32,
-    ) -> Result<(Decision, Vec<AuditLeaf>, Vec<Digest>), ClientError> {
+    ) -> Result<(Decision, Vec<AuditLeaf>, Vec<Digest>)> {
         let answer = self.node.audit_leaves(pb::AuditLeavesRequest { from_index, limit, height: 0 }).await;
         let reply = self.reply_of(answer)?;
         let decision = self.prove(reply.decision.as_ref(), 0).await?;
@@ -254,35 +255,38 @@ impl Client {
     }
 
     /// Returns a page of the events that match a filter. The page is unproven; [`Self::past_item`] proves an event.
-    pub async fn list_events(&self, request: pb::ListEventsRequest) -> Result<pb::EventList, ClientError> {
+    pub async fn list_events(&self, request: pb::ListEventsRequest) -> Result<pb::EventList> {
         self.reply_of(self.queries().list_events(request).await)
     }
 
     /// Returns the node's unproven counts of the events that match a filter.
-    pub async fn count_events(&self, request: pb::CountEventsRequest) -> Result<pb::Counts, ClientError> {
+    pub async fn count_events(&self, request: pb::CountEventsRequest) -> Result<pb::Counts> {
         self.reply_of(self.queries().count_events(request).await)
     }
 
     /// Returns an unproven page of the changes of rules and pending rules.
-    pub async fn list_rule_changes(
-        &self,
-        request: pb::ListRuleChangesRequest,
-    ) -> Result<pb::RuleChangeList, ClientError> {
+    pub async fn list_rule_changes(&self, request: pb::ListRuleChangesRequest) -> Result<pb::RuleChangeList> {
         self.reply_of(self.queries().list_rule_changes(request).await)
     }
 
     /// Returns the outcome and receipt of an item. For a redriven event, the outcome belongs to the redrive.
     /// The function returns `None` if the node has no certified outcome within `wait_ms`, or has pruned it.
-    pub async fn item(&mut self, id: ItemId, wait_ms: u32) -> Result<Option<ProvenItem>, ClientError> {
-        match self.receipt(pb::ItemRequest { wait_ms, ..receipt_request(id) }, id).await {
+    pub async fn item(&mut self, id: ItemId, wait_ms: u32) -> Result<Option<ProvenItem>> {
+        match self.receipt(id, wait_ms).await {
             Err(ClientError::Refused { refusal, .. }) if refusal.code == Code::ApiPruned => Ok(None),
             result => result,
         }
     }
 
     /// Works like [`Self::item`] without waiting, but fails with `api.pruned` if the outcome may be pruned.
-    pub async fn past_item(&mut self, id: ItemId) -> Result<Option<ProvenItem>, ClientError> {
-        self.receipt(receipt_request(id), id).await
+    pub async fn past_item(&mut self, id: ItemId) -> Result<Option<ProvenItem>> {
+        self.receipt(id, 0).await
+    }
+
+    /// Returns the error for an item whose outcome the node lacks.
+    pub fn no_outcome(&self, id: ItemId) -> ClientError {
+        let note = format!("{} has no certified outcome for {id}", self.name);
+        ClientError::refused(&self.name, Refusal::new(Code::ApiNotFound, note))
     }
 
     /// Returns the unproven outcomes of many items, and omits an item that has no outcome after `wait`.
@@ -290,7 +294,7 @@ impl Client {
         &self,
         ids: impl Iterator<Item = ItemId>,
         wait: Duration,
-    ) -> BTreeMap<ItemId, Result<Outcome, ClientError>> {
+    ) -> BTreeMap<ItemId, Result<Outcome>> {
         let started = Instant::now();
         let fetch = async |id: ItemId| {
             let wait_ms = wait.saturating_sub(started.elapsed()).as_millis().try_into().unwrap_or(u32::MAX);
@@ -307,23 +311,13 @@ impl Client {
             .await
     }
 
-    async fn receipt(
-        &mut self,
-        request: pb::ItemRequest,
-        id: ItemId,
-    ) -> Result<Option<ProvenItem>, ClientError> {
-        let answer = self.node.item(request).await;
-        let Some(ended) = self.reply_of(answer)?.decided else {
-            return Ok(None);
-        };
+    async fn receipt(&mut self, id: ItemId, wait_ms: u32) -> Result<Option<ProvenItem>> {
+        let answer = self.node.item(pb::ItemRequest { wait_ms, ..receipt_request(id) }).await;
+        let Some(ended) = self.reply_of(answer)?.decided else { return Ok(None) };
         Ok(Some(self.check_receipt(ended.receipt, id)?.0))
     }
 
-    pub(super) fn check_receipt(
-        &self,
-        bytes: Vec<u8>,
-        id: ItemId,
-    ) -> Result<(ProvenItem, Receipt), ClientError> {
+    pub(super) fn check_receipt(&self, bytes: Vec<u8>, id: ItemId) -> Result<(ProvenItem, Receipt)> {
         let trust = Trust { chain: self.light_client.genesis().chain(), memory: None, producer: None };
         let CheckedItem { verified, receipt, redriven } =
             self.check(replies::check_item(&bytes, id, trust, &PureRust))?;
@@ -332,26 +326,20 @@ impl Client {
 
     /// Submits an item, and returns its id, or for a bundle the id of its first event. Admission is not proven;
     /// [`Self::item`] proves the outcome.
-    pub async fn submit(&self, item: &Item) -> Result<ItemId, ClientError> {
+    pub async fn submit(&self, item: &Item) -> Result<ItemId> {
         use pb::submit_request::Item as Sent;
-        let refused = |refusal| ClientError::Refused { node: "this program".into(), refusal };
-        let id = match item {
-            Item::Event(bytes) => bytes.bundle().map(|bundle| bundle.first().id()),
-            _ => item.identity(),
-        };
-        let id = id.map_err(refused)?;
+        let id = first_id(item).map_err(ClientError::unsent)?;
         let bytes = item.bytes().to_vec();
         let sent = match item.kind() {
             ItemKind::Event => Sent::Bundle(bytes),
             ItemKind::Governance => Sent::Governance(bytes),
             ItemKind::Redrive => Sent::Redrive(bytes),
             ItemKind::Evidence | ItemKind::Report => {
-                return Err(refused(Refusal::new(
-                    Code::ApiArgument,
-                    "only validators submit evidence and reports",
-                )));
+                let note = "only validators submit evidence and reports";
+                return Err(ClientError::unsent(Refusal::new(Code::ApiArgument, note)));
             }
         };
+
         let answer = self.node.clone().submit(pb::SubmitRequest { item: Some(sent) }).await;
         if self.reply_of(answer)?.ids.first().is_some_and(|first| first == id.0.as_bytes()) {
             Ok(id)
@@ -362,7 +350,7 @@ impl Client {
 
     /// Verifies the decision in a reply, after fetching and verifying any missing epoch changes. A `height` of 0
     /// accepts every height.
-    pub async fn prove(&mut self, proven: Option<&pb::Proven>, height: u64) -> Result<Decision, ClientError> {
+    pub async fn prove(&mut self, proven: Option<&pb::Proven>, height: u64) -> Result<Decision> {
         let missing = || Refusal::new(Code::WireMalformed, "the reply contains no decision");
         let pb::Proven { decision, certificate, newer, path } = self.check(proven.ok_or_else(missing))?;
         let claimed = self.check(ClaimedDecision::decode(decision, certificate, newer, path))?;
@@ -375,7 +363,7 @@ impl Client {
 
     /// Enters the next epoch if the proven `decision` ends its epoch, so that the client knows the new
     /// committee.
-    pub async fn follow_past(&mut self, decision: &Decision) -> Result<(), ClientError> {
+    pub async fn follow_past(&mut self, decision: &Decision) -> Result<()> {
         if decision.ends_epoch() && self.light_client.epoch() == decision.epoch {
             self.follow().await?;
         }
@@ -383,32 +371,43 @@ impl Client {
     }
 
     /// Enters at least one further epoch, and returns the encoded changes.
-    async fn follow(&mut self) -> Result<Vec<Vec<u8>>, ClientError> {
-        let from_epoch = self.light_client.epoch().get();
-        let answer = self.node.epoch_changes(pb::EpochChangesRequest { from_epoch }).await;
-        let epoch_changes = self.reply_of(answer)?.epoch_changes;
+    async fn follow(&mut self) -> Result<Vec<Vec<u8>>> {
+        let epoch_changes = self.unverified_epoch_changes(self.light_client.epoch()).await?;
         let followed = replies::follow_epochs(&mut self.light_client, &epoch_changes, &PureRust);
         self.check(followed.map(|()| epoch_changes))
     }
 
-    pub(super) fn reply_of<T>(
-        &self,
-        answer: Result<tonic::Response<T>, tonic::Status>,
-    ) -> Result<T, ClientError> {
-        answer
-            .map(tonic::Response::into_inner)
-            .map_err(|status| ClientError::from_status(&self.name, &status))
+    pub(crate) async fn unverified_epoch_changes(&mut self, from: Epoch) -> Result<Vec<Vec<u8>>> {
+        let answer = self.node.epoch_changes(pb::EpochChangesRequest { from_epoch: from.get() }).await;
+        Ok(self.reply_of(answer)?.epoch_changes)
     }
 
-    pub(super) fn check<T>(&self, result: Result<T, Refusal>) -> Result<T, ClientError> {
+    pub(super) fn reply_of<T>(&self, answer: Result<tonic::Response<T>, tonic::Status>) -> Result<T> {
+        reply_of(&self.name, answer)
+    }
+
+    pub(super) fn check<T>(&self, result: Result<T, Refusal>) -> Result<T> {
         result.map_err(|refusal| ClientError::invalid_reply(&self.name, refusal))
     }
 
-    fn mismatch(&self, what: &'static str) -> ClientError {
+    /// Returns the error for a reply that contradicts its request or a proof.
+    pub fn mismatch(&self, what: &'static str) -> ClientError {
         ClientError::invalid_reply(&self.name, replies::mismatch(what))
     }
 }
 
-fn receipt_request(id: ItemId) -> pb::ItemRequest {
+pub(crate) fn receipt_request(id: ItemId) -> pb::ItemRequest {
     pb::ItemRequest { id: id.0.as_bytes().to_vec(), receipt: true, ..pb::ItemRequest::default() }
+}
+
+/// Returns the id of an item, or of a bundle's first event. A malformed item has none.
+pub(crate) fn first_id(item: &Item) -> Result<ItemId, Refusal> {
+    match item {
+        Item::Event(bytes) => bytes.bundle().map(|bundle| bundle.first().id()),
+        _ => item.identity(),
+    }
+}
+
+fn key_and_value(row: StateProof) -> Option<(Vec<u8>, Vec<u8>)> {
+    Some((row.key.as_slice().to_vec(), row.value?.as_slice().to_vec()))
 }

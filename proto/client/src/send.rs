@@ -11,6 +11,7 @@ use cybermesh_proto::{ChainId, Class, Code};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Channels, Client, ClientError, Endpoint, ProvenItem};
+use crate::error::Result;
 use crate::race::{Order, Race};
 
 /// Time to wait for an outcome in one attempt.
@@ -38,7 +39,7 @@ pub async fn send(
     chain: ChainId,
     item: &Item,
     within: Duration,
-) -> Result<Sent, ClientError> {
+) -> Result<Sent> {
     let until = Instant::now() + within;
     let mut best = Err(ClientError::unreachable("the cluster", "no node has answered"));
     if nodes.is_empty() {
@@ -88,7 +89,7 @@ enum Setback {
 }
 
 impl Setback {
-    fn of(attempt: &Result<ProvenItem, ClientError>, remaining: Duration) -> Self {
+    fn of(attempt: &Result<ProvenItem>, remaining: Duration) -> Self {
         match attempt {
             Err(ClientError::Unreachable { .. }) => Self::Unreachable,
             Err(ClientError::Refused { refusal, .. }) if is_permanent(refusal.code) => {
@@ -102,7 +103,7 @@ impl Setback {
 }
 
 /// Ranks results by how informative they are. An unreachable node must not hide the reply of another node.
-const fn rank(attempt: &Result<Sent, ClientError>) -> u8 {
+const fn rank(attempt: &Result<Sent>) -> u8 {
     match attempt {
         Err(ClientError::Unreachable { .. }) => 0,
         Err(ClientError::Refused { .. } | ClientError::InvalidReply { .. }) => 1,
@@ -111,12 +112,7 @@ const fn rank(attempt: &Result<Sent, ClientError>) -> u8 {
     }
 }
 
-async fn try_node(
-    channels: &Channels,
-    node: &Endpoint,
-    chain: ChainId,
-    item: &Item,
-) -> Result<ProvenItem, ClientError> {
+async fn try_node(channels: &Channels, node: &Endpoint, chain: ChainId, item: &Item) -> Result<ProvenItem> {
     let mut client = Client::connect(channels, node, chain).await?;
     let id = client.submit(item).await?;
     let cause = match client.item(id, OUTCOME_WAIT_MS).await {
@@ -132,10 +128,8 @@ async fn try_node(
 }
 
 /// Returns whether a node refused the client, and not the item.
-fn has_lost_access(attempt: &Result<Sent, ClientError>) -> bool {
-    let Err(ClientError::Refused { refusal, .. }) = attempt else {
-        return false;
-    };
+fn has_lost_access(attempt: &Result<Sent>) -> bool {
+    let Err(ClientError::Refused { refusal, .. }) = attempt else { return false };
     matches!(
         refusal.code,
         Code::AuthnDenyApiKey
@@ -147,7 +141,7 @@ fn has_lost_access(attempt: &Result<Sent, ClientError>) -> bool {
 }
 
 /// Returns whether a node refused the item for a reason that a retry cannot change.
-fn is_permanent_refusal<T>(attempt: &Result<T, ClientError>) -> bool {
+fn is_permanent_refusal<T>(attempt: &Result<T>) -> bool {
     matches!(attempt, Err(ClientError::Refused { refusal, .. }) if is_permanent(refusal.code))
 }
 

@@ -1,4 +1,4 @@
-//! A follower's view of the nodes. [`HeightSource`](crate::HeightSource) implements [`Source`].
+//! A follower's view of the nodes. [`HeightSource`](crate::HeightSource) implements [`ReadHeights`].
 
 use std::sync::Arc;
 
@@ -51,7 +51,7 @@ pub enum SourceError {
 }
 
 /// A stream of verified heights. The source changes to another node if its node fails, lies or falls behind.
-pub trait Source: Send {
+pub trait ReadHeights: Send {
     /// Returns one or more consecutive heights, starting at `from`, and waits until `from` is certified. The size of
     /// the result is bounded. A call that does not continue the previous call opens a new stream. The caller may
     /// cancel a call that waits.

@@ -16,6 +16,7 @@ use cybermesh_verify::replies::check_row;
 use futures::future::join_all;
 use tonic::{Response, Status};
 
+use crate::error::Result;
 use crate::rpc::ProvenItem;
 use crate::{Backoff, Client, ClientError, NodeChannel};
 
@@ -25,6 +26,8 @@ const BEGINNINGS_MAX: u32 = 3;
 const REQUESTS_MAX: usize = 8;
 /// A request is sent at most 8 times, within about 4 s, because the node soon drops the height.
 const RATE_ATTEMPTS_MAX: u32 = 8;
+/// One request proves up to 16 neighbours in a block. So many events fit into a reply, whatever their size.
+const NEIGHBOURS_MAX: u32 = 16;
 
 /// All rows of one subtree at one height.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -84,16 +87,29 @@ impl Client {
         let request = pb::GetEventRequest { id: id.to_string(), proof: true, ..Default::default() };
         let proof = self.reply_of(self.queries().get_event(request).await)?.proof.unwrap_or_default();
         let (proven, receipt) = self.check_receipt(proof.receipt.clone(), id)?;
-        Ok((
-            self.rebuild(&proof, 0, |state| state.event(&receipt.leaf, &receipt.decision, &[])).await?,
-            proven,
-        ))
+        let item =
+            self.rebuild(&proof, 0, |state| state.event(&receipt.leaf, &receipt.decision, &[])).await?;
+        Ok((item, proven))
     }
 
     /// Returns a decision with a page of its items; height 0 means the newest certified one.
     pub async fn height(&mut self, height: u64, first: u32, items: u32) -> Result<pb::Height, Failure> {
         let (block, proof) = self.block_with_proof(height, first, items).await?;
         self.rebuild(&proof, 0, |state| block.answer(state)).await
+    }
+
+    /// Rebuilds each listed event from its proven block, and refuses a list that differs in any field.
+    pub async fn verify_listed(&mut self, listed: &[pb::Item]) -> Result<(), Failure> {
+        let place = |item: &pb::Item| (item.height, item.index as u32 / NEIGHBOURS_MAX);
+        for neighbours in listed.chunk_by(|a, b| place(a) == place(b)) {
+            let Some((height, part)) = neighbours.first().map(place) else { continue };
+            let mut proven = self.height(height, part * NEIGHBOURS_MAX, NEIGHBOURS_MAX).await?.items;
+            proven.iter_mut().for_each(|item| item.author = None);
+            if !neighbours.iter().all(|item| item.event.is_some() && proven.contains(item)) {
+                return Err(self.mismatch("a listed event differs from the one in its block").into());
+            }
+        }
+        Ok(())
     }
 
     async fn rebuild<T>(
@@ -113,19 +129,15 @@ impl Client {
         build: impl Fn(&mut State<'_>) -> Result<T, Error>,
     ) -> Result<T, Failure> {
         loop {
-            match rows.read(self.light_client().genesis().genesis(), &build) {
+            match rows.read(self.genesis(), &build) {
                 Ok(Some(answer)) => return Ok(answer),
                 Ok(None) => self.fetch_missing(&mut rows).await?,
-                Err(error) => {
-                    return Err(
-                        ClientError::Refused { node: self.name().into(), refusal: error.into() }.into()
-                    );
-                }
+                Err(error) => return Err(ClientError::refused(self.name(), error.into()).into()),
             }
         }
     }
 
-    async fn fetch_missing(&self, rows: &mut ProvenRows) -> Result<(), ClientError> {
+    async fn fetch_missing(&self, rows: &mut ProvenRows) -> Result<()> {
         let missing = std::mem::take(&mut rows.missing);
         let height = rows.decision.height.get();
         let withhold = |rows: &mut ProvenRows, key: &[u8], error: ClientError| match &error {
@@ -145,6 +157,7 @@ impl Client {
                 }
             }
         }
+
         for key in missing.rows {
             let request = &pb::RowRequest { key: key.clone(), height };
             match self.patiently(|mut node| async move { node.row(request.clone()).await }).await {
@@ -157,12 +170,7 @@ impl Client {
         Ok(())
     }
 
-    async fn subtree_page(
-        &self,
-        id: &[u8],
-        height: u64,
-        from: &[u8],
-    ) -> Result<pb::SubtreeReply, ClientError> {
+    async fn subtree_page(&self, id: &[u8], height: u64, from: &[u8]) -> Result<pb::SubtreeReply> {
         let request = &pb::SubtreeRequest { subtree: id.to_vec(), height, from: from.to_vec() };
         self.patiently(|mut node| async move { node.subtree(request.clone()).await }).await
     }
@@ -171,13 +179,11 @@ impl Client {
     async fn patiently<T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
         call: impl Fn(NodeClient<NodeChannel>) -> F,
-    ) -> Result<T, ClientError> {
+    ) -> Result<T> {
         let mut backoff = Backoff::default();
         for _ in 1..RATE_ATTEMPTS_MAX {
             match self.reply_of(call(self.node.clone()).await) {
-                Err(ClientError::Refused { refusal, .. }) if refusal.code == Code::ApiRate => {
-                    backoff.wait().await
-                }
+                Err(error) if error.refusal_code() == Some(Code::ApiRate) => backoff.wait().await,
                 result => return result,
             }
         }
@@ -185,7 +191,7 @@ impl Client {
     }
 
     /// Runs `read`, which chooses a height and makes several calls at it. Begins again if the node drops that height.
-    pub async fn at_one_height<T>(
+    pub(crate) async fn at_one_height<T>(
         &mut self,
         read: impl AsyncFn(&mut Self) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
@@ -200,7 +206,7 @@ impl Client {
 
     /// Reads all rows of a subtree at `height`; 0 means the newest certified height. A node refuses the subtree of
     /// an unknown tenant.
-    pub async fn subtree(&mut self, id: &[u8], height: u64) -> Result<ProvenSubtree, ClientError> {
+    pub async fn subtree(&mut self, id: &[u8], height: u64) -> Result<ProvenSubtree> {
         let first = self.subtree_page(id, height, &[]).await?;
         let decision = self.prove(first.decision.as_ref(), height).await?;
         let rows = self.complete(id, first, &decision).await?;
@@ -213,7 +219,7 @@ impl Client {
         id: &[u8],
         first: pb::SubtreeReply,
         decision: &Decision,
-    ) -> Result<Vec<(Vec<u8>, Vec<u8>)>, ClientError> {
+    ) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
         let entry = self.check(decode_canonical(&first.entry))?;
         let mut list = self.check(SubtreeList::new(id, &entry, &decision.state_root))?;
         let mut page = first.rows;

@@ -1,19 +1,31 @@
-//! Decodes proven rows.
+//! Decodes proven rows, and reads those of keys and streams.
 
-use cybermesh_model::rows::{ProducerId, Row, Stream, decode, keys};
-use cybermesh_proto::{Code, Refusal};
+use std::path::Path;
+
+use cybermesh_keys::{KeyRole, KeySet, Signer as _};
+use cybermesh_model::rows::{KeyRow, ProducerId, Row, Space, Stream, decode, keys};
+use cybermesh_proto::access::ADMINISTRATOR;
+use cybermesh_proto::{Code, Kid, Refusal};
 use cybermesh_service::Failure;
 
-use crate::{Client, ProvenRow};
+use crate::{Client, ClientError, ProvenRow};
 
 /// Decodes the value of a row.
 pub fn read_row<R: Row>(value: &[u8]) -> Result<R, Failure> {
-    decode(&[], value).map_err(|error| {
-        Failure::refused(
-            "cannot decode a state row; this program may be older than the node",
-            Refusal::new(Code::WireVersion, error.to_string()),
-        )
-    })
+    let what = "cannot decode a state row; this program may be older than the node";
+    decode(&[], value).map_err(|why| Failure::refused(what, Refusal::new(Code::WireVersion, why.to_string())))
+}
+
+impl Client {
+    /// Reads and decodes a row of the newest state.
+    pub async fn get<R: Row>(&mut self, key: Vec<u8>) -> Result<Option<R>, Failure> {
+        self.row(key, 0).await?.read()
+    }
+
+    /// Reads the newest registration of a key.
+    pub(crate) async fn key_row(&mut self, kid: Kid) -> Result<ProvenRow, ClientError> {
+        self.row(keys::by_kid(Space::Keys, &kid), 0).await
+    }
 }
 
 impl ProvenRow {
@@ -25,6 +37,26 @@ impl ProvenRow {
 
 /// Returns the first usable sequence number above all used numbers of a stream.
 pub async fn next_seq(client: &mut Client, producer: ProducerId<'_>, stream: u32) -> Result<u64, Failure> {
-    let row = client.row(keys::stream(producer, stream), 0).await?;
-    Ok(row.read::<Stream>()?.unwrap_or_default().top.saturating_add(1))
+    Ok(client.get::<Stream>(keys::stream(producer, stream)).await?.unwrap_or_default().top.saturating_add(1))
+}
+
+/// Fails if the client lacks the permission `audit` for all tenants. A node refuses a single row to such a client,
+/// whereas a range would only be empty. The caller's own requests report every other error.
+pub async fn require_audit(client: &mut Client) -> Result<(), ClientError> {
+    match client.row(keys::by_name(Space::Roles, ADMINISTRATOR), 0).await {
+        Err(error) if error.is_denial() => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the tenant for which the keys from `file` are registered.
+pub async fn tenant_of_key(client: &mut Client, key_set: &KeySet, file: &Path) -> Result<String, Failure> {
+    let row = client.key_row(key_set.key_list().kid()).await?;
+    let other_key = "pass a key with the role producer, such as operator.key for a rule";
+    let (flaw, remedy) = match (row.read::<KeyRow>()?, key_set.role()) {
+        (Some(row), _) => return Ok(row.tenant.to_string()),
+        (None, KeyRole::Administrator) => ("has the role administrator, which signs only motions", other_key),
+        (None, _) => ("is not registered", "register the key with `cybermesh key register`"),
+    };
+    Err(Failure::usage(format!("the key in {} {flaw}", file.display()), remedy))
 }

@@ -6,12 +6,12 @@
 mod state;
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::event::Bundle;
 use cybermesh_proto::{Code, Kid, Outcome, Refusal};
-use cybermesh_service::process::blocking;
+use cybermesh_service::process::{blocking, lock};
 use cybermesh_service::time::{now_ms, now_us};
 use cybermesh_service::{Failure, traces};
 use futures::future::join_all;
@@ -100,7 +100,7 @@ impl Submitter {
     /// Asks the nodes, without end, for the state of the stream.
     pub async fn state(&self) -> StreamState {
         let state = self.reader.nodes.first(|node| self.reader.read(node)).await;
-        *self.bundle_size.lock().unwrap_or_else(PoisonError::into_inner) = state.bundle_size;
+        *lock(&self.bundle_size) = state.bundle_size;
         state
     }
 
@@ -134,7 +134,7 @@ impl Submitter {
     async fn attempt(&self, mut open: &mut [&mut InFlight]) -> Result<Option<Refusal>, Failure> {
         let unsigned: Vec<_> = open.iter().map(|open| open.event.clone()).collect();
         let signer = Arc::clone(&self.signer);
-        let size = *self.bundle_size.lock().unwrap_or_else(PoisonError::into_inner);
+        let size = *lock(&self.bundle_size);
         let bundles = match blocking(move || size.sign(&signer.keys, unsigned)).await? {
             Err(error) if self.signer.keys.token_uri().is_some() => {
                 tracing::warn!(event = "gateway_retry", source = self.name.as_str(), %error);

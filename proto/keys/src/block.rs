@@ -10,6 +10,7 @@ use pkcs8::{Document, EncryptedPrivateKeyInfoRef, PrivateKeyInfoRef};
 use zeroize::Zeroizing;
 
 use crate::KeyError;
+use crate::seed::random;
 
 const LABEL: &str = "ENCRYPTED PRIVATE KEY";
 
@@ -25,6 +26,7 @@ pub fn encrypt_block(key: &[u8], passphrase: &str) -> Result<String, KeyError> {
     if passphrase.is_empty() {
         return Err(Refusal::new(Code::KeyFilePassphrase, "the passphrase is empty").into());
     }
+
     let key =
         PrivateKeyInfoRef::try_from(key).map_err(|_| KeyError::format("the key is not valid PKCS#8"))?;
     let encrypted = key.encrypt_with_params(parameters()?, passphrase);
@@ -56,11 +58,8 @@ pub(crate) fn decryption_failed() -> KeyError {
 
 /// Returns scrypt parameters that cost 128 MiB and about a third of a second for each guess.
 fn parameters() -> Result<pbes2::Parameters, KeyError> {
-    let mut salt = [0; 16];
-    let mut iv = [0; 16];
-    for part in [&mut salt, &mut iv] {
-        getrandom::fill(part).map_err(|error| KeyError::Randomness(error.to_string()))?;
-    }
+    let salt = *random::<16>()?;
+    let iv = *random::<16>()?;
     let scrypt =
         scrypt::Params::new(17, 8, 1).map_err(|_| KeyError::format("invalid key derivation parameters"))?;
     pbes2::Parameters::generate_scrypt_aes256cbc(scrypt, &salt, iv)

@@ -39,6 +39,7 @@ impl SignatureCheck for Fast {
         if items.len() < BATCH_MIN || getrandom::fill(&mut seed).is_err() {
             return items.iter().map(|item| self.ed25519_zip215(*item)).collect();
         }
+
         let queued: Vec<_> = items.iter().map(queued).collect();
         let mut results = vec![true; items.len()];
         bisect(&queued, &mut results, &mut ChaCha20Rng::from_seed(seed), HALVINGS_MAX);
@@ -99,6 +100,7 @@ fn encoded_key(level: MlDsa, key: &[u8]) -> Option<Vec<u8>> {
     if key.len() != algorithm.key_bytes() {
         return None;
     }
+
     let length = |more: usize| u16::try_from(key.len() + more).map(u16::to_be_bytes).ok();
     let outer = length(18)?;
     let inner = length(1)?;
@@ -125,6 +127,7 @@ fn bisect(items: &[batch::Item], results: &mut [bool], rng: &mut ChaCha20Rng, ha
         }
         return;
     };
+
     let half = items.len() / 2;
     let (left, right) = items.split_at(half);
     let (left_results, right_results) = results.split_at_mut(half);

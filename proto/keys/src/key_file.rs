@@ -79,6 +79,7 @@ pub fn open_key_file(path: &Path, passphrase: &str) -> Result<KeySet, KeyError> 
         let note = format!("{} has mode {:o}", path.display(), mode & 0o777);
         return Err(Refusal::new(Code::KeyFileMode, note).into());
     }
+
     let mut text = String::new();
     file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text).map_err(io)?;
     if text.len() as u64 > FILE_BYTES_MAX {
@@ -94,6 +95,7 @@ pub fn key_text(keys: &KeySet, passphrase: &str) -> Result<String, KeyError> {
     let token = keys.token().map(|token| (token.uri.as_str(), token.public.clone()));
     let checksum = checksum(keys.role(), token.as_ref(), keys.keys())?;
     let mut text = format!("{TITLE}\nversion: 1\nrole: {role}\nkid: {kid}\nseal: {checksum}\n");
+
     if let Some((uri, public)) = token {
         text.push_str(&format!("\n{TOKEN_KEY}{}{TOKEN_URI}{uri}\n", hex::encode(public)));
     }
@@ -124,23 +126,25 @@ pub fn open_key_text(text: &str, passphrase: &str) -> Result<KeySet, KeyError> {
     if lines.next() != Some(TITLE) || lines.next() != Some("version: 1") {
         return Err(KeyError::format("the file does not begin with the title and version of a key file"));
     }
-    let role = role_from(lines.next().and_then(|line| line.strip_prefix("role: ")))?;
-    let kid = lines.next().and_then(|line| line.strip_prefix("kid: ")).and_then(Digest::from_hex);
-    let kid = Kid(kid.ok_or_else(|| KeyError::format("the `kid` line is missing or invalid"))?);
-    let stored_checksum =
-        lines.next().and_then(|line| line.strip_prefix("seal: ")).and_then(Digest::from_hex);
-    let stored_checksum =
-        stored_checksum.ok_or_else(|| KeyError::format("the `seal` line is missing or invalid"))?;
+
+    let mut value = |prefix: &str| lines.next()?.strip_prefix(prefix);
+    let invalid = |name: &str| KeyError::format(format!("the `{name}` line is missing or invalid"));
+    let role = value("role: ").and_then(role_from).ok_or_else(|| invalid("role"))?;
+    let kid = Kid(value("kid: ").and_then(Digest::from_hex).ok_or_else(|| invalid("kid"))?);
+    let stored_checksum = value("seal: ").and_then(Digest::from_hex).ok_or_else(|| invalid("seal"))?;
     if rest.matches(BEGIN).count() > BLOCKS_MAX {
         return Err(KeyError::format("the file contains too many keys"));
     }
+
     let mut token = None;
     if let Some(block) = rest.strip_prefix(TOKEN_KEY) {
         let invalid = || KeyError::format("the `ed25519` or `uri` line is missing or invalid");
         let (public, after) = block.split_once(TOKEN_URI).ok_or_else(invalid)?;
         let (uri, after) = after.split_once('\n').ok_or_else(invalid)?;
-        (token, rest) = (Some((uri, hex::decode(public).map_err(|_| invalid())?)), after);
+        token = Some((uri, hex::decode(public).map_err(|_| invalid())?));
+        rest = after;
     }
+
     let mut keys = Vec::new();
     while !rest.trim().is_empty() {
         let (header, after) =
@@ -151,11 +155,13 @@ pub fn open_key_text(text: &str, passphrase: &str) -> Result<KeySet, KeyError> {
         keys.push((check_block_header(header, &seed)?, seed));
         rest = after;
     }
+
     if checksum(role, token.as_ref(), &keys)? != stored_checksum {
         return Err(KeyError::format("the role, uses, keys or URI do not match the `seal` line"));
     }
     // A file without a secret seed has a seal that any party can compute.
     role.check(token.is_some(), &keys)?;
+
     let token = token.map(|(uri, public)| Token::open(uri, passphrase, Some(public), IfMissing::Fail));
     let set = KeySet::new(role, token.transpose()?, keys)?;
     if set.key_list().kid() == kid {
@@ -223,17 +229,8 @@ fn oid(algorithm: Algorithm) -> ObjectIdentifier {
     })
 }
 
-fn role_from(word: Option<&str>) -> Result<KeyRole, KeyError> {
-    let roles = [
-        KeyRole::Producer,
-        KeyRole::Service,
-        KeyRole::Forwarder,
-        KeyRole::Agent,
-        KeyRole::Administrator,
-        KeyRole::Validator,
-    ];
-    let found = roles.into_iter().find(|role| Some(role.as_str()) == word);
-    found.ok_or_else(|| KeyError::format("the `role` line is missing or invalid"))
+fn role_from(word: &str) -> Option<KeyRole> {
+    serde_json::from_value(word.into()).ok()
 }
 
 const fn use_name(purpose: Use) -> &'static str {

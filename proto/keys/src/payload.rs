@@ -17,6 +17,7 @@ use rand_chacha::ChaCha20Rng;
 use rand_core::SeedableRng as _;
 use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
+use crate::seed::random;
 use crate::{KeyError, KeySet};
 
 pub(crate) type PrivateKey = <XWing as Kem>::PrivateKey;
@@ -38,7 +39,7 @@ pub struct PersonSecret([u8; 32]);
 impl PersonSecret {
     /// Draws a secret from the operating system.
     pub fn generate() -> Result<Self, KeyError> {
-        Ok(Self(*random()?))
+        Ok(Self(*random::<32>()?))
     }
 
     /// Wraps a stored secret.
@@ -100,13 +101,15 @@ pub fn encrypt_payload(
     let period = period.ok_or_else(|| refused("has no key for the present time"))?;
     let key =
         <XWing as Kem>::PublicKey::from_bytes(&period.key).map_err(|_| refused("has an invalid key"))?;
+
     let failed = || refused("gets no ciphertext, because the cipher or the system's randomness failed");
     let info = payload_info(event);
     let recipient = period.recipient();
     let inner = person.map(|person| person.encrypt(&info, &event.payload).ok_or_else(failed)).transpose()?;
     let plaintext: &[u8] = inner.as_deref().unwrap_or(&event.payload[..]);
+
     let seed = match randomness {
-        Randomness::System => random().map_err(|_| failed())?,
+        Randomness::System => random::<32>().map_err(|_| failed())?,
         Randomness::DerivedFrom(keys) => {
             // The Ed25519 seed stays out, so that moving it into a token changes no event.
             let seeds = keys.keys().iter().filter(|(_, seed)| seed.algorithm().ml_dsa().is_some());
@@ -117,6 +120,7 @@ pub fn encrypt_payload(
             Zeroizing::new(*sha256(&parts).as_bytes())
         }
     };
+
     let mut generator = ChaCha20Rng::from_seed(*seed);
     let encrypted = hpke::single_shot_seal_with_rng::<AesGcm256, HkdfSha256, XWing>(
         &OpModeS::Base,
@@ -127,6 +131,7 @@ pub fn encrypt_payload(
         &mut generator,
     );
     let (encapsulation, ciphertext) = encrypted.map_err(|_| failed())?;
+
     if event.content_type.is_empty() {
         event.content_type = "application/octet-stream".into();
     }
@@ -164,6 +169,7 @@ pub(crate) fn decrypt_payload(
         });
     let changed = "the ciphertext was changed, or was made for another event";
     let plaintext = opened.map_err(|_| Refusal::new(Code::PayloadUnreadable, changed))?;
+
     if encryption.person.is_empty() {
         return Ok(plaintext);
     }
@@ -172,12 +178,6 @@ pub(crate) fn decrypt_payload(
     let plaintext = person.ok_or_else(erased)?.decrypt(&info, &plaintext);
     plaintext
         .ok_or_else(|| Refusal::new(Code::PayloadUnreadable, "the person's secret does not open the payload"))
-}
-
-pub(crate) fn random() -> Result<Zeroizing<[u8; 32]>, KeyError> {
-    let mut bytes = Zeroizing::new([0; 32]);
-    getrandom::fill(bytes.as_mut_slice()).map_err(|error| KeyError::Randomness(error.to_string()))?;
-    Ok(bytes)
 }
 
 fn mac(key: &[u8; 32], parts: &[&[u8]]) -> Zeroizing<[u8; 32]> {

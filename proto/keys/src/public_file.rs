@@ -74,14 +74,9 @@ impl PublicKeys {
     pub fn are_possessed(&self, statement: &[u8], signatures: &[Vec<u8>]) -> bool {
         let Ok(keys) = self.decoded() else { return false };
         let message = [POSSESSION, statement].concat();
+        let mut pairs = keys.iter().zip(signatures);
         keys.len() == signatures.len()
-            && keys.iter().zip(signatures).all(|((_, algorithm, key), signature)| {
-                match (algorithm.ml_dsa(), key.as_slice().try_into(), signature.as_slice().try_into()) {
-                    (Some(level), ..) => Fast.ml_dsa(level, key, &message, signature),
-                    (None, Ok(key), Ok(signature)) => Fast.ed25519_strict(key, &message, signature),
-                    (None, ..) => false,
-                }
-            })
+            && pairs.all(|((_, algorithm, key), signature)| Fast.strict(*algorithm, key, &message, signature))
     }
 
     fn decoded(&self) -> Result<Vec<(Use, Algorithm, Vec<u8>)>, KeyError> {

@@ -27,7 +27,8 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use crate::block::{decrypt_block, decryption_failed, encrypt_block};
-use crate::payload::{PersonSecret, PrivateKey, decrypt_payload, gcm_decrypt, gcm_encrypt, random};
+use crate::payload::{PersonSecret, PrivateKey, decrypt_payload, gcm_decrypt, gcm_encrypt};
+use crate::seed::random;
 use crate::{FileKind, KeyError};
 
 const HEAD: &str = "CyberMesh reader keys\nversion: 1\n";
@@ -66,9 +67,10 @@ impl ReaderKeys {
             );
             return Err(KeyError::format(note));
         }
+
         for _ in 0..periods {
             let from_ms = self.0.last().map_or(from_ms, |last| last.period.until_ms.max(from_ms));
-            self.push(from_ms, from_ms.saturating_add(u64::from(days) * DAY_MS), random()?.as_slice())?;
+            self.push(from_ms, from_ms.saturating_add(u64::from(days) * DAY_MS), random::<32>()?.as_slice())?;
         }
         Ok(())
     }
@@ -115,7 +117,8 @@ impl ReaderKeys {
             head.push_str(&format!("period: {} {} {recipient}\n", period.from_ms, period.until_ms));
             private.write_exact(seed);
         }
-        let file_key = random()?;
+
+        let file_key = random::<32>()?;
         let seeds = gcm_encrypt(&cipher_key(file_key.as_slice()), [0; 12], head.as_bytes(), &seeds);
         let seeds = hex::encode(seeds.ok_or(KeyError::Library { algorithm: "AES-256-GCM" })?);
         let tail = Zeroizing::new(match passphrase {
@@ -147,6 +150,7 @@ impl ReaderKeys {
         let modified = || KeyError::format("the reader's key file was modified");
         let (head, rest) = text.split_once("seeds: ").ok_or_else(modified)?;
         let (seeds, tail) = rest.split_once("\n\n").ok_or_else(modified)?;
+
         let file_key = Zeroizing::new(match tail.strip_prefix("open: ") {
             Some(digits) => hex::decode(digits.trim_end()).map_err(|_| modified())?,
             None => {
@@ -156,6 +160,7 @@ impl ReaderKeys {
         let seeds = hex::decode(seeds).map_err(|_| modified())?;
         let seeds = gcm_decrypt(&cipher_key(&file_key), [0; 12], head.as_bytes(), &seeds);
         let seeds = Zeroizing::new(seeds.ok_or_else(modified)?);
+
         let mut keys = Self::default();
         for (line, seed) in head.lines().skip(2).zip(seeds.chunks(32)) {
             let mut times = line.split(' ').skip(1).map(|word| word.parse::<u64>().ok());
@@ -200,6 +205,7 @@ fn read(path: &Path, is_private: bool) -> Result<Zeroizing<String>, KeyError> {
     let mode = file.metadata().map_err(io)?.permissions().mode() & 0o777;
     let mut text = Zeroizing::new(String::new());
     file.take(FILE_BYTES_MAX).read_to_string(&mut text).map_err(io)?;
+
     let wanted = if is_private { FileKind::Reader } else { FileKind::ReaderPublic };
     wanted.check(text.as_bytes())?;
     if is_private && !text.starts_with(HEAD) {

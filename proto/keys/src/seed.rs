@@ -7,7 +7,7 @@ use aws_lc_rs::signature::{
 };
 use cybermesh_proto::keys::{Algorithm, MlDsa};
 use cybermesh_proto::{Code, Refusal};
-use zeroize::{Zeroize, ZeroizeOnDrop};
+use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 /// An error in generating, loading or using a key.
 #[derive(Debug, thiserror::Error)]
@@ -51,9 +51,7 @@ pub struct Seed {
 impl Seed {
     /// A fresh seed from the operating system.
     pub fn generate(algorithm: Algorithm) -> Result<Self, KeyError> {
-        let mut bytes = [0; 32];
-        getrandom::fill(&mut bytes).map_err(|error| KeyError::Randomness(error.to_string()))?;
-        Ok(Self { algorithm, bytes })
+        Ok(Self { algorithm, bytes: *random::<32>()? })
     }
 
     /// Wraps a known seed, from a key file or a test vector.
@@ -104,6 +102,13 @@ impl std::fmt::Debug for Seed {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(formatter, "Seed({}, hidden)", self.algorithm.name())
     }
+}
+
+/// Draws bytes from the operating system.
+pub(crate) fn random<const N: usize>() -> Result<Zeroizing<[u8; N]>, KeyError> {
+    let mut bytes = Zeroizing::new([0; N]);
+    getrandom::fill(bytes.as_mut_slice()).map_err(|error| KeyError::Randomness(error.to_string()))?;
+    Ok(bytes)
 }
 
 fn signing_algorithm(level: MlDsa) -> &'static PqdsaSigningAlgorithm {

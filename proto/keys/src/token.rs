@@ -79,6 +79,7 @@ impl Token {
     ) -> Result<Self, KeyError> {
         let parsed = TokenUri::parse(uri).map_err(KeyError::format)?;
         let failed = |note: String| refusal(format!("{note} ({uri})"));
+
         let mut pin = Zeroizing::new(String::with_capacity(PIN_BYTES_MAX as usize));
         if let Some(path) = &parsed.pin_file {
             let read =
@@ -88,6 +89,7 @@ impl Token {
             pin.push_str(passphrase);
         }
         let pin = Some(AuthPin::from(pin.lines().next().unwrap_or_default()));
+
         let outage = Arc::new(Mutex::new(None));
         let mut worker = Worker { uri: parsed, pin, public, if_missing, outage: Arc::clone(&outage) };
         let (requests, queue) = sync_channel(QUEUE_MAX);
@@ -99,6 +101,7 @@ impl Token {
                 worker.serve(&queue);
             }
         };
+
         std::thread::Builder::new()
             .name("token".into())
             .spawn(run)
@@ -166,6 +169,7 @@ impl Worker {
                 new.insert((Pkcs11::new(&self.uri.module).map_err(describe)?, Sessions::new()))
             }
         };
+
         let signed = self.sign_with(module, sessions, message);
         if signed.is_err() {
             // Some libraries notice a token that has returned only when they are initialised again.
@@ -189,6 +193,7 @@ impl Worker {
                 new.insert((session, key))
             }
         };
+
         if self.public.is_none() {
             let object =
                 self.find(session, ObjectClass::PUBLIC_KEY)?.ok_or("the token lacks the public key")?;
@@ -199,6 +204,7 @@ impl Worker {
                 self.public = point.last_chunk::<32>().map(Vec::from);
             }
         }
+
         let mechanism = Mechanism::Eddsa(EddsaParams::new(EddsaSignatureScheme::Pure));
         let signature = session.sign(&mechanism, *key, message).map_err(describe)?;
         match (self.public.as_deref().unwrap_or_default().try_into(), signature.as_slice().try_into()) {
@@ -212,6 +218,7 @@ impl Worker {
             Ok(()) | Err(Error::Pkcs11(RvError::CryptokiAlreadyInitialized, _)) => {}
             Err(error) => return Err(describe(error)),
         }
+
         let slots = module.get_slots_with_initialized_token().map_err(describe)?;
         let tokens = slots.into_iter().filter_map(|slot| Some((slot, module.get_token_info(slot).ok()?)));
         let (tokens, others): (Vec<_>, Vec<_>) = tokens.partition(|(_, token)| self.uri.matches(token));
@@ -222,6 +229,7 @@ impl Worker {
                 "one more wrong PIN would lock the token; log in once with the token's own tool".into()
             );
         }
+
         let session = match self.if_missing {
             IfMissing::Fail => module.open_ro_session(slot),
             IfMissing::Generate | IfMissing::Import(_) => module.open_rw_session(slot),
@@ -241,6 +249,7 @@ impl Worker {
         let protected = [Attribute::Sensitive(true), Attribute::Extractable(false)];
         let mut private = self.uri.template(ObjectClass::PRIVATE_KEY);
         private.extend(protected.iter().cloned().chain([Attribute::Private(true), Attribute::Sign(true)]));
+
         let key = match (self.find(session, ObjectClass::PRIVATE_KEY)?, &self.if_missing) {
             (Some(key), _) => key,
             (None, IfMissing::Fail) => return Err(missing("the token lacks the key", key_labels(session))),
@@ -261,6 +270,7 @@ impl Worker {
                 created.map_err(describe)?
             }
         };
+
         let found = session.get_attributes(key, &[AttributeType::Sensitive, AttributeType::Extractable]);
         if found.map_err(describe)? == protected {
             Ok(key)

@@ -24,6 +24,7 @@ impl TokenUri {
             text.strip_prefix("pkcs11:").filter(|rest| rest.bytes().all(|byte| byte.is_ascii_graphic()));
         let rest = rest.ok_or("the URI must begin with `pkcs11:`, and write a space as %20")?;
         let (path, query) = rest.split_once('?').ok_or("the URI needs `?module-path=`")?;
+
         let mut attributes = BTreeMap::new();
         for (part, separator, known) in
             [(path, ';', &PATH_ATTRIBUTES[..]), (query, '&', &QUERY_ATTRIBUTES[..])]
@@ -40,6 +41,7 @@ impl TokenUri {
         if !attributes.contains_key("object") && !attributes.contains_key("id") {
             return Err("the URI must name the key with `object` or `id`");
         }
+
         let file = |value: &Vec<u8>| {
             let path = PathBuf::from(String::from_utf8_lossy(value).trim_start_matches("file:"));
             if path.is_absolute() {

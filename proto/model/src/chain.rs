@@ -51,12 +51,6 @@ impl Chain {
         Self { threads, ..self }
     }
 
-    /// Replaces the range of this program, so that one simulation can have programs of several releases.
-    #[must_use]
-    pub fn with_supported(self, supported: Supported) -> Self {
-        Self { supported, ..self }
-    }
-
     /// Returns constants for a replay without a chain, which protect only what every chain protects.
     #[must_use]
     pub fn without_genesis() -> Self {

@@ -54,7 +54,8 @@ impl<'a> SubjectRules<'a> {
         let mut exceptions = BTreeMap::<_, (u32, Height)>::new();
         for rule in rules.iter().filter(|rule| !rule.action.blocks()) {
             let (count, height) = exceptions.entry(rule.scope.as_str()).or_default();
-            (*count, *height) = (count.saturating_add(1), rule.height.max(*height));
+            *count = count.saturating_add(1);
+            *height = rule.height.max(*height);
         }
         Self { subject, matching: rules.iter().filter(|rule| matches(rule, subject)).collect(), exceptions }
     }
@@ -90,12 +91,14 @@ impl<'a> SubjectRules<'a> {
         if agent.reachability != Reachability::Healthy {
             return Coverage::Silent(agent.last.as_ref().map_or(agent.enrolled_ms, |last| last.at_ms));
         }
+
         let Some(last) = &agent.last else { return Coverage::Pending };
         let signed = &last.enforcement;
         let concerns = |failure: &&EnforcementFailure| {
             Subject::parse(failure.kind.as_str(), failure.value.as_str())
                 .is_none_or(|failed| failed.overlaps(subject))
         };
+
         if signed.paused_until_ms > now_ms {
             Coverage::Paused(signed.paused_until_ms)
         } else if signed.height < rule.height

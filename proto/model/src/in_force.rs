@@ -51,11 +51,8 @@ impl Running {
     /// Returns the reason for an event that one of the policy's clauses denies.
     pub fn denial(&self, Clause { name, message, .. }: &Clause) -> String {
         let separator = if message.is_empty() { "" } else { ": " };
-        format!(
-            "policy {} revision {}, clause {name}{separator}{message}",
-            self.policy().id,
-            self.revision.number
-        )
+        let Revision { policy, number, .. } = &self.revision;
+        format!("policy {} revision {number}, clause {name}{separator}{message}", policy.id)
     }
 
     /// Returns the id of a clause's counters.

@@ -243,20 +243,15 @@ impl Policy {
         let at = |field, index| move |problem| Invalid { field, index, problem };
         let field = |name, holds, problem| demand(holds, problem).map_err(at(name, None));
         let tenant = self.id.tenant.as_str();
+        let is_global = tenant == ALL_TENANTS;
+
         field("name", is_short_name(self.id.name.as_str()), NAME_RULE)?;
-        field(
-            "tenant",
-            tenant == ALL_TENANTS || is_tenant(tenant),
-            "the tenant is `*`, or a name without `/`",
-        )?;
+        field("tenant", is_global || is_tenant(tenant), "the tenant is `*`, or a name without `/`")?;
         field("version", text_is_clean(&self.version, 1, 32), "a version has 1 to 32 visible bytes")?;
         field("max_blocks", self.max_blocks <= 1_000_000, "`max_blocks` is at most 1,000,000")?;
         field("weight", matches!(self.weight, None | Some(1..=100)), "a weight is between 1 and 100")?;
-        field(
-            "protected",
-            tenant == ALL_TENANTS || self.protected.is_empty(),
-            "only a policy of `*` has `protected`",
-        )?;
+        field("protected", is_global || self.protected.is_empty(), "only a policy of `*` has `protected`")?;
+
         self.check_partners(&self.share_with).map_err(at("share_with", None))?;
         self.propose_if.iter().try_for_each(Condition::check).map_err(at("propose_if", None))?;
         for (name, list) in [("protected", &self.protected), ("never_block", &self.never_block)] {
@@ -269,6 +264,7 @@ impl Policy {
         for (index, quota) in self.quotas.iter().enumerate() {
             quota.check().map_err(at("quotas", Some(index)))?;
         }
+
         // The totals come first, because they bound the search for equal names.
         check_totals(&[self])?;
         for (index, clause) in self.clauses.iter().enumerate() {
@@ -308,6 +304,7 @@ pub fn check_totals(policies: &[&Policy]) -> Result<(), Invalid> {
     let triggers = || clauses().filter_map(|clause| clause.trigger.as_ref());
     let counts = triggers().map(|trigger| usize::from(trigger.count));
     let hashes = triggers().filter(|trigger| trigger.distinct.is_some()).count();
+
     let entries = nodes().map(|node| match node {
         Node::OneOf((_, constants)) => constants.len(),
         Node::Within(prefixes) => prefixes.len(),
@@ -316,6 +313,9 @@ pub fn check_totals(policies: &[&Policy]) -> Result<(), Invalid> {
     let entries = entries
         .sum::<usize>()
         .saturating_add(sum(|policy| policy.never_block.len().saturating_add(policy.protected.len())));
+    let with_partners = clauses().filter(|clause| clause.counts_offers()).count();
+    let bytes = sum(|policy| encode_canonical(policy).len());
+
     let bounds = [
         (policies.len(), POLICIES_MAX, "a tenant has at most 20 policies"),
         (clauses().count(), CLAUSES_MAX, "a tenant has at most 64 clauses"),
@@ -323,21 +323,14 @@ pub fn check_totals(policies: &[&Policy]) -> Result<(), Invalid> {
         (lookups.count(), 256, "the conditions of a tenant have at most 256 tests of strings and addresses"),
         (searches, 16, "the conditions of a tenant call `contains` at most 16 times"),
         (sum(|policy| policy.share_with.len()), PARTNERS_MAX, "a tenant shares with at most 16 tenants"),
-        (
-            clauses().filter(|clause| clause.counts_offers()).count(),
-            4,
-            "at most 4 clauses of a tenant have `partners`",
-        ),
+        (with_partners, 4, "at most 4 clauses of a tenant have `partners`"),
         (hashes, 16, "at most 16 clauses of a tenant have `distinct`"),
         (entries, 4096, "the lists of a tenant have at most 4,096 entries"),
         (counts.sum(), 400, "the `count`s of a tenant add up to at most 400"),
         (sum(|policy| policy.quotas.len()), 16, "a tenant has at most 16 quotas"),
-        (
-            sum(|policy| encode_canonical(policy).len()),
-            POLICY_BYTES_MAX,
-            "a tenant has at most 64 KiB of policies",
-        ),
+        (bytes, POLICY_BYTES_MAX, "a tenant has at most 64 KiB of policies"),
     ];
+
     match bounds.into_iter().find(|(used, most, _)| used > most) {
         Some((_, _, problem)) => Err(Invalid { field: "", index: None, problem }),
         None => Ok(()),
@@ -371,16 +364,14 @@ impl Clause {
 
     fn check(&self) -> Result<(), &'static str> {
         demand(is_short_name(self.name.as_str()), NAME_RULE)?;
-        self.conditions().try_for_each(if self.action.is_filter() {
-            check_stateless
-        } else {
-            Condition::check
-        })?;
+        let check = if self.action.is_filter() { check_stateless } else { Condition::check };
+        self.conditions().try_for_each(check)?;
         demand(text_is_clean(&self.message, 0, VALUE_BYTES_MAX), "a message has at most 256 visible bytes")?;
         demand(self.message.is_empty() || self.action == Action::Deny, "only `deny` has a `message`")?;
         if self.counts_offers() {
             self.check_offers()?;
         }
+
         let Some(Trigger { count, distinct, within_ms, for_ms }) = &self.trigger else {
             return demand(!self.action.has_trigger(), "this action needs `for`, such as `for: 10m`");
         };
@@ -391,6 +382,7 @@ impl Clause {
         } else {
             demand((SECOND_MS..=DAY_MS).contains(within_ms), "`count` needs `within`, between 1s and 1d")?;
         }
+
         demand(!matches!(distinct, Some(Operand::Literal(_))), "`distinct` names a field or a label")?;
         distinct.iter().try_for_each(Operand::check)?;
         let is_valid = for_ms.iter().all(|time| (SECOND_MS..=30 * DAY_MS).contains(time));

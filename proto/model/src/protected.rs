@@ -77,6 +77,7 @@ impl Protected {
                 None => exact.push(subject),
             }
         }
+
         nets.sort_unstable();
         // A prefix sorts before its subnets, so only the last retained prefix can contain the next prefix.
         nets.dedup_by(|next, kept| next.overlaps(*kept));

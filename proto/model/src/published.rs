@@ -35,10 +35,9 @@ impl PublishedScore {
     #[must_use]
     pub fn expected(&self, now_ms: u64, half_life_ms: u64) -> u16 {
         let age = now_ms.saturating_sub(self.at_ms);
-        let (Some(halvings), Some(rest)) = (age.checked_div(half_life_ms), age.checked_rem(half_life_ms))
-        else {
-            return 0;
-        };
+        let Some(halvings) = age.checked_div(half_life_ms) else { return 0 };
+        let Some(rest) = age.checked_rem(half_life_ms) else { return 0 };
+
         let after = |halvings: u64| {
             let index = usize::try_from(halvings).unwrap_or(usize::MAX);
             u64::from(self.scores.get(index).copied().unwrap_or_default())

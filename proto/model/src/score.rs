@@ -72,6 +72,7 @@ pub fn decayed(weight: u16, age_ms: u64, half_life_ms: u64) -> u16 {
         Some(_) => (age_ms.checked_div(half_life_ms), age_ms.checked_rem(half_life_ms)),
     };
     let (Some(halvings), Some(rest)) = (halvings, rest) else { return 0 };
+
     if halvings >= HALVINGS_MAX {
         return 0;
     }

@@ -60,6 +60,12 @@ pub struct Subject {
     pub value: Text<256>,
 }
 
+impl fmt::Display for Subject {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} {}", self.kind, self.value)
+    }
+}
+
 /// An IPv6 prefix whose host bits are zero.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize)]
 #[serde(from = "(Fixed<16>, u8)", into = "(Fixed<16>, u8)")]

@@ -27,25 +27,28 @@ pub enum ViewError {
     },
 }
 
+/// The result of a read of the state.
+pub type Result<T, E = ViewError> = core::result::Result<T, E>;
+
 /// A key with its value.
 pub type Row = (Vec<u8>, Vec<u8>);
 
 /// The rows after one block.
 pub trait View {
     /// The value of a key.
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError>;
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>>;
 
     /// The first row, in order of the keys' bytes, with `from <= key < below`. Scores have no such order, because it
     /// would cost a second write for each subject. A store therefore leaves them out.
-    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError>;
+    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>>;
 }
 
 impl<V: View + ?Sized> View for &V {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         (**self).get(key)
     }
 
-    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
+    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>> {
         (**self).first(from, below)
     }
 }
@@ -54,11 +57,11 @@ impl<V: View + ?Sized> View for &V {
 pub struct EmptyView;
 
 impl View for EmptyView {
-    fn get(&self, _key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
+    fn get(&self, _key: &[u8]) -> Result<Option<Vec<u8>>> {
         Ok(None)
     }
 
-    fn first(&self, _from: &[u8], _below: &[u8]) -> Result<Option<Row>, ViewError> {
+    fn first(&self, _from: &[u8], _below: &[u8]) -> Result<Option<Row>> {
         Ok(None)
     }
 }

@@ -42,6 +42,7 @@ fn rank<'a>(
     };
     let (switches, mut ranked): (Vec<_>, Vec<_>) =
         rules.filter(counts).partition(|rule| rule.action == RuleAction::Suspend);
+
     ranked.retain(|rule| {
         let bound = path.unwrap_or(rule.scope.as_str());
         rule.origin == Origin::Requested

@@ -33,12 +33,14 @@ pub fn client_config(ca: Option<&Path>, identity: Option<(&Path, &Path)>) -> Res
         // A machine without authorities can still use plain connections. Its TLS handshakes fail.
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     }
+
     let builder =
         ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
             .map_err(|error| format!("cannot configure TLS: {error}"))?
             .with_root_certificates(roots);
     let Some((certificate, key)) = identity else { return Ok(builder.with_no_client_auth()) };
+
     // The parser's error is left out, because it may quote the key.
     let secret = PrivateKeyDer::from_pem_slice(&read_file(key)?)
         .map_err(|_| format!("{} contains no unencrypted private key in PEM format", key.display()))?;
@@ -100,7 +102,8 @@ pub fn read_text(path: &Path) -> Result<String, Failure> {
 }
 
 /// The files with which a client authenticates. They are read at each connect, so an operator can rotate them.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, serde::Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Access {
     /// The CA certificates (PEM) that replace the roots of the operating system.
     pub ca: Option<PathBuf>,

@@ -17,7 +17,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use crate::Failure;
-use crate::files::{open_no_link, open_to_append, replace_keeping_owner, sync_folder_of};
+use crate::files::{open_no_link, open_to_append, optional, replace_keeping_owner, sync_folder_of};
 
 /// A file of 64 MiB takes no further dead letter. The limit also bounds the memory for reading the file.
 pub const DEAD_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -173,6 +173,7 @@ impl DeadFile {
             }
             Ok(text)
         });
+
         written.map(|()| appended).map_err(|error| Failure::file(&self.path, &error))
     }
 
@@ -184,11 +185,10 @@ impl DeadFile {
 
     /// Returns the dead letters, oldest first. A missing file has none.
     pub fn read(&self) -> Result<Vec<DeadLetter>, Failure> {
-        match open_no_link(&self.path, File::options().read(true)).and_then(|file| Self::parse(&file)) {
-            Ok((letters, _)) => Ok(letters),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            Err(error) => Err(Failure::file(&self.path, &error)),
-        }
+        let parsed = open_no_link(&self.path, File::options().read(true)).and_then(|file| Self::parse(&file));
+        let (letters, _) =
+            optional(parsed).map_err(|error| Failure::file(&self.path, &error))?.unwrap_or_default();
+        Ok(letters)
     }
 
     /// Passes each dead letter to `keep`, which may change it, and removes those for which it returns `false`. The
@@ -199,13 +199,11 @@ impl DeadFile {
 
     /// Replaces the dead letters with these IDs, or removes them for `None`.
     pub fn update(&self, mut changes: HashMap<String, Option<DeadLetter>>) -> Result<(), Failure> {
-        self.retain(|letter| match changes.remove(&letter.id) {
-            Some(Some(new)) => {
-                *letter = new;
-                true
-            }
-            Some(None) => false,
-            None => true,
+        self.retain(|letter| {
+            let Some(change) = changes.remove(&letter.id) else { return true };
+            let Some(new) = change else { return false };
+            *letter = new;
+            true
         })?;
         Ok(())
     }

@@ -1,5 +1,9 @@
 //! The error with which a command or a program ends: a message, its cause, a remedy and an exit code.
 
+use std::fs::TryLockError;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
 use cybermesh_keys::{KeyError, SignError};
 use cybermesh_proto::{Code, Refusal};
 
@@ -67,9 +71,14 @@ pub struct Failure {
 }
 
 impl Failure {
+    /// Creates an error without a cause and a remedy.
+    pub fn new(exit: Exit, what: impl Into<String>) -> Self {
+        Self { exit, what: what.into(), because: None, remedy: None }
+    }
+
     /// Creates an error for invalid arguments.
     pub fn usage(what: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { exit: Exit::Usage, what: what.into(), because: None, remedy: Some(remedy.into()) }
+        Self::new(Exit::Usage, what).with_remedy(remedy)
     }
 
     /// Returns the next step: the failure's own, or else that of its code, or else no text.
@@ -103,12 +112,12 @@ impl Failure {
 
     /// Creates an error for a missing object.
     pub fn not_found(what: impl Into<String>) -> Self {
-        Self { exit: Exit::NotFound, what: what.into(), because: None, remedy: None }
+        Self::new(Exit::NotFound, what)
     }
 
     /// Creates an error for a node or another system that does not serve.
     pub fn unhealthy(what: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { exit: Exit::Unhealthy, ..Self::usage(what, remedy) }
+        Self::new(Exit::Unhealthy, what).with_remedy(remedy)
     }
 
     /// The code of the refusal behind this failure.
@@ -122,38 +131,32 @@ impl Failure {
     }
 
     /// Creates an error for a file or folder that cannot be locked. `remedy` applies if another process has the lock.
-    pub fn lock(path: &std::path::Path, error: &std::fs::TryLockError, remedy: &str) -> Self {
+    pub fn lock(path: &Path, error: &TryLockError, remedy: &str) -> Self {
         match error {
-            std::fs::TryLockError::Error(error) => Self::file(path, error),
-            std::fs::TryLockError::WouldBlock => {
+            TryLockError::Error(error) => Self::file(path, error),
+            TryLockError::WouldBlock => {
                 let what = format!("another process has locked {}", path.display());
-                Self { exit: Exit::Error, what, because: None, remedy: Some(remedy.into()) }
+                Self::new(Exit::Error, what).with_remedy(remedy)
             }
         }
     }
 
     /// Creates an error for a file that cannot be read or written.
-    pub fn file(path: &std::path::Path, error: &std::io::Error) -> Self {
-        let missing = error.kind() == std::io::ErrorKind::NotFound;
-        let exists = error.kind() == std::io::ErrorKind::AlreadyExists;
-        let remedy = match (missing, exists) {
-            (true, _) => "check the path",
-            (_, true) => {
+    pub fn file(path: &Path, error: &io::Error) -> Self {
+        let remedy = match error.kind() {
+            ErrorKind::NotFound => "check the path",
+            ErrorKind::AlreadyExists => {
                 "the command never overwrites a file; choose another name, or move the existing file"
             }
             _ => "check the permissions and the disk",
         };
         let exit = match error.kind() {
-            std::io::ErrorKind::NotFound => Exit::NotFound,
-            std::io::ErrorKind::BrokenPipe => Exit::ClosedPipe,
+            ErrorKind::NotFound => Exit::NotFound,
+            ErrorKind::BrokenPipe => Exit::ClosedPipe,
             _ => Exit::Error,
         };
-        Self {
-            exit,
-            what: format!("{}: {error}", path.display()),
-            because: None,
-            remedy: Some(remedy.into()),
-        }
+
+        Self::new(exit, format!("{}: {error}", path.display())).with_remedy(remedy)
     }
 }
 
@@ -173,14 +176,11 @@ impl From<KeyError> for Failure {
             KeyError::Refused(refusal) if refusal.code == Code::KeyToken => {
                 Self { exit: Exit::Unhealthy, ..Self::refused("the key's token cannot sign", refusal) }
             }
-            KeyError::Refused(refusal) => Self {
-                exit: Exit::Error,
-                what: "the key file was not accepted".into(),
-                because: Some(refusal),
-                remedy: None,
-            },
+            KeyError::Refused(refusal) => {
+                Self { because: Some(refusal), ..Self::new(Exit::Error, "the key file was not accepted") }
+            }
             KeyError::Io { path, source } => Self::file(&path, &source),
-            other => Self { exit: Exit::Error, what: other.to_string(), because: None, remedy: None },
+            other => Self::new(Exit::Error, other.to_string()),
         }
     }
 }
@@ -189,9 +189,7 @@ impl From<SignError> for Failure {
     fn from(error: SignError) -> Self {
         match error {
             SignError::Key(error) => error.into(),
-            missing @ SignError::Missing(_) => {
-                Self { exit: Exit::Error, what: missing.to_string(), because: None, remedy: None }
-            }
+            missing @ SignError::Missing(_) => Self::new(Exit::Error, missing.to_string()),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! File access: size-limited reads, creation without overwriting, and atomic replacement.
 
 use std::fs;
-use std::io::{Read as _, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 
@@ -20,7 +20,7 @@ pub fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Failure> {
     let limit = u64::try_from(bytes_max).unwrap_or(u64::MAX).saturating_add(1);
     let mut bytes = Vec::new();
     let read = if path == Path::new("-") {
-        std::io::stdin().lock().take(limit).read_to_end(&mut bytes)
+        io::stdin().lock().take(limit).read_to_end(&mut bytes)
     } else {
         fs::File::open(path).and_then(|file| file.take(limit).read_to_end(&mut bytes))
     };
@@ -35,7 +35,7 @@ pub fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Failure> {
 /// Writes a new file, and fails if the file exists. The path `-` is standard output.
 pub fn create(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     let written = if path == Path::new("-") {
-        std::io::stdout().lock().write_all(bytes)
+        io::stdout().lock().write_all(bytes)
     } else {
         fs::File::create_new(path).and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))
     };
@@ -52,29 +52,32 @@ pub fn create_private(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
 }
 
 /// Opens a new file that only its owner can read. The function fails if the file exists.
-pub fn open_private(path: &Path) -> std::io::Result<fs::File> {
+pub fn open_private(path: &Path) -> io::Result<fs::File> {
     let file = fs::File::options().write(true).create_new(true).mode(PRIVATE).open(path)?;
     give_to_sudo_user(&file, path).map(|()| file)
 }
 
 /// Opens a file with `options`, and fails if the path is a symbolic link: a link in another user's folder must not
 /// make root write elsewhere. A named pipe does not block the caller.
-pub fn open_no_link(path: &Path, options: &mut fs::OpenOptions) -> std::io::Result<fs::File> {
-    options.custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed()).open(path).map_err(
-        |error| {
-            if path.is_symlink() {
-                std::io::Error::other("the file is a symbolic link; remove it")
-            } else {
-                error
-            }
-        },
-    )
+pub fn open_no_link(path: &Path, options: &mut fs::OpenOptions) -> io::Result<fs::File> {
+    match options.custom_flags((OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed()).open(path) {
+        Err(_) if path.is_symlink() => Err(io::Error::other("the file is a symbolic link; remove it")),
+        opened => opened,
+    }
+}
+
+/// Turns the error for a missing file into `None`.
+pub fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
 }
 
 /// Opens a file to read and append, like [`open_no_link`]. A missing file is created like [`open_private`].
-pub fn open_to_append(path: &Path) -> std::io::Result<fs::File> {
+pub fn open_to_append(path: &Path) -> io::Result<fs::File> {
     match open_private(path) {
-        Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => Err(error),
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => open_no_link(path, fs::File::options().read(true).append(true)),
     }
 }
@@ -87,7 +90,7 @@ pub fn sudo_user() -> Option<u32> {
 
 /// Gives a file that root has just created to the caller of `sudo`, if its folder is the caller's. The caller's later
 /// commands could otherwise not use the file. The file must come from `create_new`, which follows no link.
-fn give_to_sudo_user(file: &fs::File, path: &Path) -> std::io::Result<()> {
+fn give_to_sudo_user(file: &fs::File, path: &Path) -> io::Result<()> {
     let Some(user) = sudo_user() else { return Ok(()) };
     let folder = fs::metadata(path.with_file_name("."))?;
     if folder.uid() == user && file.metadata()?.uid() == 0 {
@@ -103,7 +106,7 @@ pub fn replace(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
 
 /// Replaces a file atomically, and syncs it: after a crash, the file has either the old or the new content. An
 /// existing file keeps its permissions, and a new file gets `mode`. The caller keeps other writers out.
-pub fn replace_with_mode(path: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
+pub fn replace_with_mode(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let kept = fs::metadata(path).ok().as_ref().map(permissions_of);
     replace_with(path, bytes, kept.as_ref().map_or(mode, fs::Permissions::mode), |file| {
         give_to_sudo_user(file, path)?;
@@ -112,7 +115,7 @@ pub fn replace_with_mode(path: &Path, bytes: &[u8], mode: u32) -> std::io::Resul
 }
 
 /// Works like [`replace_with_mode`], but the new file has the owner and permissions of `old` before it gets its name.
-pub fn replace_keeping_owner(path: &Path, bytes: &[u8], old: &fs::Metadata) -> std::io::Result<()> {
+pub(crate) fn replace_keeping_owner(path: &Path, bytes: &[u8], old: &fs::Metadata) -> io::Result<()> {
     replace_with(path, bytes, PRIVATE, |file| {
         file.set_permissions(permissions_of(old))?;
         std::os::unix::fs::fchown(file, Some(old.uid()), None)
@@ -128,14 +131,11 @@ fn replace_with(
     path: &Path,
     bytes: &[u8],
     mode: u32,
-    prepare: impl FnOnce(&fs::File) -> std::io::Result<()>,
-) -> std::io::Result<()> {
+    prepare: impl FnOnce(&fs::File) -> io::Result<()>,
+) -> io::Result<()> {
     let temporary = path.with_added_extension("new");
     // A crash may have left the temporary file, with other permissions.
-    match fs::remove_file(&temporary) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    optional(fs::remove_file(&temporary))?;
 
     let mut file = fs::File::options().write(true).create_new(true).mode(mode).open(&temporary)?;
     prepare(&file)?;
@@ -146,7 +146,7 @@ fn replace_with(
 }
 
 /// Makes the name of a new, renamed or removed file durable.
-pub fn sync_folder_of(path: &Path) -> std::io::Result<()> {
+pub fn sync_folder_of(path: &Path) -> io::Result<()> {
     // The parent of a bare file name is the empty path.
     fs::File::open(path.with_file_name("."))?.sync_all()
 }

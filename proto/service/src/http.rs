@@ -116,12 +116,8 @@ pub fn plain(
         let logged_in = LoggedIn::default();
         // `TCP_NODELAY` sends each message of a stream immediately.
         let router = if socket.set_nodelay(true).is_ok() { admit(from, &logged_in) } else { None };
-        std::future::ready(router.map(|router| Accepted {
-            socket: Box::new(socket),
-            router,
-            from,
-            logged_in,
-        }))
+        let socket: Socket = Box::new(socket);
+        std::future::ready(router.map(|router| Accepted { socket, router, from, logged_in }))
     })
 }
 
@@ -136,6 +132,7 @@ pub async fn serve(
     let is_full = Arc::new(AtomicBool::new(false));
     let (shutdown_tx, shutdown) = watch::channel(false);
     tokio::pin!(stop);
+
     loop {
         let must_wait = limits.must_wait(open.running());
         is_full.store(must_wait, Ordering::Relaxed);
@@ -150,6 +147,7 @@ pub async fn serve(
             () = &mut stop => break,
         }
     }
+
     drop(connections);
     shutdown_tx.send_replace(true);
     // A client whose request outlasts the grace period must retry.
@@ -174,6 +172,7 @@ async fn serve_connection(
     builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
     // Without vectored writes, hyper may copy a response into a buffer that a node's budget does not count.
     builder.writev(true).half_close(limits.half_close);
+
     let served = builder.serve_connection(TokioIo::new(socket), TowerToHyperService::new(router));
     tokio::pin!(served);
     let ended = tokio::select! {
@@ -184,6 +183,7 @@ async fn serve_connection(
             timeout(limits.grace, served).await.unwrap_or(Ok(()))
         }
     };
+
     if let Err(error) = ended {
         tracing::debug!(event = "http_link_ended", %error);
     }
@@ -193,6 +193,7 @@ async fn serve_connection(
 pub fn percent_decoded(mut rest: &[u8]) -> Vec<u8> {
     let digit = |byte: &u8| char::from(*byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     let mut decoded = Vec::new();
+
     while let [first, tail @ ..] = rest {
         if let [b'%', high, low, after @ ..] = rest
             && let (Some(high), Some(low)) = (digit(high), digit(low))

@@ -42,7 +42,7 @@ impl ConnectionTasks {
     }
 
     /// Works like [`Self::spawn`], but after a login the task is evicted only if all other tasks have one, too.
-    pub fn spawn_with_login(
+    pub(crate) fn spawn_with_login(
         &mut self,
         from: IpAddr,
         logged_in: LoggedIn,

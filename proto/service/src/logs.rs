@@ -12,7 +12,7 @@
 //! Spans are ignored, so each event must carry its own context.
 
 use std::collections::BTreeMap;
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -100,11 +100,8 @@ pub enum LogFormat {
 /// Installs the global logger. A process can do so only once.
 pub fn start(levels: &Levels, format: LogFormat) -> Result<(), Failure> {
     let lines = tracing_subscriber::fmt::layer().event_format(Lines(format)).with_writer(std::io::stderr);
-    let started = tracing_subscriber::registry()
-        .with(targets(levels))
-        .with(RateLimit::new(WINDOW))
-        .with(lines)
-        .try_init();
+    let logger = tracing_subscriber::registry().with(targets(levels)).with(RateLimit::new(WINDOW));
+    let started = logger.with(lines).try_init();
     started.map_err(|error| Failure::setup(Code::ConfigField, "cannot install the logger", error.to_string()))
 }
 
@@ -146,7 +143,8 @@ impl<S: Subscriber> Layer<S> for RateLimit {
         let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
         let (since, count) = counts.entry(event.metadata().name()).or_insert((Instant::now(), 0));
         if since.elapsed() >= self.window {
-            (*since, *count) = (Instant::now(), 0);
+            *since = Instant::now();
+            *count = 0;
         }
         *count = count.saturating_add(1);
         *count <= REPEATS_MAX
@@ -169,17 +167,14 @@ where
     ) -> fmt::Result {
         let mut fields = Fields::default();
         event.record(&mut fields);
-        let metadata = event.metadata();
-        writeln!(writer, "{}", line(self.0, *metadata.level(), metadata.target(), fields.0))
-    }
-}
 
-fn line(format: LogFormat, level: Level, part: &str, fields: Map<String, Value>) -> String {
-    let time = utc_from_ms(now_ms());
-    let level = level.as_str().to_ascii_lowercase();
-    match format {
-        LogFormat::Json => json(&time, &level, part, fields),
-        LogFormat::Text => text(&time, &level, &fields),
+        let time = utc_from_ms(now_ms());
+        let level = event.metadata().level().as_str().to_ascii_lowercase();
+        let line = match self.0 {
+            LogFormat::Json => json(&time, &level, event.metadata().target(), fields.0),
+            LogFormat::Text => text(&time, &level, &fields.0),
+        };
+        writeln!(writer, "{line}")
     }
 }
 
@@ -240,21 +235,16 @@ fn json(time: &str, level: &str, part: &str, fields: Map<String, Value>) -> Stri
 fn text(time: &str, level: &str, fields: &Map<String, Value>) -> String {
     let clock = time.get(11..23).unwrap_or(time);
     let event = fields.get("event").and_then(Value::as_str).unwrap_or_default();
+    let is_plain = |character: char| character.is_alphanumeric() || "-_.:/".contains(character);
+
     let mut line = format!("{clock} {level:5} {}", one_line(event));
     for (name, value) in fields.iter().filter(|(name, _)| *name != "event") {
         let value = match value {
-            Value::String(text)
-                if text
-                    .chars()
-                    .all(|character| character.is_alphanumeric() || "-_.:/".contains(character)) =>
-            {
-                text.clone()
-            }
+            Value::String(text) if text.chars().all(is_plain) => text.clone(),
             // JSON escaping keeps the value on one line.
             other => one_line(&other.to_string()),
         };
-        let written = write!(line, "  {name}={value}");
-        debug_assert!(written.is_ok(), "writing to a String cannot fail");
+        line.extend(["  ", name.as_str(), "=", value.as_str()]);
     }
     line
 }

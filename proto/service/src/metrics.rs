@@ -9,9 +9,8 @@ use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
-use prometheus::core::Collector;
 use prometheus::proto::MetricFamily;
-use prometheus::{Encoder as _, IntGauge, Registry, TextEncoder};
+use prometheus::{IntGauge, Registry, TEXT_FORMAT, TextEncoder};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
@@ -41,18 +40,10 @@ pub async fn serve_alone(listener: TcpListener, registry: Registry) {
     serve(listener, router, |_| true).await;
 }
 
-/// Registers a metric, and returns it.
-pub fn added<M: Collector + Clone + 'static>(registry: &Registry, metric: M) -> prometheus::Result<M> {
-    registry.register(Box::new(metric.clone()))?;
-    Ok(metric)
-}
-
-/// Registers the gauge that `cybermesh health --metrics` reads.
-pub fn readiness(registry: &Registry, service: &str) -> Result<IntGauge, Failure> {
+/// Registers the gauge that `cybermesh node doctor --ready --metrics` reads.
+pub fn readiness(registry: &Registry, service: &str) -> IntGauge {
     let gauge = IntGauge::new(format!("cybermesh_{service}_ready"), "1 while events can pass");
-    gauge.and_then(|gauge| added(registry, gauge)).map_err(|error| {
-        Failure::usage(format!("cannot register the metrics: {error}"), "report this as a bug")
-    })
+    cybermesh_metrics::register(registry, gauge)
 }
 
 /// Runs [`serve_alone`] in the background. Returns the bound address, which differs from `address` for port 0.
@@ -79,10 +70,8 @@ async fn refuse_foreign_host(request: Request, next: Next) -> Response {
 }
 
 fn encode(families: &[MetricFamily]) -> Response {
-    let encoder = TextEncoder::new();
-    let mut text = Vec::new();
-    match encoder.encode(families, &mut text) {
-        Ok(()) => ([(header::CONTENT_TYPE, encoder.format_type().to_owned())], text).into_response(),
+    match TextEncoder::new().encode_to_string(families) {
+        Ok(text) => ([(header::CONTENT_TYPE, TEXT_FORMAT)], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
     }
 }

@@ -11,9 +11,7 @@ use tonic::Status;
 
 /// A refusal that is returned as an HTTP error response.
 #[derive(Debug)]
-pub struct Problem {
-    refusal: Refusal,
-}
+pub struct Problem(Refusal);
 
 impl Problem {
     /// Creates an `api.argument` problem for an invalid request.
@@ -22,11 +20,11 @@ impl Problem {
     }
 
     fn status(&self) -> StatusCode {
-        match status::kind(self.refusal.code) {
-            _ if matches!(self.refusal.code, Code::WireTooLarge | Code::EventTooLarge) => {
+        match status::kind(self.0.code) {
+            _ if matches!(self.0.code, Code::WireTooLarge | Code::EventTooLarge) => {
                 StatusCode::PAYLOAD_TOO_LARGE
             }
-            _ if self.refusal.code == Code::ApiMethod => StatusCode::METHOD_NOT_ALLOWED,
+            _ if self.0.code == Code::ApiMethod => StatusCode::METHOD_NOT_ALLOWED,
             tonic::Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             tonic::Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
             tonic::Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
@@ -48,18 +46,19 @@ impl Problem {
     pub fn with_status(&self, status: StatusCode, remedy: Option<&str>) -> Response {
         let mut body = self.document();
         body["status"] = status.as_u16().into();
-        body["remedy"] = remedy.unwrap_or(self.refusal.code.remedy()).into();
+        body["remedy"] = remedy.unwrap_or(self.0.code.remedy()).into();
+        // A proxy may cache 404 and 410 by default, but an event can still get its outcome.
         let head = [(header::CONTENT_TYPE, "application/problem+json"), (header::CACHE_CONTROL, "no-store")];
         (status, head, format!("{body}\n")).into_response()
     }
 
     /// Returns the problem document.
     pub fn document(&self) -> serde_json::Value {
-        let (status, Refusal { code, note, event, .. }) = (self.status(), &self.refusal);
+        let Refusal { code, note, event, .. } = &self.0;
         json!(ProblemDocument {
             r#type: format!("urn:cybermesh:code:{}", code.name()),
             title: code.meaning(),
-            status: status.as_u16(),
+            status: self.status().as_u16(),
             detail: note.to_string(),
             code: code.name(),
             number: code.number(),
@@ -72,21 +71,17 @@ impl Problem {
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let status = self.status();
-        let body = self.document();
-        let kind = (header::CONTENT_TYPE, "application/problem+json");
         let again = status == StatusCode::SERVICE_UNAVAILABLE || status == StatusCode::TOO_MANY_REQUESTS;
-        let seconds = self.refusal.retry_after_ms.map_or(1, |ms| ms.div_ceil(1000));
+        let seconds = self.0.retry_after_ms.map_or(1, |ms| ms.div_ceil(1000));
         let wait = again.then_some([(header::RETRY_AFTER, seconds.to_string())]);
         let login = (status == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
-        // A proxy may cache 404 and 410 by default, but an event can still get its outcome.
-        (status, [kind, (header::CACHE_CONTROL, "no-store")], wait, login, format!("{body}\n"))
-            .into_response()
+        (wait, login, self.with_status(status, None)).into_response()
     }
 }
 
 impl From<Refusal> for Problem {
     fn from(refusal: Refusal) -> Self {
-        Self { refusal }
+        Self(refusal)
     }
 }
 

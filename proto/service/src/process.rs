@@ -3,6 +3,7 @@
 use std::io::Read as _;
 use std::path::Path;
 
+use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::Failure;
@@ -23,6 +24,11 @@ pub fn host_name() -> Result<String, String> {
     Ok(name.map_err(|error| format!("the host's name is unknown: {error}"))?.trim().to_owned())
 }
 
+/// Locks a mutex, even after a panic of its last holder.
+pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}
+
 /// Returns the number of threads of a runtime. On two cores, a second thread mostly wakes up in vain, and takes the
 /// core that the engine needs.
 pub fn runtime_threads() -> usize {
@@ -30,18 +36,19 @@ pub fn runtime_threads() -> usize {
 }
 
 /// Creates the runtime of a program that runs until it is stopped.
-pub fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(runtime_threads()).enable_all().build();
+pub fn runtime() -> Result<Runtime, Failure> {
+    build_runtime(Builder::new_multi_thread().worker_threads(runtime_threads()))
+}
+
+/// Creates a runtime with timers and sockets.
+pub fn build_runtime(builder: &mut Builder) -> Result<Runtime, Failure> {
+    let runtime = builder.enable_all().build();
     runtime.map_err(|error| Failure::file(Path::new("cannot start the async runtime"), &error))
 }
 
 /// Runs a future to completion on a new single-threaded runtime.
 pub fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime
-        .map_err(|error| Failure::file(Path::new("cannot start the async runtime"), &error))?
-        .block_on(work)
+    build_runtime(&mut Builder::new_current_thread())?.block_on(work)
 }
 
 /// Runs work that computes or writes a file on a thread of its own.
@@ -61,21 +68,15 @@ pub fn shutdown_signal(with_parent: bool) -> impl Future<Output = ()> {
             None => std::future::pending().await,
         }
     };
-    let parent = async move {
-        if !with_parent {
-            return std::future::pending().await;
-        }
-        let ended = tokio::task::spawn_blocking(|| {
-            // The parent never writes, so a byte or an error also counts as the end.
-            std::io::stdin().read(&mut [0]).unwrap_or_default()
-        });
-        ended.await.map(drop).unwrap_or_default();
-    };
-    async {
+
+    // The parent never writes, so a byte or an error also counts as the end.
+    let parent = blocking(|| std::io::stdin().read(&mut [0]));
+
+    async move {
         tokio::select! {
             _ = tokio::signal::ctrl_c() => {}
             () = sigterm => {}
-            () = parent => {}
+            _ = parent, if with_parent => {}
         }
     }
 }

@@ -41,6 +41,7 @@ pub fn client(url: &str, access: &Access) -> Result<Client, String> {
         let settings = info.redis_settings().clone().set_password(password);
         info = info.set_redis_settings(settings);
     }
+
     if access.ca.is_none() && access.certificate.is_none() && access.key.is_none() {
         return Client::open(info).map_err(invalid);
     }
@@ -49,6 +50,7 @@ pub fn client(url: &str, access: &Access) -> Result<Client, String> {
     }
     // The library's own errors name no file, and may quote a key.
     access.tls()?;
+
     let read = |path: Option<&Path>| path.map(read_file).transpose();
     let client_tls = match (read(access.certificate.as_deref())?, read(access.key.as_deref())?) {
         (Some(client_cert), Some(client_key)) => Some(ClientTlsConfig { client_cert, client_key }),

@@ -2,6 +2,7 @@
 //!
 //! The error never repeats a configured value, because the value may be a secret.
 
+use std::io::ErrorKind;
 use std::path::Path;
 
 use cybermesh_keys::KeyError;
@@ -30,30 +31,27 @@ impl Failure {
     #[must_use]
     pub fn home_file(path: &Path, error: &std::io::Error) -> Self {
         let what = match error.kind() {
-            std::io::ErrorKind::NotFound => format!("{} is missing", path.display()),
-            std::io::ErrorKind::AlreadyExists => {
+            ErrorKind::NotFound => format!("{} is missing", path.display()),
+            ErrorKind::AlreadyExists => {
                 format!("{} already exists, and is never overwritten", path.display())
             }
             _ => format!("{} cannot be used", path.display()),
         };
-        let is_full = error.kind() == std::io::ErrorKind::StorageFull;
+        let is_full = error.kind() == ErrorKind::StorageFull;
         Self::setup(if is_full { Code::NodeDiskFull } else { Code::ConfigHome }, what, error.to_string())
     }
 
     /// Creates the error for an unusable key file.
     #[must_use]
     pub fn key_file(path: &Path, error: KeyError) -> Self {
+        let file = path.display();
         match error {
             KeyError::Io { path, source } => Self::home_file(&path, &source),
             KeyError::Refused(refusal) if refusal.code == Code::KeyToken => {
-                Self::caused(format!("the token of {} cannot sign", path.display()), refusal)
+                Self::caused(format!("the token of {file} cannot sign"), refusal)
             }
-            KeyError::Refused(refusal) => {
-                Self::caused(format!("{} is not accepted", path.display()), refusal)
-            }
-            other => {
-                Self::setup(Code::ConfigHome, format!("{} cannot be used", path.display()), other.to_string())
-            }
+            KeyError::Refused(refusal) => Self::caused(format!("{file} is not accepted"), refusal),
+            other => Self::setup(Code::ConfigHome, format!("{file} cannot be used"), other.to_string()),
         }
     }
 }

@@ -70,7 +70,7 @@ impl StandaloneServer {
     /// Binds the address with TLS, and asks for no client certificates. Each route must check a credential itself.
     pub fn bind_for_tokens(listen: SocketAddr, certificate: &Path, key: &Path) -> Result<Self, Refusal> {
         let clients = WebPkiClientVerifier::no_client_auth();
-        let tls = server_config((certificate, key), clients, PROTOCOLS, KeyExchange::default())?;
+        let tls = server_config(certificate, key, clients, PROTOCOLS, KeyExchange::default())?;
         Self::open(listen, Some(tls), WhenFull::Evict)
     }
 
@@ -105,22 +105,21 @@ impl StandaloneServer {
             let accepted = accepted.clone();
             let shares = Arc::clone(&shares);
             pending.spawn(from.ip(), async move {
-                match timeout(HANDSHAKE_TIMEOUT, handshake(tcp, tls)).await {
-                    Ok(Ok(Some((socket, certificate)))) => {
-                        let permit = match certificate {
-                            Some(certificate) => shares.of(certificate).acquire_owned().await.ok(),
-                            None => None,
-                        };
-                        let logged_in = LoggedIn::default();
-                        let router = router
-                            .layer(Extension(Arc::new(permit)))
-                            .layer(Extension(from))
-                            .layer(Extension(Arc::clone(&logged_in)));
-                        drop(accepted.send(Accepted { socket, router, from: from.ip(), logged_in }).await);
-                    }
-                    Ok(Err(cause)) => tracing::warn!(event = "http_handshake_failed", %from, %cause),
-                    Ok(Ok(None)) | Err(_) => {}
-                }
+                let Ok(opened) = timeout(HANDSHAKE_TIMEOUT, handshake(tcp, tls)).await else { return };
+                let opened = opened
+                    .inspect_err(|cause| tracing::warn!(event = "http_handshake_failed", %from, %cause));
+                let Ok(Some((socket, certificate))) = opened else { return };
+
+                let permit = match certificate {
+                    Some(certificate) => shares.of(certificate).acquire_owned().await.ok(),
+                    None => None,
+                };
+                let logged_in = LoggedIn::default();
+                let router = router
+                    .layer(Extension(Arc::new(permit)))
+                    .layer(Extension(from))
+                    .layer(Extension(Arc::clone(&logged_in)));
+                drop(accepted.send(Accepted { socket, router, from: from.ip(), logged_in }).await);
             });
         }
     }

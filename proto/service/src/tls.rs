@@ -76,13 +76,14 @@ impl TlsSettings {
         let clients = WebPkiClientVerifier::builder_with_provider(authority.into(), provider);
         let clients = if needs_certificate { clients } else { clients.allow_unauthenticated() };
         let clients = clients.build().map_err(|cause| invalid_file(&self.authority, &cause))?;
-        server_config((&self.certificate, &self.key), clients, protocols, key_exchange)
+        server_config(&self.certificate, &self.key, clients, protocols, key_exchange)
     }
 }
 
 /// Builds a TLS 1.3 server configuration from the files of a certificate and its key.
 pub(crate) fn server_config(
-    (certificate, key): (&Path, &Path),
+    certificate: &Path,
+    key: &Path,
     clients: Arc<dyn ClientCertVerifier>,
     protocols: &[&[u8]],
     key_exchange: KeyExchange,
@@ -93,10 +94,11 @@ pub(crate) fn server_config(
     let config = config.with_client_cert_verifier(clients);
     let config = config.with_single_cert(certificates(certificate)?, private_key(key)?);
     let mut config = config.map_err(|cause| invalid_file(certificate, &cause))?;
-    config.alpn_protocols = protocols.iter().map(|one| one.to_vec()).collect();
+    config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     // Session resumption is disabled, because a resuming client presents no certificate and could connect
     // after it has expired.
-    (config.send_tls13_tickets, config.session_storage) = (0, Arc::new(NoServerSessionStorage {}));
+    config.send_tls13_tickets = 0;
+    config.session_storage = Arc::new(NoServerSessionStorage {});
     Ok(config)
 }
 
@@ -115,7 +117,7 @@ pub fn provider(kx_groups: Vec<&'static dyn SupportedKxGroup>) -> Arc<CryptoProv
 }
 
 fn unreadable(path: &Path, cause: &pem::Error) -> Refusal {
-    Refusal::new(Code::ConfigField, format!("{}: cannot read the PEM file: {cause}", path.display()))
+    invalid_file(path, &format!("cannot read the PEM file: {cause}"))
 }
 
 /// Returns the refusal for a PEM file that cannot be used.

@@ -2,12 +2,12 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use super::{Committee, Decision, QuorumSignatures, Signed, Slotted, Statement};
+use super::{Checked, Committee, Decision, QuorumSignatures, Signed, Slotted, Statement, impl_statement};
 use crate::domain::Domain;
 use crate::keys::SignatureCheck;
 use crate::limits::QC_BYTES_MAX;
 use crate::refusal::ensure;
-use crate::wire::{Checked, Wire};
+use crate::wire::Wire;
 use crate::{ChainId, Code, DecisionHash, Epoch, Height, Refusal, View};
 
 /// The statement that a validator signs after it has executed a block.
@@ -57,13 +57,8 @@ impl DecisionCertificate {
     /// Returns the statement that each signer signed.
     #[must_use]
     pub fn statement(&self, chain: ChainId) -> AttestationStatement {
-        AttestationStatement {
-            chain,
-            epoch: self.epoch,
-            view: self.view,
-            height: self.height,
-            decision: self.decision,
-        }
+        let Self { epoch, view, height, decision, .. } = *self;
+        AttestationStatement { chain, epoch, view, height, decision }
     }
 
     /// Checks that this certificate certifies this decision.
@@ -75,27 +70,16 @@ impl DecisionCertificate {
     ) -> Result<(), Refusal> {
         committee.check_chain_and_epoch(decision.chain, decision.epoch)?;
         let same = self.statement(decision.chain) == AttestationStatement::of(decision);
-        ensure(same, Code::CertificateDecision, || "the certificate belongs to a different decision".into())?;
+        ensure(same, Code::CertificateDecision, "the certificate belongs to a different decision")?;
         let set = decision.validator_set_hash == committee.set_hash();
-        ensure(set, Code::DecisionValidatorSet, || "the decision names another validator set".into())?;
+        ensure(set, Code::DecisionValidatorSet, "the decision names another validator set")?;
         let protocol = decision.protocol_version == committee.protocol;
-        ensure(protocol, Code::DecisionProtocol, || "the decision names another protocol version".into())?;
+        ensure(protocol, Code::DecisionProtocol, "the decision names another protocol version")?;
         self.check(committee, signatures)
     }
 }
 
-impl Statement for AttestationStatement {
-    const DOMAIN: Domain = Domain::ATTESTATION;
-    const SIGNED_NAME: &'static str = "attestation";
-
-    fn chain(&self) -> ChainId {
-        self.chain
-    }
-
-    fn epoch(&self) -> Epoch {
-        self.epoch
-    }
-}
+impl_statement!(AttestationStatement, Domain::ATTESTATION, "attestation");
 
 impl Slotted for AttestationStatement {
     fn slot(&self) -> u64 {

@@ -2,14 +2,14 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use super::{Committee, Item, Signed, Slotted, Statement};
+use super::{Checked, Committee, Item, Signed, Slotted, Statement};
 use crate::domain::Domain;
 use crate::hash::tagged;
 use crate::keys::{SignatureCheck, ValidatorSignature};
 use crate::limits::{BATCH_BYTES_MAX, BATCH_TRANSACTIONS_MAX};
 use crate::merkle::root_of;
 use crate::refusal::ensure;
-use crate::wire::{Checked, List, Wire, encode_canonical};
+use crate::wire::{List, Wire, encode_canonical};
 use crate::{BatchId, BatchSeq, ChainId, Code, Count, Digest, Epoch, Height, Refusal, ValidatorIndex};
 
 /// The header that the author of a batch signs.
@@ -133,18 +133,17 @@ impl Wire for Batch {
         let header = &self.header;
         let fits = header.bytes.get() <= BATCH_BYTES_MAX as u64
             && header.count.get() <= BATCH_TRANSACTIONS_MAX as u64;
-        ensure(fits, Code::BatchItems, || "the items exceed the limits of a batch".into())?;
+        ensure(fits, Code::BatchItems, "the items exceed the limits of a batch")?;
+
         // Counting decodes the bundles, so it stops at the number that the header claims.
         let count_down = |left: u64, item: &Item| left.checked_sub(item.transaction_count() as u64);
         let counted = Self::item_bytes(&self.items) == header.bytes
             && self.items.iter().try_fold(header.count.get(), count_down) == Some(0);
-        ensure(counted, Code::BatchItems, || {
-            "the number of transactions or bytes does not match the header".into()
-        })?;
-        ensure(!self.items.is_empty(), Code::BatchItems, || "the batch is empty".into())?;
-        ensure(Self::root(&self.items) == header.root, Code::BatchItems, || {
-            "the items do not match the root in the header".into()
-        })
+        ensure(counted, Code::BatchItems, "the number of transactions or bytes does not match the header")?;
+
+        ensure(!self.items.is_empty(), Code::BatchItems, "the batch is empty")?;
+        let is_rooted = Self::root(&self.items) == header.root;
+        ensure(is_rooted, Code::BatchItems, "the items do not match the root in the header")
     }
 }
 

@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::proposal::check_block;
-use super::{BatchRef, Committee, Decision, DecisionCertificate, EpochChange, Header, Qc, Tc};
+use super::{BatchRef, Checked, Committee, Decision, DecisionCertificate, EpochChange, Header, Qc, Tc};
 use crate::keys::SignatureCheck;
 use crate::limits::{BLOCK_BATCHES_MAX, EPOCH_CHANGE_BYTES_MAX, GOSSIP_BYTES_MAX, RESPONSE_BLOCKS_MAX};
 use crate::planted::{Fault, planted};
 use crate::refusal::ensure;
-use crate::wire::{Checked, List, Wire, union};
+use crate::wire::{List, Wire, union};
 use crate::{BatchId, BlockId, ChainId, Code, Epoch, Height, Refusal, View};
 
 /// A node's progress in consensus.
@@ -109,7 +109,11 @@ impl Wire for BlocksResponse {
     const BYTES_MAX: usize = GOSSIP_BYTES_MAX + EPOCH_CHANGE_BYTES_MAX + 4 * 1024 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
-        check_blocks(&self.0)
+        self.0.iter().try_for_each(Wire::check_shape)?;
+        // The rule also applies across an epoch change, because the last block of an epoch is the root of the
+        // next epoch.
+        let is_chain = self.0.is_sorted_by(|a, b| a.header.id() == b.header.parent);
+        ensure(is_chain, Code::SyncRange, "the blocks do not form a chain")
     }
 }
 
@@ -148,12 +152,4 @@ impl Checked for CatchUpResponse {
         }
         self.epoch_change.as_ref().map_or(Ok(()), |epoch_change| epoch_change.check(committee, signatures))
     }
-}
-
-fn check_blocks(blocks: &[Block]) -> Result<(), Refusal> {
-    blocks.iter().try_for_each(Wire::check_shape)?;
-    // The rule also applies across an epoch change, because the last block of an epoch is the root of the
-    // next epoch.
-    let follows = |pair: &[Block]| matches!(pair, [a, b] if a.header.id() == b.header.parent);
-    ensure(blocks.windows(2).all(follows), Code::SyncRange, || "the blocks do not form a chain".into())
 }

@@ -8,7 +8,7 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 use super::{Committee, IndexSet};
 use crate::keys::{SignatureCheck, ValidatorSignature};
 use crate::limits::VALIDATORS_MAX;
-use crate::refusal::ensure;
+use crate::refusal::{ensure, ensure_with};
 use crate::wire::List;
 use crate::{Code, Refusal, ValidatorIndex};
 
@@ -36,7 +36,7 @@ impl QuorumSignatures {
 
     pub(crate) fn check_shape(&self) -> Result<(), Refusal> {
         let same = self.signers.len() == self.signatures.len();
-        ensure(same, Code::CertificateSigners, || "signers and signatures differ in number".into())
+        ensure(same, Code::CertificateSigners, "signers and signatures differ in number")
     }
 
     /// Checks the signers, their number and the signature lengths.
@@ -66,7 +66,7 @@ pub(crate) fn check_signer_count(committee: &Committee, signers: IndexSet) -> Re
     signers.iter().try_for_each(|signer| committee.set.get(signer).map(drop))?;
     let found = signers.len();
     let expected = committee.quorum();
-    ensure(found == expected, Code::CertificateQuorum, || {
-        format!("the certificate has {found} signers, but the quorum is {expected}").into()
+    ensure_with(found == expected, Code::CertificateQuorum, || {
+        format!("the certificate has {found} signers, but the quorum is {expected}")
     })
 }

@@ -1,8 +1,10 @@
 //! The context for verifying consensus messages: the chain, the epoch, its validators and its root block.
 
 use super::{Decision, ValidatorSet, quorum};
-use crate::keys::Scheme;
+use crate::keys::{Scheme, SignatureCheck};
 use crate::planted::{Fault, planted};
+use crate::refusal::ensure_with;
+use crate::wire::{Decoded, Verified, Wire};
 use crate::{BlockId, ChainId, Code, Digest, Epoch, Height, Refusal};
 
 /// The block that an epoch starts from. The root counts as certified in view 0.
@@ -69,22 +71,39 @@ impl Committee {
 
     /// Refuses a message of another chain or epoch, before any key is looked up.
     pub(crate) fn check_chain_and_epoch(&self, chain: ChainId, epoch: Epoch) -> Result<(), Refusal> {
-        if chain != self.chain {
-            return Err(Refusal::new(
-                Code::ChainOther,
-                format!("the message belongs to chain {chain:?}, not {:?}", self.chain),
-            ));
-        }
+        ensure_with(chain == self.chain, Code::ChainOther, || {
+            format!("the message belongs to chain {chain:?}, not {:?}", self.chain)
+        })?;
         self.check_epoch(epoch)
     }
 
     pub(crate) fn check_epoch(&self, epoch: Epoch) -> Result<(), Refusal> {
-        if epoch == self.epoch {
-            return Ok(());
-        }
-        Err(Refusal::new(
-            Code::EpochOther,
-            format!("the message belongs to epoch {epoch}, not {}", self.epoch),
-        ))
+        ensure_with(epoch == self.epoch, Code::EpochOther, || {
+            format!("the message belongs to epoch {epoch}, not {}", self.epoch)
+        })
+    }
+}
+
+/// A message that can be verified with the keys of its epoch.
+pub trait Checked: Wire {
+    /// Runs the cheap checks on all nested certificates: the signers, their number and the signature lengths.
+    fn check_form(&self, _committee: &Committee) -> Result<(), Refusal> {
+        Ok(())
+    }
+
+    /// Checks every signature.
+    fn check(&self, committee: &Committee, signatures: &dyn SignatureCheck) -> Result<(), Refusal>;
+}
+
+impl<T: Checked> Decoded<T> {
+    /// Checks all counts and lengths, and then verifies every signature.
+    pub fn verify(
+        self,
+        committee: &Committee,
+        signatures: &dyn SignatureCheck,
+    ) -> Result<Verified<T>, Refusal> {
+        self.untrusted().check_form(committee)?;
+        self.untrusted().check(committee, signatures)?;
+        Ok(self.assume_verified())
     }
 }

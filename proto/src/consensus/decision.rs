@@ -128,7 +128,7 @@ impl Wire for OutboxHeads {
     const BYTES_MAX: usize = 512 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
-        let ascending = self.0.windows(2).all(|pair| matches!(pair, [a, b] if a.topic < b.topic));
-        ensure(ascending, Code::WireMalformed, || "the heads are not sorted by topic".into())
+        let ascending = self.0.is_sorted_by(|a, b| a.topic < b.topic);
+        ensure(ascending, Code::WireMalformed, "the heads are not sorted by topic")
     }
 }

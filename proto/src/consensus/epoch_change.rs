@@ -2,11 +2,11 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use super::{Committee, Decision, DecisionCertificate, ValidatorSet};
+use super::{Checked, Committee, Decision, DecisionCertificate, ValidatorSet};
 use crate::keys::SignatureCheck;
 use crate::limits::EPOCH_CHANGE_BYTES_MAX;
 use crate::refusal::ensure;
-use crate::wire::{Checked, Wire};
+use crate::wire::Wire;
 use crate::{Code, Refusal};
 
 /// The last decision of an epoch, with its certificate and the validator set that it names.
@@ -30,9 +30,8 @@ impl EpochChange {
 
     fn check_above_root(&self, committee: &Committee) -> Result<(), Refusal> {
         committee.check_chain_and_epoch(self.decision.chain, self.decision.epoch)?;
-        ensure(self.decision.height > committee.root.height, Code::EpochChangeDecision, || {
-            "the last decision is not above the root of its epoch".into()
-        })
+        let is_above = self.decision.height > committee.root.height;
+        ensure(is_above, Code::EpochChangeDecision, "the last decision is not above the root of its epoch")
     }
 }
 
@@ -43,11 +42,9 @@ impl Wire for EpochChange {
     fn check_shape(&self) -> Result<(), Refusal> {
         self.decision.check_shape()?;
         self.certificate.check_shape()?;
-        ensure(self.decision.ends_epoch(), Code::EpochChangeDecision, || {
-            "the decision does not end its epoch".into()
-        })?;
+        ensure(self.decision.ends_epoch(), Code::EpochChangeDecision, "the decision does not end its epoch")?;
         let named = self.decision.next_validator_set_hash == self.next.hash();
-        ensure(named, Code::EpochChangeSet, || "the next validator set does not match the decision".into())
+        ensure(named, Code::EpochChangeSet, "the next validator set does not match the decision")
     }
 }
 

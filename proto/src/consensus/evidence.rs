@@ -4,13 +4,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{BatchHeader, Committee, ProposalStatement, Signed, Slotted};
+use super::{BatchHeader, Checked, Committee, ProposalStatement, Signed, Slotted};
 use super::{TimeoutStatement, VoteStatement};
 use crate::domain::Domain;
 use crate::hash::tagged;
 use crate::keys::SignatureCheck;
 use crate::refusal::ensure;
-use crate::wire::{Checked, Wire, encode_canonical, union};
+use crate::wire::{Wire, encode_canonical, union};
 use crate::{Code, Epoch, ItemId, Refusal, ValidatorIndex};
 
 /// Two signed statements of the same author and slot, with the smaller content first. Two reports of one
@@ -75,11 +75,10 @@ impl<S: Slotted> Pair<S> {
             (signed.author, statement.chain(), statement.epoch(), statement.slot())
         };
         let one_slot = slot(&self.first) == slot(&self.second);
-        ensure(one_slot, Code::EvidenceSlot, || {
-            "the statements differ in author, chain, epoch or slot".into()
-        })?;
+        ensure(one_slot, Code::EvidenceSlot, "the statements differ in author, chain, epoch or slot")?;
+
         let differ = a.content() < b.content();
-        ensure(differ, Code::EvidenceContent, || "the statements are equal or not in canonical order".into())
+        ensure(differ, Code::EvidenceContent, "the statements are equal or not in canonical order")
     }
 
     fn check_form(&self, committee: &Committee) -> Result<(), Refusal> {

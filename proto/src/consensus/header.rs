@@ -5,8 +5,11 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 use super::IndexSet;
 use crate::domain::Domain;
 use crate::hash::tagged;
+use crate::refusal::ensure_with;
 use crate::wire::{Wire, encode_canonical};
-use crate::{BlockId, ChainId, Count, DecisionHash, Digest, Epoch, Height, TimeUs, ValidatorIndex, View};
+use crate::{
+    BlockId, ChainId, Code, Count, DecisionHash, Digest, Epoch, Height, Refusal, TimeUs, ValidatorIndex, View,
+};
 
 /// The newest certified decision that a proposer had applied.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -73,9 +76,9 @@ impl Wire for Header {
     /// The limit covers fourteen fields, five of them hashes.
     const BYTES_MAX: usize = 512;
 
-    fn check_shape(&self) -> Result<(), crate::Refusal> {
-        crate::refusal::ensure(self.version == Self::VERSION, crate::Code::WireVersion, || {
-            format!("unsupported header version {}", self.version).into()
+    fn check_shape(&self) -> Result<(), Refusal> {
+        ensure_with(self.version == Self::VERSION, Code::WireVersion, || {
+            format!("unsupported header version {}", self.version)
         })
     }
 }

@@ -3,7 +3,7 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use super::{Signed, Statement};
+use super::{Signed, impl_statement};
 use crate::domain::Domain;
 use crate::wire::Wire;
 use crate::{ChainId, DecisionHash, Epoch, Height, TimeUs, View};
@@ -28,18 +28,7 @@ pub struct HeartbeatStatement {
 /// A signed heartbeat.
 pub type Heartbeat = Signed<HeartbeatStatement>;
 
-impl Statement for HeartbeatStatement {
-    const DOMAIN: Domain = Domain::HEARTBEAT;
-    const SIGNED_NAME: &'static str = "heartbeat";
-
-    fn chain(&self) -> ChainId {
-        self.chain
-    }
-
-    fn epoch(&self) -> Epoch {
-        self.epoch
-    }
-}
+impl_statement!(HeartbeatStatement, Domain::HEARTBEAT, "heartbeat");
 
 impl Wire for HeartbeatStatement {
     const NAME: &'static str = "heartbeat statement";

@@ -36,7 +36,7 @@ pub use attestation::{Attestation, AttestationStatement, DecisionCertificate};
 pub use batch::{Batch, BatchHeader, BatchRef};
 pub use catch_up::{Block, BlocksResponse, Branch, CatchUpResponse, Position, SyncRequest};
 pub use certificate::QuorumSignatures;
-pub use committee::{Committee, EpochRoot};
+pub use committee::{Checked, Committee, EpochRoot};
 pub use decision::{Decision, LogState, Outbox, OutboxHeads, TopicHeads};
 pub use epoch_change::EpochChange;
 pub use evidence::{Evidence, Pair};
@@ -57,3 +57,5 @@ pub use validator_set::ValidatorSet;
 pub use vote::{Qc, Vote, VoteStatement};
 
 pub use crate::keys::Validator;
+
+use statement::impl_statement;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use super::{BatchRef, Committee, Header, Qc, Signed, Slotted, Statement, Tc};
+use super::{BatchRef, Checked, Committee, Header, Qc, Signed, Slotted, Tc, impl_statement};
 use crate::domain::Domain;
 use crate::hash::tagged;
 use crate::keys::{SignatureCheck, ValidatorSignature};
@@ -15,7 +15,7 @@ use crate::limits::{BLOCK_BATCHES_MAX, GOSSIP_BYTES_MAX};
 use crate::merkle::BlockTree;
 use crate::planted::{Fault, planted};
 use crate::refusal::ensure;
-use crate::wire::{Checked, List, Wire, encode_canonical};
+use crate::wire::{List, Wire, encode_canonical};
 use crate::{BlockId, ChainId, Code, Count, Digest, Epoch, Height, Refusal, View};
 
 /// The statement that a leader signs.
@@ -80,18 +80,7 @@ impl Proposal {
     }
 }
 
-impl Statement for ProposalStatement {
-    const DOMAIN: Domain = Domain::PROPOSAL;
-    const SIGNED_NAME: &'static str = "signed proposal statement";
-
-    fn chain(&self) -> ChainId {
-        self.chain
-    }
-
-    fn epoch(&self) -> Epoch {
-        self.epoch
-    }
-}
+impl_statement!(ProposalStatement, Domain::PROPOSAL, "signed proposal statement");
 
 impl Slotted for ProposalStatement {
     fn slot(&self) -> u64 {
@@ -110,7 +99,7 @@ impl Wire for ProposalStatement {
     const BYTES_MAX: usize = 256;
 
     fn check_shape(&self) -> Result<(), Refusal> {
-        ensure(self.view > View::ZERO, Code::WireView, || "view 0 has no leader".into())
+        ensure(self.view > View::ZERO, Code::WireView, "view 0 has no leader")
     }
 }
 
@@ -137,24 +126,26 @@ impl Proposal {
             None => follows,
             Some(tc) => !follows && tc.epoch == header.epoch && tc.view.next() == header.view,
         };
-        ensure(enters, Code::WireView, || "the certificates do not justify the view of the proposal".into())
+        ensure(enters, Code::WireView, "the certificates do not justify the view of the proposal")
     }
 }
 
 /// Checks that the QC certifies the header's parent, and that the batches match the header and are distinct.
 pub(super) fn check_block(header: &Header, qc: &Qc, batches: &[BatchRef]) -> Result<(), Refusal> {
-    ensure(header.view > View::ZERO, Code::WireView, || "view 0 has no leader".into())?;
+    ensure(header.view > View::ZERO, Code::WireView, "view 0 has no leader")?;
     let certified = qc.epoch == header.epoch
         && qc.view < header.view
         && ((qc.block == header.parent && qc.height.next() == header.height) || planted(Fault::ParentUntied))
         && qc.hash(header.chain) == header.qc_hash;
-    ensure(certified, Code::ProposalParent, || "the QC does not certify the parent".into())?;
+    ensure(certified, Code::ProposalParent, "the QC does not certify the parent")?;
+
     let count = u64::try_from(batches.len()).ok().map(Count::new);
     let payload = count == Some(header.batch_count) && Proposal::payload_root(batches) == header.payload_root;
-    ensure(payload, Code::ProposalPayload, || "the batches do not match the header".into())?;
+    ensure(payload, Code::ProposalPayload, "the batches do not match the header")?;
+
     let mut seen = BTreeSet::new();
     let once = batches.iter().all(|batch| seen.insert(batch.id));
-    ensure(once, Code::ProposalPayload, || "the block contains a batch twice".into())
+    ensure(once, Code::ProposalPayload, "the block contains a batch twice")
 }
 
 impl Checked for Proposal {

@@ -8,7 +8,7 @@
 //!
 //! For n = 5 the quorum is 4, because 2f + 1 = 3 would allow a fork.
 
-use crate::refusal::ensure;
+use crate::refusal::ensure_with;
 use crate::{Code, Refusal};
 
 /// Returns the number of Byzantine validators that a set of `n` tolerates.
@@ -27,8 +27,8 @@ pub const fn quorum(n: usize) -> usize {
 /// Refuses a configured quorum that differs from [`quorum`].
 pub fn check_quorum(n: usize, configured: usize) -> Result<(), Refusal> {
     let safe = quorum(n);
-    ensure(configured == safe, Code::QuorumUnsafe, || {
-        format!("the configured quorum is {configured} of {n}; the only safe quorum is {safe}").into()
+    ensure_with(configured == safe, Code::QuorumUnsafe, || {
+        format!("the configured quorum is {configured} of {n}; the only safe quorum is {safe}")
     })
 }
 

@@ -5,13 +5,13 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use super::{Attestation, Committee, ProposalStatement, Qc, Signed, Statement, Tc};
+use super::{Attestation, Checked, Committee, ProposalStatement, Qc, Signed, Tc, impl_statement};
 use super::{TimeoutStatement, VoteStatement};
 use crate::domain::Domain;
 use crate::keys::SignatureCheck;
 use crate::limits::GOSSIP_BYTES_MAX;
 use crate::refusal::ensure;
-use crate::wire::{Checked, Fixed, Wire, union};
+use crate::wire::{Fixed, Wire, union};
 use crate::{BlockId, ChainId, Code, Epoch, Refusal, ValidatorIndex, View};
 
 /// A starting validator's request for the newest statements that its own key has signed.
@@ -111,18 +111,7 @@ impl EntryCertificate {
     }
 }
 
-impl Statement for RecoveryReportStatement {
-    const DOMAIN: Domain = Domain::RECOVERY_REPORT;
-    const SIGNED_NAME: &'static str = "signed recovery report statement";
-
-    fn chain(&self) -> ChainId {
-        self.chain
-    }
-
-    fn epoch(&self) -> Epoch {
-        self.epoch
-    }
-}
+impl_statement!(RecoveryReportStatement, Domain::RECOVERY_REPORT, "signed recovery report statement");
 
 impl Wire for RecoveryReportStatement {
     const NAME: &'static str = "recovery report statement";
@@ -182,13 +171,14 @@ impl Wire for RecoveryReport {
             Some(EntryCertificate::Tc(tc)) => tc.check_shape()?,
             None => {}
         }
+
         let backed = match &self.entry {
             None => statement.entered <= View::new(1),
             Some(entry) => entry.view() > View::ZERO && entry.view().next() == statement.entered,
         };
-        ensure(backed, Code::RecoveryReport, || "no certificate justifies the reported view".into())?;
+        ensure(backed, Code::RecoveryReport, "no certificate justifies the reported view")?;
         let newest = self.high_qc.view == statement.hqc_view && self.high_qc.block == statement.hqc_block;
-        ensure(newest, Code::RecoveryReport, || "the QC does not match the report".into())
+        ensure(newest, Code::RecoveryReport, "the QC does not match the report")
     }
 }
 

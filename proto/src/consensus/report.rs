@@ -3,7 +3,7 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use super::{LogState, Signed, Statement};
+use super::{LogState, Signed, impl_statement};
 use crate::domain::Domain;
 use crate::wire::Wire;
 use crate::{ChainId, Count, Epoch, Supported};
@@ -26,18 +26,7 @@ pub struct LogReportStatement {
 /// A signed log report.
 pub type LogReport = Signed<LogReportStatement>;
 
-impl Statement for LogReportStatement {
-    const DOMAIN: Domain = Domain::LOG_REPORT;
-    const SIGNED_NAME: &'static str = "log report";
-
-    fn chain(&self) -> ChainId {
-        self.chain
-    }
-
-    fn epoch(&self) -> Epoch {
-        self.epoch
-    }
-}
+impl_statement!(LogReportStatement, Domain::LOG_REPORT, "log report");
 
 impl Wire for LogReportStatement {
     const NAME: &'static str = "log report statement";

@@ -3,12 +3,12 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::Committee;
+use super::{Checked, Committee};
 use crate::domain::Domain;
 use crate::keys::{SignatureCheck, ValidatorSignature};
 use crate::pae::pae;
 use crate::refusal::ensure;
-use crate::wire::{Checked, Wire, encode_canonical};
+use crate::wire::{Wire, encode_canonical};
 use crate::{ChainId, Code, Epoch, Refusal, ValidatorIndex};
 
 /// The content that a validator signs. A statement names its chain and epoch, and the signing domain
@@ -36,6 +36,25 @@ pub trait Statement: Wire {
         pae(Self::DOMAIN, &encode_canonical(self))
     }
 }
+
+/// Implements [`Statement`] for a struct with the fields `chain` and `epoch`.
+macro_rules! impl_statement {
+    ($name:ident, $domain:expr, $signed_name:literal) => {
+        impl $crate::consensus::Statement for $name {
+            const DOMAIN: $crate::domain::Domain = $domain;
+            const SIGNED_NAME: &'static str = $signed_name;
+
+            fn chain(&self) -> $crate::ChainId {
+                self.chain
+            }
+
+            fn epoch(&self) -> $crate::Epoch {
+                self.epoch
+            }
+        }
+    };
+}
+pub(super) use impl_statement;
 
 /// A statement that an author may sign only once for each slot. Two different statements in one slot are
 /// evidence of equivocation.
@@ -83,7 +102,7 @@ impl<S: Statement> Wire for Signed<S> {
     fn check_shape(&self) -> Result<(), Refusal> {
         self.statement.check_shape()?;
         let same = self.statement.named_author().is_none_or(|named| named == self.author);
-        ensure(same, Code::StatementAuthor, || "the statement names another author".into())
+        ensure(same, Code::StatementAuthor, "the statement names another author")
     }
 }
 

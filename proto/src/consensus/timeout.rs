@@ -3,13 +3,13 @@
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::certificate::check_signer_count;
-use super::{Committee, IndexSet, Qc, Signed, Slotted, Statement};
+use super::{Checked, Committee, IndexSet, Qc, Signed, Slotted, Statement, impl_statement};
 use crate::domain::Domain;
 use crate::keys::{SignatureCheck, ValidatorSignature};
 use crate::limits::{GOSSIP_BYTES_MAX, TC_BYTES_MAX, VALIDATORS_MAX};
 use crate::planted::{Fault, planted};
 use crate::refusal::ensure;
-use crate::wire::{Checked, List, Wire};
+use crate::wire::{List, Wire};
 use crate::{BlockId, ChainId, Code, Epoch, Refusal, ValidatorIndex, View};
 
 /// The statement that a validator signs when it times out in a view.
@@ -77,24 +77,12 @@ impl Tc {
     /// Returns the statement that the author of a claim signed.
     #[must_use]
     pub fn statement(&self, chain: ChainId, claim: &Claim) -> TimeoutStatement {
-        let hqc_view = claim.hqc_view;
-        let hqc_block = claim.hqc_block;
+        let Claim { hqc_view, hqc_block, .. } = *claim;
         TimeoutStatement { chain, epoch: self.epoch, view: self.view, hqc_view, hqc_block }
     }
 }
 
-impl Statement for TimeoutStatement {
-    const DOMAIN: Domain = Domain::TIMEOUT;
-    const SIGNED_NAME: &'static str = "signed timeout statement";
-
-    fn chain(&self) -> ChainId {
-        self.chain
-    }
-
-    fn epoch(&self) -> Epoch {
-        self.epoch
-    }
-}
+impl_statement!(TimeoutStatement, Domain::TIMEOUT, "signed timeout statement");
 
 impl Slotted for TimeoutStatement {
     fn slot(&self) -> u64 {
@@ -109,9 +97,7 @@ impl Wire for TimeoutStatement {
 
     fn check_shape(&self) -> Result<(), Refusal> {
         let below = self.hqc_view < self.view;
-        ensure(below, Code::CertificateClaim, || {
-            "the claimed QC is not older than the view that timed out".into()
-        })
+        ensure(below, Code::CertificateClaim, "the claimed QC is not older than the view that timed out")
     }
 }
 
@@ -125,16 +111,15 @@ impl Wire for Timeout {
         self.high_qc.check_shape()?;
         let newest = self.high_qc.view >= timeout.hqc_view || planted(Fault::TcWithoutQc);
         let proves = self.high_qc.epoch == timeout.epoch && newest;
-        ensure(proves, Code::CertificateClaim, || "the QC of the timeout does not support its claim".into())?;
+        ensure(proves, Code::CertificateClaim, "the QC of the timeout does not support its claim")?;
+
         let Some(entry) = &self.entry else {
             let enters = self.high_qc.view.next() >= timeout.view;
-            return ensure(enters, Code::WireView, || {
-                "no certificate justifies the view of the timeout".into()
-            });
+            return ensure(enters, Code::WireView, "no certificate justifies the view of the timeout");
         };
         entry.check_shape()?;
         let enters = entry.epoch == timeout.epoch && entry.view.next() == timeout.view;
-        ensure(enters, Code::WireView, || "the TC of the timeout is not from the previous view".into())
+        ensure(enters, Code::WireView, "the TC of the timeout is not from the previous view")
     }
 }
 
@@ -160,18 +145,15 @@ impl Wire for Tc {
         self.high_qc.check_shape()?;
         let twice = planted(Fault::DuplicateSigner);
         let follows = |a: &Claim, b: &Claim| a.author < b.author || (twice && a.author == b.author);
-        let ascending = self.claims.windows(2).all(|pair| matches!(pair, [a, b] if follows(a, b)));
-        ensure(ascending, Code::CertificateSigners, || {
-            "the claims are not strictly ascending by author".into()
-        })?;
+        let ascending = self.claims.is_sorted_by(follows);
+        ensure(ascending, Code::CertificateSigners, "the claims are not strictly ascending by author")?;
+
         let highest = self.highest_claim();
         let below = highest < self.view;
-        ensure(below, Code::CertificateClaim, || {
-            "a claimed QC is not older than the view that timed out".into()
-        })?;
+        ensure(below, Code::CertificateClaim, "a claimed QC is not older than the view that timed out")?;
         let newest = self.high_qc.view >= highest || planted(Fault::TcWithoutQc);
         let proven = self.high_qc.epoch == self.epoch && newest;
-        ensure(proven, Code::CertificateClaim, || "the QC is older than the highest claim".into())
+        ensure(proven, Code::CertificateClaim, "the QC is older than the highest claim")
     }
 }
 

@@ -7,7 +7,7 @@ use crate::domain::Domain;
 use crate::hash::tagged;
 use crate::keys::{Scheme, SignatureCheck, Validator, check_ed25519_key, check_ml_dsa_key};
 use crate::limits::{HYBRID_VALIDATORS_MAX, VALIDATORS_MAX, VALIDATORS_MIN};
-use crate::refusal::ensure;
+use crate::refusal::{ensure, ensure_with};
 use crate::wire::{List, Wire, encode_canonical};
 use crate::{Code, Digest, Refusal, ValidatorIndex};
 
@@ -90,21 +90,23 @@ impl ValidatorSet {
             Scheme::Ed25519 => VALIDATORS_MAX,
             Scheme::Hybrid => HYBRID_VALIDATORS_MAX,
         };
-        ensure((VALIDATORS_MIN..=max).contains(&n), Code::ValidatorSetSize, || {
-            format!("the set has {n} validators, but this scheme requires {VALIDATORS_MIN} to {max}").into()
+        ensure_with((VALIDATORS_MIN..=max).contains(&n), Code::ValidatorSetSize, || {
+            format!("the set has {n} validators, but this scheme requires {VALIDATORS_MIN} to {max}")
         })
     }
 
     fn check_distinct(&self) -> Result<(), Refusal> {
-        let mut names = BTreeSet::new();
-        let named =
-            self.iter().all(|one| label_is_valid(one.name.as_str()) && names.insert(one.name.as_str()));
-        ensure(named, Code::ValidatorSetName, || {
-            "validator names must be unique and consist of a-z, 0-9, `.`, `_` and `-`".into()
-        })?;
+        let mut names = self.iter().map(|validator| validator.name.as_str());
+        let mut seen = BTreeSet::new();
+        let named = names.all(|name| label_is_valid(name) && seen.insert(name));
+        ensure(
+            named,
+            Code::ValidatorSetName,
+            "validator names must be unique and consist of a-z, 0-9, `.`, `_` and `-`",
+        )?;
         let mut keys = BTreeSet::new();
         let distinct = self.all_keys().all(|key| keys.insert(key));
-        ensure(distinct, Code::KeyDuplicate, || "the validator set contains a key twice".into())
+        ensure(distinct, Code::KeyDuplicate, "the validator set contains a key twice")
     }
 }
 

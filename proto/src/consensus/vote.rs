@@ -2,13 +2,13 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use super::{Committee, QuorumSignatures, Signed, Slotted, Statement};
+use super::{Checked, Committee, QuorumSignatures, Signed, Slotted, Statement, impl_statement};
 use crate::domain::Domain;
 use crate::hash::tagged;
 use crate::keys::SignatureCheck;
 use crate::limits::QC_BYTES_MAX;
 use crate::refusal::ensure;
-use crate::wire::{Checked, Wire, encode_canonical};
+use crate::wire::{Wire, encode_canonical};
 use crate::{BlockId, ChainId, Code, Digest, Epoch, Height, Refusal, View};
 
 /// The statement that a voter signs.
@@ -68,18 +68,7 @@ impl Qc {
     }
 }
 
-impl Statement for VoteStatement {
-    const DOMAIN: Domain = Domain::VOTE;
-    const SIGNED_NAME: &'static str = "vote";
-
-    fn chain(&self) -> ChainId {
-        self.chain
-    }
-
-    fn epoch(&self) -> Epoch {
-        self.epoch
-    }
-}
+impl_statement!(VoteStatement, Domain::VOTE, "vote");
 
 impl Slotted for VoteStatement {
     fn slot(&self) -> u64 {
@@ -93,7 +82,7 @@ impl Wire for VoteStatement {
     const BYTES_MAX: usize = 256;
 
     fn check_shape(&self) -> Result<(), Refusal> {
-        ensure(self.view > View::ZERO, Code::WireView, || "view 0 has no votes".into())
+        ensure(self.view > View::ZERO, Code::WireView, "view 0 has no votes")
     }
 }
 
@@ -104,7 +93,7 @@ impl Wire for Qc {
     fn check_shape(&self) -> Result<(), Refusal> {
         self.votes.check_shape()?;
         let bare = self.view > View::ZERO || self.votes.signers.is_empty();
-        ensure(bare, Code::CertificateSigners, || "the root of an epoch has no voters".into())
+        ensure(bare, Code::CertificateSigners, "the root of an epoch has no voters")
     }
 }
 
@@ -115,7 +104,7 @@ impl Checked for Qc {
             return self.votes.check_form(committee);
         }
         let is_root = self.height == committee.root.height && self.block == committee.root.block;
-        ensure(is_root, Code::CertificateRoot, || "a QC of view 0 must name the root of the epoch".into())
+        ensure(is_root, Code::CertificateRoot, "a QC of view 0 must name the root of the epoch")
     }
 
     fn check(&self, committee: &Committee, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {

@@ -9,8 +9,8 @@ use super::encoding::{EVENT, PAYLOAD_FIELD, check_event, check_framing, last_num
 use super::fields::check_fields;
 use crate::domain::Domain;
 use crate::hash::{sha256, tagged_parts};
-use crate::message::pb::control::v1::Migration;
-use crate::message::pb::event::v1 as pb;
+use crate::protobuf::pb::control::v1::Migration;
+use crate::protobuf::pb::event::v1 as pb;
 use crate::refusal::ensure;
 use crate::wire::Bytes;
 use crate::{Code, Digest, ItemId, Kid, Refusal};
@@ -68,7 +68,7 @@ impl BareEvent {
             && event.payload.is_empty()
             && Digest::from_slice(&event.content_sha256).is_some();
         let is_valid = is_left_out || event.content_sha256 == sha256(&[&event.payload]).as_bytes();
-        ensure(is_valid, Code::EventContentHash, || "the payload does not match content_sha256".into())?;
+        ensure(is_valid, Code::EventContentHash, "the payload does not match content_sha256")?;
         Ok(Self { event, id: event_id(&bytes), bytes, known_end, migrated: None })
     }
 

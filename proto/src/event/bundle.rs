@@ -16,7 +16,7 @@ use crate::event_type::is_unnumbered;
 use crate::hash::tagged;
 use crate::limits::{BUNDLE_BYTES_MAX, BUNDLE_EVENTS_MAX, NONCE_BYTES};
 use crate::merkle::root_of;
-use crate::message::pb::event::v1 as pb;
+use crate::protobuf::pb::event::v1 as pb;
 use crate::refusal::ensure;
 use crate::wire::Bytes;
 use crate::{Code, ItemId, Refusal};
@@ -38,22 +38,25 @@ impl Bundle {
         BUNDLE.check(&received, BUNDLE_BYTES_MAX)?;
         check_signature_count(&received)?;
         let count = check_event_count(count(&received, EVENTS_FIELD))?;
+
         let bundle: pb::Bundle = BUNDLE.decode(&received)?;
         let (nonces, rest) = bundle.nonces.as_chunks::<NONCE_BYTES>();
-        ensure(nonces.len() == bundle.events.len() && rest.is_empty(), Code::EventBundle, || {
-            "the bundle does not have 16 bytes of nonce for each event".into()
-        })?;
+        let has_nonces = nonces.len() == bundle.events.len() && rest.is_empty();
+        ensure(has_nonces, Code::EventBundle, "the bundle does not have 16 bytes of nonce for each event")?;
+
         let mut events: Vec<BareEvent> = Vec::with_capacity(count.into());
         for (bytes, index) in bundle.events.into_iter().zip(0..=u8::MAX) {
             let event = decode_next(bytes, events.last());
             events.push(event.map_err(|refusal| refusal.at_event(index, count.into()))?);
         }
+
         let leaves: Vec<_> =
             events.iter().zip(nonces).map(|(event, nonce)| leaf_in_bundle(event.id(), nonce)).collect();
         let producer = events.first().map(BareEvent::producer);
         let producer = producer.ok_or_else(|| Refusal::new(Code::EventBundle, "the bundle is empty"))?;
         let seal =
             Seal::new(&received, bundle.signatures, producer, count, root_of(&leaves), Checks::Admission)?;
+
         let origin = Arc::new(Origin { seal, paths: Paths::All(leaves, OnceLock::new()) });
         let events = events
             .into_iter()
@@ -113,7 +116,7 @@ fn decode_next(bytes: Bytes, previous: Option<&BareEvent>) -> Result<BareEvent, 
     let decoded = BareEvent::decode(bytes)?;
     let Some(previous) = previous.map(BareEvent::event) else { return Ok(decoded) };
     let event = decoded.event();
-    let rule = |holds: bool, note: &'static str| ensure(holds, Code::EventBundle, || note.into());
+    let rule = |holds: bool, note: &'static str| ensure(holds, Code::EventBundle, note);
     rule(
         (&event.network, &event.tenant, &event.producer, event.stream)
             == (&previous.network, &previous.tenant, &previous.producer, previous.stream),

@@ -3,7 +3,7 @@
 use super::seal::signing_bytes;
 use super::{Bundle, Seal, SignedEvent};
 use crate::keys::{Algorithm, KeyList, SignatureCheck, Zip215Item};
-use crate::refusal::ensure;
+use crate::refusal::{ensure, ensure_with};
 use crate::wire::Verified;
 use crate::{Code, Refusal, numbered};
 
@@ -46,9 +46,11 @@ impl Bundle {
 impl SignedEvent {
     /// Checks that the producer has signed a bundle with this event.
     pub fn verify(&self, signer: Signer<'_>, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
-        ensure(self.migrated().is_none(), Code::AuthnDenySignature, || {
-            "the producer has not signed the content of a migrated event".into()
-        })?;
+        ensure(
+            self.migrated().is_none(),
+            Code::AuthnDenySignature,
+            "the producer has not signed the content of a migrated event",
+        )?;
         self.seal().verify(signer, signatures)
     }
 }
@@ -61,16 +63,18 @@ impl Seal {
 
     fn check_halves(&self, signer: Signer<'_>) -> Result<(), Refusal> {
         let known = self.producer() == signer.key_list.kid();
-        ensure(known, Code::AuthnDenyUnknownKey, || "the keys do not belong to the event's producer".into())?;
+        ensure(known, Code::AuthnDenyUnknownKey, "the keys do not belong to the event's producer")?;
         let has = |algorithm| self.halves.iter().any(|half| half.algorithm == algorithm);
         let required = |algorithm| signer.demand == Demand::AllKeys || algorithm == Algorithm::Ed25519;
         let complete =
             signer.key_list.keys().iter().all(|key| has(key.algorithm) || !required(key.algorithm));
-        ensure(complete, Code::AuthnDenyHalfMissing, || "a required signature is missing".into())?;
+        ensure(complete, Code::AuthnDenyHalfMissing, "a required signature is missing")?;
         let registered = self.halves.iter().all(|half| signer.key_list.key(half.algorithm).is_some());
-        ensure(registered, Code::AuthnDenyAlgorithm, || {
-            "a signature uses an algorithm for which no key is registered".into()
-        })
+        ensure(
+            registered,
+            Code::AuthnDenyAlgorithm,
+            "a signature uses an algorithm for which no key is registered",
+        )
     }
 
     fn zip215_item<'a>(&'a self, signer: Signer<'a>, message: &'a [u8]) -> Option<Zip215Item<'a>> {
@@ -91,8 +95,8 @@ impl Seal {
                 return Ok(());
             };
             let valid = signatures.ml_dsa(level, key, message, &half.bytes);
-            ensure(valid, Code::AuthnDenySignature, || {
-                format!("the {} signature is invalid", half.algorithm.name()).into()
+            ensure_with(valid, Code::AuthnDenySignature, || {
+                format!("the {} signature is invalid", half.algorithm.name())
             })
         })
     }
@@ -118,19 +122,21 @@ pub fn verify_batch(
 fn verify_seals(seals: &[(&Seal, Signer<'_>)], signatures: &dyn SignatureCheck) -> Vec<Result<(), Refusal>> {
     let messages: Vec<_> = seals.iter().map(|(seal, _)| signing_bytes(seal.count, &seal.root)).collect();
     let shapes: Vec<_> = seals.iter().map(|(seal, signer)| seal.check_halves(*signer)).collect();
+
     let mut items = Vec::with_capacity(seals.len());
     for (((seal, signer), message), shape) in seals.iter().zip(&messages).zip(&shapes) {
         if shape.is_ok() {
             items.extend(seal.zip215_item(*signer, message));
         }
     }
+
     let mut outcomes = signatures.ed25519_zip215_batch(&items).into_iter();
     let mut results = Vec::with_capacity(seals.len());
     for (((seal, signer), message), shape) in seals.iter().zip(&messages).zip(shapes) {
         results.push(shape.and_then(|()| {
             let item = seal.zip215_item(*signer, message);
             let valid = item.is_some() && outcomes.next() == Some(true);
-            ensure(valid, Code::AuthnDenySignature, || "the Ed25519 signature is invalid".into())?;
+            ensure(valid, Code::AuthnDenySignature, "the Ed25519 signature is invalid")?;
             seal.check_post_quantum(*signer, message, signatures)
         }));
     }

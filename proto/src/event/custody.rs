@@ -7,9 +7,9 @@ use super::BareEvent;
 use crate::domain::Domain;
 use crate::hash::sha256;
 use crate::keys::{KeyList, SignatureCheck};
-use crate::message::check_by_keys;
-use crate::message::pb::event::v1::CustodyHop;
 use crate::pae::pae;
+use crate::protobuf::check_by_keys;
+use crate::protobuf::pb::event::v1::CustodyHop;
 use crate::wire::encode_canonical;
 use crate::{Code, Digest, Kid, Refusal};
 
@@ -40,6 +40,7 @@ impl BareEvent {
             if earlier {
                 return Err(broken("the time is earlier than that of the previous hop"));
             }
+
             let message = custody_statement(&content, before, hop);
             check_by_keys(key_list, hop.signatures.clone(), &message, signatures)
                 .map_err(|refusal| broken(&refusal.note))?;

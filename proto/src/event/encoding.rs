@@ -11,7 +11,7 @@ use std::ops::Range;
 use prost::Message;
 
 use crate::limits::EVENT_BYTES_MAX;
-use crate::refusal::ensure;
+use crate::refusal::ensure_with;
 use crate::wire::Bytes;
 use crate::{Code, Refusal};
 
@@ -62,8 +62,8 @@ const FIELD_MAX: u64 = (1 << 29) - 1;
 impl Schema {
     /// Checks the size and the canonical form, without an allocation.
     pub(super) fn check(&self, bytes: &[u8], bytes_max: usize) -> Result<(), Refusal> {
-        ensure(bytes.len() <= bytes_max, Code::EventTooLarge, || {
-            format!("the input has {} bytes, but {} may have at most {bytes_max}", bytes.len(), self.0).into()
+        ensure_with(bytes.len() <= bytes_max, Code::EventTooLarge, || {
+            format!("the input has {} bytes, but {} may have at most {bytes_max}", bytes.len(), self.0)
         })?;
         if is_canonical(bytes, self.1) { Ok(()) } else { Err(self.malformed()) }
     }
@@ -96,7 +96,8 @@ pub(super) fn check_framing(event: &[u8]) -> Result<usize, Refusal> {
         if number <= EVENT.1.len() as u64 {
             known_end = span.end;
         }
-        (previous, end) = (number, span.end);
+        previous = number;
+        end = span.end;
     }
     if end == event.len() { Ok(known_end) } else { Err(EVENT.malformed()) }
 }
@@ -203,7 +204,8 @@ fn is_canonical(bytes: &[u8], kinds: &[Kind]) -> bool {
         if !(is_in_order && is_valid) {
             return false;
         }
-        (previous, end) = (number, span.end);
+        previous = number;
+        end = span.end;
     }
     end == bytes.len()
 }
@@ -213,7 +215,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::message::pb::event::v1 as pb;
+    use crate::protobuf::pb::event::v1 as pb;
 
     /// An event with every field. The literal has no `..`, so a new field does not compile without a place here.
     fn full_event() -> pb::Event {

@@ -4,8 +4,8 @@ use crate::event_type::is_event_type;
 use crate::limits::{
     CUSTODY_HOPS_MAX, EVENT_TEXT_MAX, LABELS_BYTES_MAX, LABELS_MAX, NAME_BYTES_MAX, SIGNATURES_MAX,
 };
-use crate::message::pb::event::v1::{Event, Label, Tlp};
-use crate::message::{name_is_valid, signature_halves, text_is_clean, value_is_valid};
+use crate::protobuf::pb::event::v1::{Event, Label, Tlp};
+use crate::protobuf::{kind_is_valid, name_is_valid, signature_halves, text_is_clean, value_is_valid};
 use crate::reader::{ENCAPSULATION_BYTES, SCHEME, is_pseudonym};
 use crate::refusal::ensure;
 use crate::scope::is_short_name;
@@ -22,8 +22,11 @@ const MEDIA_TYPE_MAX: usize = 128;
 /// The limit covers version, trace id, parent id, flags.
 const TRACEPARENT_BYTES: usize = 55;
 
+fn field(valid: bool, name: &'static str) -> Result<(), Refusal> {
+    ensure(valid, Code::EventField, name)
+}
+
 pub(crate) fn check_fields(event: &Event) -> Result<(), Refusal> {
-    let field = |valid: bool, name: &'static str| ensure(valid, Code::EventField, || name.into());
     field(is_event_type(&event.r#type), "type")?;
     field(event.schema_version > 0, "schema_version")?;
     field(name_is_valid(&event.network), "network")?;
@@ -33,6 +36,7 @@ pub(crate) fn check_fields(event: &Event) -> Result<(), Refusal> {
     field(event.created_at_ms <= TIME_MS_MAX, "created_at_ms")?;
     field(kind_is_valid(&event.entity_kind), "entity_kind")?;
     field(value_is_valid(&event.entity_value), "entity_value")?;
+
     let resource = &event.resource;
     field(
         resource.is_empty() || resource.starts_with("urn:") && text_is_clean(resource, 5, EVENT_TEXT_MAX),
@@ -42,6 +46,7 @@ pub(crate) fn check_fields(event: &Event) -> Result<(), Refusal> {
     field(event.confidence_bp <= CONFIDENCE_MAX, "confidence_bp")?;
     field(text_is_clean(&event.device_id, 0, EVENT_TEXT_MAX), "device_id")?;
     field(Tlp::try_from(event.tlp).is_ok(), "tlp")?;
+
     let min = usize::from(!event.payload.is_empty());
     field(text_is_clean(&event.content_type, min, MEDIA_TYPE_MAX), "content_type")?;
     field(event.content_sha256.len() == 32, "content_sha256")?;
@@ -69,7 +74,6 @@ pub fn is_label_name(name: &str) -> bool {
 }
 
 fn check_parts(event: &Event) -> Result<(), Refusal> {
-    let field = |valid: bool, name: &'static str| ensure(valid, Code::EventField, || name.into());
     if let Some(trace) = &event.trace {
         let texts = [&trace.correlation_id, &trace.user, &trace.tenant_user, &trace.device];
         field(texts.iter().all(|text| text_is_clean(text, 0, EVENT_TEXT_MAX)), "trace")?;
@@ -80,6 +84,7 @@ fn check_parts(event: &Event) -> Result<(), Refusal> {
         )?;
         field(text_is_clean(parent, 0, TRACEPARENT_BYTES), "trace.traceparent")?;
     }
+
     if let Some(encryption) = &event.encryption {
         field(encryption.scheme == SCHEME, "encryption.scheme")?;
         field(encryption.recipient.len() == 32, "encryption.recipient")?;
@@ -87,6 +92,7 @@ fn check_parts(event: &Event) -> Result<(), Refusal> {
         field(is_short_name(&encryption.reader), "encryption.reader")?;
         field(encryption.person.is_empty() || is_pseudonym(&encryption.person), "encryption.person")?;
     }
+
     field(event.custody.len() <= CUSTODY_HOPS_MAX, "custody")?;
     event.custody.iter().try_for_each(|hop| {
         field(hop.kid.len() == 32, "custody.kid")?;
@@ -98,10 +104,4 @@ fn check_parts(event: &Event) -> Result<(), Refusal> {
             "custody.signatures",
         )
     })
-}
-
-/// Returns whether a text is a valid subject kind: 1 to 32 characters of `[a-z0-9_]`.
-pub(crate) fn kind_is_valid(kind: &str) -> bool {
-    (1..=32).contains(&kind.len())
-        && kind.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_')
 }

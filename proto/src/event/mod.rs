@@ -19,7 +19,7 @@ mod seal;
 mod signed;
 
 pub(crate) use encoding::values;
-pub(crate) use fields::{check_fields, kind_is_valid};
+pub(crate) use fields::check_fields;
 
 pub use bare::{BareEvent, Migrated, event_id};
 pub use bundle::{Bundle, BundleDraft};

@@ -6,9 +6,9 @@ use crate::domain::Domain;
 use crate::hash::{sha256, tagged_parts};
 use crate::keys::Algorithm;
 use crate::limits::{BUNDLE_EVENTS_MAX, NONCE_BYTES, SIGNATURES_MAX};
-use crate::message::pb::event::v1 as pb;
-use crate::message::{Half, signature_halves, signature_list};
 use crate::pae::pae;
+use crate::protobuf::pb::event::v1 as pb;
+use crate::protobuf::{Half, signature_halves, signature_list};
 use crate::refusal::ensure;
 use crate::{Code, Digest, ItemId, Kid, Refusal};
 
@@ -84,19 +84,16 @@ impl Seal {
 
 fn halves_of(producer: Kid, signatures: Vec<pb::Signature>) -> Result<Vec<Half>, Refusal> {
     let halves = signature_halves(signatures, SIGNATURES_MAX, Code::AuthnDenySignatureList)?;
-    ensure(halves.iter().all(|half| half.kid == producer), Code::AuthnDenyOtherKey, || {
-        "a signature names a key other than the event's producer".into()
-    })?;
+    let is_own = halves.iter().all(|half| half.kid == producer);
+    ensure(is_own, Code::AuthnDenyOtherKey, "a signature names a key other than the event's producer")?;
     Ok(halves)
 }
 
 /// Refuses a wrapper with no signature or too many, before a decoder allocates memory for them.
 pub(super) fn check_signature_count(wrapper: &[u8]) -> Result<(), Refusal> {
     let found = count(wrapper, SIGNATURES_FIELD);
-    ensure(found > 0, Code::EventUnsigned, || "the event has no signature".into())?;
-    ensure(found <= SIGNATURES_MAX, Code::AuthnDenySignatureList, || {
-        "the event has too many signatures".into()
-    })
+    ensure(found > 0, Code::EventUnsigned, "the event has no signature")?;
+    ensure(found <= SIGNATURES_MAX, Code::AuthnDenySignatureList, "the event has too many signatures")
 }
 
 pub(super) fn check_event_count(found: usize) -> Result<u16, Refusal> {

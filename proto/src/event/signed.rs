@@ -15,8 +15,8 @@ use crate::limits::{
     EVENT_BYTES_MAX, ITEM_BYTES_MAX, NONCE_BYTES, SIGNATURES_READ_MAX, SIGNED_EVENT_OVERHEAD_MAX,
 };
 use crate::merkle::{BlockTree, root_by_path};
-use crate::message::pb::control::v1::Migration;
-use crate::message::pb::event::v1 as pb;
+use crate::protobuf::pb::control::v1::Migration;
+use crate::protobuf::pb::event::v1 as pb;
 use crate::refusal::ensure;
 use crate::wire::Bytes;
 use crate::{Code, Digest, Kid, Refusal};
@@ -67,11 +67,8 @@ impl SignedEvent {
             check_signature_count(bytes)?;
         } else {
             SIGNED_EVENT.check(bytes, ITEM_BYTES_MAX)?;
-            ensure(
-                count(bytes, SIGNATURES_FIELD) <= SIGNATURES_READ_MAX,
-                Code::AuthnDenySignatureList,
-                || "the event has too many signatures".into(),
-            )?;
+            let is_few = count(bytes, SIGNATURES_FIELD) <= SIGNATURES_READ_MAX;
+            ensure(is_few, Code::AuthnDenySignatureList, "the event has too many signatures")?;
         }
 
         let signed: pb::SignedEvent = SIGNED_EVENT.decode(bytes)?;
@@ -80,12 +77,14 @@ impl SignedEvent {
             check_event_count(usize::try_from(signed.others).unwrap_or(usize::MAX).saturating_add(1))?;
         let nonce = Nonce::try_from(signed.nonce).map_err(|_| invalid("the nonce does not have 16 bytes"))?;
         let bare = BareEvent::decode_with(signed.event, checks)?;
+
         let misplaced = || invalid("the index or the path does not fit the number of events");
         let index = u8::try_from(signed.index).map_err(|_| misplaced())?;
         let (steps, []) = signed.path.as_chunks() else { return Err(misplaced()) };
         let path: Vec<_> = steps.iter().copied().map(Digest::new).collect();
         let leaf = leaf_in_bundle(bare.id(), &nonce);
         let root = root_by_path(&leaf, index.into(), count.into(), &path).map_err(|_| misplaced())?;
+
         let seal = Seal::new(bytes, signed.signatures, bare.producer(), count, root, checks)?;
         Ok(Self { bare, nonce, index, origin: Arc::new(Origin { seal, paths: Paths::One(path) }) })
     }
@@ -110,6 +109,7 @@ impl SignedEvent {
                 tree.get_or_init(|| BlockTree::of_hashes(leaves)).path(self.index.into()).unwrap_or_default()
             }
         };
+
         pb::SignedEvent {
             event,
             signatures: self.seal().signatures(),

@@ -10,7 +10,7 @@ use crate::domain::Domain;
 use crate::hash::tagged;
 use crate::keys::Scheme;
 use crate::merkle::empty_root;
-use crate::refusal::ensure;
+use crate::refusal::ensure_with;
 use crate::wire::{Wire, check_format, encode_canonical};
 use crate::{
     BlockId, ChainId, Code, Count, DecisionHash, Digest, Epoch, Height, Refusal, TimeUs, ValidatorIndex, View,
@@ -47,8 +47,8 @@ impl GenesisHead {
     /// Refuses the head of another chain.
     pub fn check_chain(&self, trusted: ChainId) -> Result<(), Refusal> {
         let found = self.chain();
-        ensure(found == trusted, Code::GenesisOther, || {
-            format!("the genesis hash is {found}, but the trusted hash is {trusted}").into()
+        ensure_with(found == trusted, Code::GenesisOther, || {
+            format!("the genesis hash is {found}, but the trusted hash is {trusted}")
         })
     }
 

@@ -76,29 +76,24 @@ impl RegisteredKey {
     }
 
     pub(super) fn check(&self) -> Result<(), Refusal> {
+        let rule = |holds: bool, note: &'static str| ensure(holds, Code::GenesisRegistry, note);
         let named = !self.tenant.as_str().is_empty() && !self.subject.as_str().is_empty();
-        ensure(named, Code::GenesisRegistry, || "a key has no tenant or no subject".into())?;
+        rule(named, "a key has no tenant or no subject")?;
         let has_one_tenant = is_tenant(self.tenant.as_str());
-        ensure(has_one_tenant, Code::GenesisRegistry, || {
-            "no key may have the tenant `*`, or a tenant with `/`".into()
-        })?;
+        rule(has_one_tenant, "no key may have the tenant `*`, or a tenant with `/`")?;
+
         let valid = self.types.iter().all(|pattern| is_type_pattern(pattern.as_str()));
-        ensure(valid, Code::GenesisRegistry, || "a key has an invalid event type pattern".into())?;
-        let ascending = self.types.windows(2).all(|pair| matches!(pair, [a, b] if a < b));
-        ensure(ascending, Code::GenesisRegistry, || {
-            "the event types of a key are not strictly ascending".into()
-        })?;
+        rule(valid, "a key has an invalid event type pattern")?;
+        let ascending = self.types.is_sorted_by(|a, b| a < b);
+        rule(ascending, "the event types of a key are not strictly ascending")?;
+
         let has_valid_groups = self.groups.is_sorted_by(|a, b| a < b)
             && self.groups.iter().all(|group| is_short_name(group.as_str()));
-        ensure(has_valid_groups, Code::GenesisRegistry, || {
-            "the groups of a key are invalid, or not strictly ascending".into()
-        })?;
+        rule(has_valid_groups, "the groups of a key are invalid, or not strictly ascending")?;
         let possible = self.standing_bp <= STANDING_MAX;
-        ensure(possible, Code::GenesisRegistry, || {
-            "the standing of a key exceeds 10,000 basis points".into()
-        })?;
+        rule(possible, "the standing of a key exceeds 10,000 basis points")?;
         let has_types = self.role != Role::Producer || !self.types.is_empty();
-        ensure(has_types, Code::GenesisRegistry, || "a producer has no permitted event type".into())
+        rule(has_types, "a producer has no permitted event type")
     }
 }
 

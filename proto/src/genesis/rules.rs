@@ -6,12 +6,13 @@ use std::collections::BTreeSet;
 use super::{Genesis, Limits, Protected, Role, topics};
 use crate::access::{FIRST_ROLES, FirstPrincipal, Grant, api_keys_are_valid, is_principal};
 use crate::consensus::{Decision, ValidatorSet};
-use crate::event::{Demand, kind_is_valid};
+use crate::event::Demand;
 use crate::keys::{Algorithm, KeyList, SignatureCheck};
 use crate::limits::{
     BATCH_BYTES_MAX, BLOCK_BYTES_MAX, EVENT_BYTES_MAX, GOVERNANCE_BYTES_MAX, SIGNED_EVENT_OVERHEAD_MAX,
 };
-use crate::refusal::ensure;
+use crate::protobuf::kind_is_valid;
+use crate::refusal::{ensure, ensure_with};
 use crate::wire::Wire;
 use crate::{Code, Refusal};
 
@@ -33,10 +34,11 @@ impl Genesis {
         self.check_shape()?;
         crate::protocol::check_not_too_new(self.protocol_version)?;
         let named = !self.network.as_str().is_empty();
-        ensure(named, Code::GenesisField, || "the network name is empty".into())?;
+        ensure(named, Code::GenesisField, "the network name is empty")?;
         let dated = self.time_us.get() <= TIME_US_MAX;
-        ensure(dated, Code::GenesisField, || "the genesis time is after the year 2255".into())?;
-        ensure(self.protocol_version > 0, Code::GenesisField, || "the protocol version is 0".into())?;
+        ensure(dated, Code::GenesisField, "the genesis time is after the year 2255")?;
+        ensure(self.protocol_version > 0, Code::GenesisField, "the protocol version is 0")?;
+
         self.validators.check(self.scheme, signatures)?;
         self.check_administrators(signatures)?;
         self.check_registry(signatures)?;
@@ -44,83 +46,80 @@ impl Genesis {
         self.check_keys_distinct()?;
         check_limits(&self.limits, &self.validators)?;
         topics::check(&self.topics)?;
-        let ascending = self.protected.windows(2).all(|pair| matches!(pair, [a, b] if a < b));
-        ensure(ascending, Code::GenesisField, || "the protected subjects are not strictly ascending".into())?;
-        let possible = |one: &Protected| kind_is_valid(one.kind.as_str()) && !one.value.as_str().is_empty();
-        let possible = self.protected.iter().all(possible);
-        ensure(possible, Code::GenesisField, || {
-            "a protected subject has an invalid kind or an empty value".into()
-        })?;
+
+        let ascending = self.protected.is_sorted_by(|a, b| a < b);
+        ensure(ascending, Code::GenesisField, "the protected subjects are not strictly ascending")?;
+        let is_subject = |Protected { kind, value }: &Protected| {
+            kind_is_valid(kind.as_str()) && !value.as_str().is_empty()
+        };
+        let possible = self.protected.iter().all(is_subject);
+        ensure(possible, Code::GenesisField, "a protected subject has an invalid kind or an empty value")?;
         self.continues.as_ref().map_or(Ok(()), |decision| self.check_continuation(decision))
     }
 
     fn check_administrators(&self, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
         let k = usize::from(self.administrators.threshold);
         let keys = &self.administrators.keys;
-        ensure((1..=keys.len()).contains(&k), Code::GenesisAdministrators, || {
-            format!("a threshold of {k} is invalid for {} administrators", keys.len()).into()
+        ensure_with((1..=keys.len()).contains(&k), Code::GenesisAdministrators, || {
+            format!("a threshold of {k} is invalid for {} administrators", keys.len())
         })?;
         keys.iter().try_for_each(|key_list| {
             key_list.check_shape()?;
             // Each administrator has exactly two keys, so that all signatures fit one transaction.
             let hybrid = key_list.keys().len() == 2 && key_list.key(Algorithm::Ed25519).is_some();
-            ensure(hybrid, Code::GenesisAdministrators, || {
-                "an administrator must have an Ed25519 key and exactly one ML-DSA key".into()
-            })?;
+            ensure(
+                hybrid,
+                Code::GenesisAdministrators,
+                "an administrator must have an Ed25519 key and exactly one ML-DSA key",
+            )?;
             key_list.check_for_registration(signatures)
         })
     }
 
     fn check_registry(&self, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
         let kids: Vec<_> = self.registry.iter().map(|key| key.key_list.kid()).collect();
-        let ascending = kids.windows(2).all(|pair| matches!(pair, [a, b] if a < b));
-        ensure(ascending, Code::GenesisRegistry, || "the keys are not strictly ascending by kid".into())?;
+        let ascending = kids.is_sorted_by(|a, b| a < b);
+        ensure(ascending, Code::GenesisRegistry, "the keys are not strictly ascending by kid")?;
         self.registry.iter().try_for_each(|key| {
             key.key_list.check_shape()?;
             key.check()?;
             let hybrid = key.key_list.keys().iter().any(|key| key.algorithm != Algorithm::Ed25519);
             let exempt = key.role == Role::Producer && key.demand == Demand::Ed25519;
-            ensure(hybrid || exempt, Code::GenesisRegistry, || {
-                "only an Ed25519-only producer may lack an ML-DSA key".into()
-            })?;
+            ensure(
+                hybrid || exempt,
+                Code::GenesisRegistry,
+                "only an Ed25519-only producer may lack an ML-DSA key",
+            )?;
             key.key_list.check_for_registration(signatures)
         })
     }
 
     fn check_principals(&self) -> Result<(), Refusal> {
         let ascending = self.principals.is_sorted_by(|a, b| a.name < b.name);
-        ensure(ascending, Code::GenesisPrincipals, || {
-            "the principals are not strictly ascending by name".into()
-        })?;
+        ensure(ascending, Code::GenesisPrincipals, "the principals are not strictly ascending by name")?;
         self.principals.iter().try_for_each(check_principal)
     }
 
     /// A reused key would let one role impersonate another.
     fn check_keys_distinct(&self) -> Result<(), Refusal> {
-        let listed =
-            |key_list: &'_ KeyList| key_list.keys().iter().map(|key| key.key.as_slice().to_vec()).collect();
-        let administrators = self.administrators.keys.iter();
-        let key_lists = administrators.chain(self.registry.iter().map(|key| &key.key_list));
-        let others = key_lists.flat_map(|key_list| -> Vec<Vec<u8>> { listed(key_list) });
+        let key_lists = self.administrators.keys.iter().chain(self.registry.iter().map(|key| &key.key_list));
+        let others = key_lists.flat_map(KeyList::keys).map(|listed| listed.key.as_slice());
         let mut seen = BTreeSet::new();
-        let distinct =
-            self.validators.all_keys().map(<[u8]>::to_vec).chain(others).all(|key| seen.insert(key));
-        ensure(distinct, Code::KeyDuplicate, || "the genesis contains a key twice".into())
+        let distinct = self.validators.all_keys().chain(others).all(|key| seen.insert(key));
+        ensure(distinct, Code::KeyDuplicate, "the genesis contains a key twice")
     }
 
     fn check_continuation(&self, decision: &Decision) -> Result<(), Refusal> {
         decision.check_shape()?;
         let later = decision.time_us < self.time_us;
-        ensure(later, Code::GenesisField, || {
-            "the genesis is not newer than the decision that it continues".into()
-        })
+        ensure(later, Code::GenesisField, "the genesis is not newer than the decision that it continues")
     }
 }
 
 fn check_principal(principal: &FirstPrincipal) -> Result<(), Refusal> {
     let name = principal.name.as_str();
     let field = |valid: bool, what: &str| {
-        ensure(valid, Code::GenesisPrincipals, || format!("the principal \"{name}\" has {what}").into())
+        ensure_with(valid, Code::GenesisPrincipals, || format!("the principal \"{name}\" has {what}"))
     };
     let has_first_role = |grant: &Grant| FIRST_ROLES.iter().any(|(role, _)| *role == grant.role.as_str());
     field(is_principal(name), "an invalid name")?;
@@ -134,32 +133,31 @@ fn check_limits(limits: &Limits, validators: &ValidatorSet) -> Result<(), Refusa
     let ceilings = fits(limits.event_bytes, EVENT_BYTES_MAX)
         && fits(limits.batch_bytes, BATCH_BYTES_MAX)
         && fits(limits.block_bytes, BLOCK_BYTES_MAX);
-    ensure(ceilings, Code::GenesisLimits, || "a limit exceeds the protocol's maximum".into())?;
+    ensure(ceilings, Code::GenesisLimits, "a limit exceeds the protocol's maximum")?;
+
     // Every admissible item must fit an empty batch. The largest items are a governance transaction and a
     // redrive, which contains its event twice.
     let redrive =
-        u64::from(limits.event_bytes).saturating_add(to_u64(SIGNED_EVENT_OVERHEAD_MAX)).saturating_mul(2);
-    let largest = redrive.saturating_add(PROOFS_BYTES).max(to_u64(GOVERNANCE_BYTES_MAX));
+        u64::from(limits.event_bytes).saturating_add(SIGNED_EVENT_OVERHEAD_MAX as u64).saturating_mul(2);
+    let largest = redrive.saturating_add(PROOFS_BYTES).max(GOVERNANCE_BYTES_MAX as u64);
     let large_enough = limits.event_bytes >= EVENT_BYTES_MIN && u64::from(limits.batch_bytes) >= largest;
-    ensure(large_enough, Code::GenesisLimits, || {
-        format!("event_bytes must be at least 1024, and batch_bytes at least {largest}").into()
+    ensure_with(large_enough, Code::GenesisLimits, || {
+        format!("event_bytes must be at least 1024, and batch_bytes at least {largest}")
     })?;
-    let share = u64::from(limits.batch_bytes).saturating_mul(to_u64(validators.n()));
+
+    let share = u64::from(limits.batch_bytes).saturating_mul(validators.n() as u64);
     let fair = share <= u64::from(limits.block_bytes);
-    ensure(fair, Code::GenesisLimits, || {
-        "batch_bytes exceeds block_bytes divided by the number of validators".into()
-    })?;
+    ensure(fair, Code::GenesisLimits, "batch_bytes exceeds block_bytes divided by the number of validators")?;
+
     let lags = (ANCHOR_LAG_MIN..=ANCHOR_LAG_MAX).contains(&limits.anchor_lag)
         && limits.registry_lag <= REGISTRY_LAG_MAX
         && limits.registry_lag / 4 >= limits.anchor_lag;
-    ensure(lags, Code::GenesisLimits, || {
-        "anchor_lag must be 8 to 1,024, and registry_lag from 4 times anchor_lag to 16,384".into()
-    })
+    ensure(
+        lags,
+        Code::GenesisLimits,
+        "anchor_lag must be 8 to 1,024, and registry_lag from 4 times anchor_lag to 16,384",
+    )
 }
 
 /// The limit covers the proofs, the decision and the signatures of a redrive.
 const PROOFS_BYTES: u64 = 32 * 1024;
-
-fn to_u64(size: usize) -> u64 {
-    u64::try_from(size).unwrap_or(u64::MAX)
-}

@@ -55,12 +55,10 @@ const fn is_single(topic: u16) -> bool {
 /// Checks the topics of a genesis.
 pub(super) fn check(topics: &[TopicPartitions]) -> Result<(), Refusal> {
     let complete = topics.iter().map(|topic| topic.topic.as_str()).eq(TOPICS);
-    ensure(complete, Code::GenesisTopics, || {
-        "the topics are not the protocol's nine, in their order".into()
-    })?;
+    ensure(complete, Code::GenesisTopics, "the topics are not the protocol's nine, in their order")?;
     let in_range = (0..).zip(topics).all(|(number, topic)| {
         let max = if is_single(number) { 1 } else { PARTITIONS_MAX };
         (1..=max).contains(&topic.partitions)
     });
-    ensure(in_range, Code::GenesisTopics, || "a partition count is out of range".into())
+    ensure(in_range, Code::GenesisTopics, "a partition count is out of range")
 }

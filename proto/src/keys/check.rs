@@ -32,6 +32,15 @@ pub trait SignatureCheck: Send + Sync {
     /// length.
     fn ml_dsa(&self, level: MlDsa, key: &[u8], message: &[u8], signature: &[u8]) -> bool;
 
+    /// Verifies a signature of any algorithm, and Ed25519 by the strict rule.
+    fn strict(&self, algorithm: Algorithm, key: &[u8], message: &[u8], signature: &[u8]) -> bool {
+        match (algorithm.ml_dsa(), key.try_into(), signature.try_into()) {
+            (Some(level), ..) => self.ml_dsa(level, key, message, signature),
+            (None, Ok(key), Ok(signature)) => self.ed25519_strict(key, message, signature),
+            (None, ..) => false,
+        }
+    }
+
     /// Returns whether a key may be registered: the key must be the canonical encoding of a point of prime
     /// order.
     fn ed25519_key_is_valid(&self, key: &[u8; 32]) -> bool;
@@ -41,7 +50,7 @@ pub trait SignatureCheck: Send + Sync {
 /// makes verifiers disagree.
 pub(crate) fn check_ed25519_key(key: &[u8; 32], signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
     let valid = signatures.ed25519_key_is_valid(key);
-    ensure(valid, Code::KeyWeak, || "an Ed25519 key is weak, non-canonical or of mixed order".into())
+    ensure(valid, Code::KeyWeak, "an Ed25519 key is weak, non-canonical or of mixed order")
 }
 
 impl KeyList {
@@ -70,7 +79,7 @@ const VALUES_MIN: u32 = 128;
 pub(crate) fn check_ml_dsa_key(key: &[u8]) -> Result<(), Refusal> {
     let rows = key.get(32..).unwrap_or_default();
     let valid = !rows.is_empty() && rows.chunks(ROW_BYTES).all(|row| different_values(row) >= VALUES_MIN);
-    ensure(valid, Code::KeyWeak, || "an ML-DSA key is weak: a row has too few distinct values".into())
+    ensure(valid, Code::KeyWeak, "an ML-DSA key is weak: a row has too few distinct values")
 }
 
 fn different_values(row: &[u8]) -> u32 {

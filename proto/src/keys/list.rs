@@ -82,11 +82,11 @@ impl Wire for KeyList {
     fn check_shape(&self) -> Result<(), Refusal> {
         let keys = &self.keys;
         let code = Code::KeyList;
-        ensure(!keys.is_empty(), code, || "the key list is empty".into())?;
-        let ascending = keys.windows(2).all(|pair| matches!(pair, [a, b] if a.algorithm < b.algorithm));
-        ensure(ascending, code, || "the keys are not strictly ascending by algorithm".into())?;
+        ensure(!keys.is_empty(), code, "the key list is empty")?;
+        let ascending = keys.is_sorted_by(|a, b| a.algorithm < b.algorithm);
+        ensure(ascending, code, "the keys are not strictly ascending by algorithm")?;
         let length_is_right = |key: &ListedKey| key.key.as_slice().len() == key.algorithm.key_bytes();
-        ensure(keys.iter().all(length_is_right), Code::KeyLength, || "a key has the wrong length".into())
+        ensure(keys.iter().all(length_is_right), Code::KeyLength, "a key has the wrong length")
     }
 }
 

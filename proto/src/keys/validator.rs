@@ -4,6 +4,7 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::{Algorithm, MlDsa, SignatureCheck};
 use crate::limits::NAME_BYTES_MAX;
+use crate::refusal::ensure_with;
 use crate::wire::{Blob, Fixed, Text, Wire};
 use crate::{Code, Refusal, numbered};
 
@@ -66,11 +67,9 @@ impl ValidatorSignature {
     pub(crate) fn check_length(&self, scheme: Scheme) -> Result<(), Refusal> {
         let found = self.0.as_slice().len();
         let expected = scheme.signature_bytes();
-        if found == expected {
-            return Ok(());
-        }
-        let note = format!("the signature has {found} bytes, but this chain requires {expected}");
-        Err(Refusal::new(Code::SignatureLength, note))
+        ensure_with(found == expected, Code::SignatureLength, || {
+            format!("the signature has {found} bytes, but this chain requires {expected}")
+        })
     }
 
     /// Checks every half over the same message.
@@ -82,6 +81,7 @@ impl ValidatorSignature {
         signatures: &dyn SignatureCheck,
     ) -> Result<(), Refusal> {
         self.check_length(scheme)?;
+
         let invalid = |half: &str| {
             Refusal::new(Code::SignatureInvalid, format!("{half} of {} is invalid", validator.name))
         };
@@ -91,6 +91,7 @@ impl ValidatorSignature {
         if !signatures.ed25519_strict(&validator.ed25519.0, message, ed25519) {
             return Err(invalid("the Ed25519 signature"));
         }
+
         let valid = match scheme {
             Scheme::Ed25519 => return Ok(()),
             Scheme::Hybrid => signatures.ml_dsa(MlDsa::L65, &validator.ml_dsa_65.0, message, ml_dsa),

@@ -59,54 +59,6 @@ impl Frontier {
     }
 }
 
-/// A log with all its leaf hashes in memory: for blocks, tests and small histories.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Log {
-    leaves: Vec<Digest>,
-}
-
-impl Log {
-    /// Appends one leaf by its data.
-    pub fn append(&mut self, data: &[u8]) {
-        self.leaves.push(leaf_hash(data));
-    }
-
-    /// Returns the number of leaves.
-    #[must_use]
-    pub fn size(&self) -> usize {
-        self.leaves.len()
-    }
-
-    /// The root of the first `size` leaves.
-    #[must_use]
-    pub fn root(&self, size: usize) -> Option<Digest> {
-        self.leaves.get(..size).map(root_of)
-    }
-
-    /// The path from leaf `index` to the root of the first `size` leaves.
-    #[must_use]
-    pub fn inclusion(&self, index: usize, size: usize) -> Option<Vec<Digest>> {
-        self.leaves.get(..size).filter(|_| index < size)?;
-        self.inclusion_path(index as u64, size as u64).ok()
-    }
-
-    /// The proof that the first `old` leaves are a prefix of the first `new` ones.
-    #[must_use]
-    pub fn consistency(&self, old: usize, new: usize) -> Option<Vec<Digest>> {
-        self.leaves.get(..new).filter(|_| old <= new)?;
-        self.consistency_path(old as u64, new as u64).ok()
-    }
-}
-
-impl Tiled for Log {
-    type Error = core::num::TryFromIntError;
-
-    fn hashes(&self, level: u8, low: u64, high: u64) -> Result<Vec<Digest>, Self::Error> {
-        let subtrees = self.leaves.chunks_exact(256_usize.saturating_pow(level.into()));
-        Ok(subtrees.take(high.try_into()?).skip(low.try_into()?).map(root_of).collect())
-    }
-}
-
 fn split(leaves: &[Digest]) -> (&[Digest], &[Digest]) {
     let half = leaves.len().next_power_of_two() / 2;
     leaves.split_at_checked(half).unwrap_or((leaves, &[]))
@@ -167,6 +119,7 @@ fn descend<T: Tiled>(
     let mut low = 0;
     let mut high = size;
     let mut path = Vec::new();
+
     while Some(high) != end
         && let Some(bits) = high.saturating_sub(low).saturating_sub(1).checked_ilog2()
     {
@@ -179,6 +132,7 @@ fn descend<T: Tiled>(
             low = middle;
         }
     }
+
     path.reverse();
     Ok((low, path))
 }

@@ -11,7 +11,7 @@ mod proof;
 
 pub use block_tree::BlockTree;
 pub use hashing::{empty_root, leaf_hash, leaf_hash_of, node_hash};
-pub use log::{Frontier, Log, Tiled, root_of};
-pub use proof::{Path, verify_consistency, verify_inclusion};
+pub use log::{Frontier, Tiled, root_of};
+pub use proof::{Path, verify_inclusion};
 
 pub(crate) use proof::root_by_path;

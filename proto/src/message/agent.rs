@@ -3,18 +3,18 @@
 use prost::Message as _;
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use super::pb::event::v1 as pb;
-use super::{StrictCodes, decode_strict, name_is_valid, number_is_valid, value_is_valid};
-use crate::access::is_short_name;
 use crate::domain::Domain;
-use crate::event::kind_is_valid;
 use crate::event_type::{AGENT_ENROL, SOURCE_REPORT};
 use crate::hash::sha256;
 use crate::keys::{KeyList, SignatureCheck};
 use crate::limits::VALUE_BYTES_MAX;
 use crate::pae::pae;
+use crate::protobuf::pb::event::v1 as pb;
+use crate::protobuf::{
+    StrictCodes, check_by_keys, decode_strict, kind_is_valid, name_is_valid, number_is_valid, value_is_valid,
+};
 use crate::refusal::ensure;
-use crate::scope::{Scope, is_agent_path, is_source_name, tenant_of};
+use crate::scope::{Scope, is_agent_path, is_short_name, is_source_name, tenant_of};
 use crate::wire::{List, Text, decode_canonical};
 use crate::{ChainId, Code, Digest, Height, Kid, Refusal};
 
@@ -95,7 +95,7 @@ pub struct EnforcementFailure {
 }
 
 fn field(valid: bool, name: &'static str) -> Result<(), Refusal> {
-    ensure(valid, Code::AgentRequest, || name.into())
+    ensure(valid, Code::AgentRequest, name)
 }
 
 fn required<T>(value: Option<T>, name: &'static str) -> Result<T, Refusal> {
@@ -123,6 +123,7 @@ impl AgentEvent {
         field(event.entity_kind == AGENT_KIND, "entity_kind")?;
         field(is_agent_path(path) && tenant_of(path) == event.tenant, "entity_value")?;
         check_envelope(event)?;
+
         let payload = event.payload.clone();
         let content = if event.r#type == AGENT_ENROL {
             Self::Enrol(Enrolment::read(decode_strict(payload, AGENT_EVENT_BYTES_MAX, &CODES)?)?)
@@ -218,7 +219,7 @@ impl Enrolment {
         signatures: &dyn SignatureCheck,
     ) -> Result<(), Refusal> {
         let message = Self::signing_bytes(chain, ticket, path);
-        super::check_by_keys(&self.key_list, self.signatures.clone(), &message, signatures)
+        check_by_keys(&self.key_list, self.signatures.clone(), &message, signatures)
     }
 }
 

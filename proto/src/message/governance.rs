@@ -4,12 +4,7 @@ use std::collections::BTreeSet;
 
 use prost::Message as _;
 
-use super::pb::control::v1 as pb;
-use super::pb::control::v1::governance_transaction::Action;
-use super::{
-    Half, StrictCodes, TICKET_AGENTS_MAX, check_all_keys, decode_strict, name_is_valid, number_is_valid,
-    signature_halves, signature_list, text_is_clean,
-};
+use super::TICKET_AGENTS_MAX;
 use crate::access::{
     ALL_TENANTS, GRANTS_MAX, Grant, INHERITS_MAX, Permissions, RIGHTS_CHANGES_MAX, api_keys_are_valid,
     is_principal, is_short_name,
@@ -18,14 +13,20 @@ use crate::domain::Domain;
 use crate::event_type::is_type_pattern;
 use crate::genesis::STANDING_MAX;
 use crate::hash::tagged;
-use crate::keys::{Algorithm, KeyList, SignatureCheck};
+use crate::keys::{Algorithm, KeyList, SignatureCheck, Validator};
 use crate::limits::{
     ADMINISTRATORS_MAX, GOVERNANCE_BYTES_MAX, GROUPS_MAX, KEY_TYPES_MAX, PARAMETERS_MAX, POLICY_BYTES_MAX,
     VALUE_BYTES_MAX,
 };
 use crate::pae::pae;
+use crate::protobuf::pb::control::v1 as pb;
+use crate::protobuf::pb::control::v1::governance_transaction::Action;
+use crate::protobuf::{
+    Half, StrictCodes, check_all_keys, decode_strict, name_is_valid, number_is_valid, signature_halves,
+    signature_list, text_is_clean,
+};
 use crate::reader::periods_are_valid;
-use crate::refusal::ensure;
+use crate::refusal::{ensure, ensure_with};
 use crate::scope::{is_agent_path, is_scope, is_tenant};
 use crate::wire::decode_canonical;
 use crate::{ChainId, Code, Digest, ItemId, Kid, Refusal};
@@ -57,9 +58,7 @@ impl SignedGovernance {
     /// Decodes a transaction and checks its shape.
     pub fn decode(bytes: &[u8]) -> Result<Self, Refusal> {
         let decoded = Self::decode_proposed(bytes)?;
-        ensure(!decoded.halves.is_empty(), Code::AuthnDenySignatureList, || {
-            "the transaction has no signature".into()
-        })?;
+        ensure(!decoded.halves.is_empty(), Code::AuthnDenySignatureList, "the transaction has no signature")?;
         Ok(decoded)
     }
 
@@ -132,12 +131,13 @@ impl SignedGovernance {
         signatures: &dyn SignatureCheck,
     ) -> Result<&pb::GovernanceTransaction, Refusal> {
         let same = self.transaction.chain == chain.0.as_bytes();
-        ensure(same, Code::ChainOther, || "the transaction is for another chain".into())?;
+        ensure(same, Code::ChainOther, "the transaction is for another chain")?;
         let signers = self.signers();
         let threshold = self.threshold(administrators.threshold);
-        ensure(signers.len() >= threshold, Code::GovernanceQuorum, || {
-            format!("{} administrators signed, but {threshold} are required", signers.len()).into()
+        ensure_with(signers.len() >= threshold, Code::GovernanceQuorum, || {
+            format!("{} administrators signed, but {threshold} are required", signers.len())
         })?;
+
         let message = self.signing_bytes();
         for kid in signers {
             let key_list = administrators.keys.iter().find(|key_list| key_list.kid() == kid);
@@ -151,7 +151,7 @@ impl SignedGovernance {
 }
 
 fn field(valid: bool, name: &'static str) -> Result<(), Refusal> {
-    ensure(valid, Code::GovernanceField, || name.into())
+    ensure(valid, Code::GovernanceField, name)
 }
 
 fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
@@ -159,6 +159,7 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
     field(number_is_valid(transaction.valid_until_height), "valid_until_height")?;
     field(transaction.nonce.len() == 16, "nonce")?;
     field(text_is_clean(&transaction.reason, 1, VALUE_BYTES_MAX), "reason")?;
+
     let is_key_list = |bytes: &[u8]| decode_canonical::<KeyList>(bytes).is_ok();
     let is_kid = |bytes: &[u8]| Digest::from_slice(bytes).is_some();
     match &transaction.action {
@@ -182,8 +183,7 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
             let some = !change.add.is_empty() || !change.remove.is_empty();
             field(some && change.add.len() <= 16 && change.remove.len() <= 128, "add and remove")?;
             field(change.remove.iter().all(|name| name_is_valid(name)), "remove")?;
-            let is_validator =
-                |bytes: &Vec<u8>| decode_canonical::<crate::consensus::Validator>(bytes).is_ok();
+            let is_validator = |bytes: &Vec<u8>| decode_canonical::<Validator>(bytes).is_ok();
             field(change.add.iter().all(is_validator), "add")
         }
         Some(Action::AmendKey(key)) => {
@@ -194,7 +194,7 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
         }
         Some(Action::ChangeAdministrators(change)) => {
             let kids =
-                change.key_lists.iter().map(|bytes| decode_canonical(bytes).map(|one: KeyList| one.kid()));
+                change.key_lists.iter().map(|bytes| decode_canonical(bytes).map(|keys: KeyList| keys.kid()));
             let kids = kids.collect::<Result<Vec<_>, _>>().unwrap_or_default();
             field((1..=ADMINISTRATORS_MAX).contains(&kids.len()), "key_lists")?;
             field(ascends(&kids), "key_lists")?;
@@ -202,10 +202,10 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
             field((1..=max).contains(&change.threshold), "threshold")
         }
         Some(Action::ChangeParameters(change)) => {
-            let names: Vec<_> = change.parameters.iter().map(|one| one.name.as_str()).collect();
+            let names: Vec<_> = change.parameters.iter().map(|parameter| parameter.name.as_str()).collect();
             field((1..=PARAMETERS_MAX).contains(&names.len()) && ascends(&names), "parameters")?;
             field(names.iter().all(|name| name_is_valid(name)), "name")?;
-            field(change.parameters.iter().all(|one| number_is_valid(one.value)), "value")
+            field(change.parameters.iter().all(|parameter| number_is_valid(parameter.value)), "value")
         }
         Some(Action::SetRights(rights)) => check_rights(rights),
         Some(Action::RevokePrincipal(principal)) => field(is_principal(&principal.name), "name"),
@@ -281,5 +281,5 @@ fn standing_is_valid(standing: u32) -> bool {
 }
 
 fn ascends<T: PartialOrd>(list: &[T]) -> bool {
-    list.windows(2).all(|pair| matches!(pair, [a, b] if a < b))
+    list.is_sorted_by(|a, b| a < b)
 }

@@ -3,12 +3,9 @@
 
 mod agent;
 mod governance;
-pub mod pb;
 mod record;
 mod redrive;
 mod rule;
-mod signatures;
-mod strict;
 
 pub use agent::{
     AGENT_EVENT_BYTES_MAX, AGENT_KIND, AGENT_PAYLOAD_TYPE, ATTRIBUTES_MAX, AgentEvent, Attributes,
@@ -19,8 +16,5 @@ pub use governance::{Administrators, SignedGovernance};
 pub use record::{check_in_outbox, check_record, leaf_from_bytes, outbox_leaf_hash, record_from_bytes};
 pub use redrive::{SignedRedrive, redrive_signing_bytes};
 pub use rule::{PRIORITY_MAX, RULE_REQUEST_TYPE, rule_request};
-pub use signatures::{check_by_keys, signature_list};
-pub use strict::text_is_clean;
 
-pub(crate) use signatures::{Half, check_all_keys, signature_halves};
-pub(crate) use strict::{StrictCodes, decode_strict, name_is_valid, number_is_valid, value_is_valid};
+pub use crate::protobuf::{check_by_keys, pb, signature_list, text_is_clean};

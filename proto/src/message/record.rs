@@ -2,13 +2,13 @@
 
 use prost::Message as _;
 
-use super::pb::control::v1::{ControlRecord, Leaf};
-use super::{StrictCodes, decode_strict, number_is_valid, text_is_clean};
 use crate::consensus::{Decision, Outbox};
 use crate::event::BareEvent;
 use crate::limits::{NAME_BYTES_MAX, PROOF_STEPS_MAX};
 use crate::merkle::{leaf_hash, verify_inclusion};
-use crate::refusal::ensure;
+use crate::protobuf::pb::control::v1::{ControlRecord, Leaf};
+use crate::protobuf::{StrictCodes, decode_strict, number_is_valid, text_is_clean};
+use crate::refusal::{ensure, ensure_with};
 use crate::{Code, Digest, Refusal};
 
 /// The limit covers the largest value (128 KiB), the largest event, the key and the path.
@@ -43,7 +43,7 @@ pub fn leaf_from_bytes(bytes: &[u8]) -> Result<Leaf, Refusal> {
 /// Decodes a record and checks its shape.
 pub fn record_from_bytes(bytes: &[u8]) -> Result<ControlRecord, Refusal> {
     let record: ControlRecord = decode_strict(bytes, RECORD_BYTES_MAX, &CODES)?;
-    let field = |valid: bool, name: &'static str| ensure(valid, Code::RecordField, || name.into());
+    let field = |valid: bool, name: &'static str| ensure(valid, Code::RecordField, name);
     let leaf = record.leaf.as_ref().ok_or_else(|| Refusal::new(Code::RecordField, "leaf"))?;
     field(text_is_clean(&leaf.topic, 1, NAME_BYTES_MAX), "topic")?;
     field(leaf.seq > 0 && number_is_valid(leaf.seq), "seq")?;
@@ -57,7 +57,7 @@ pub fn record_from_bytes(bytes: &[u8]) -> Result<ControlRecord, Refusal> {
 /// Verifies that a decision emits this record. The caller must verify that the decision is certified.
 pub fn check_record(record: &ControlRecord, decision: &Decision) -> Result<(), Refusal> {
     let here = record.height == decision.height.get();
-    ensure(here, Code::RecordHeight, || format!("the record belongs to height {}", record.height).into())?;
+    ensure_with(here, Code::RecordHeight, || format!("the record belongs to height {}", record.height))?;
     check_in_outbox(record, &decision.outbox)
 }
 

@@ -2,8 +2,6 @@
 
 use prost::Message as _;
 
-use super::pb::control::v1 as pb;
-use super::{StrictCodes, check_by_keys, decode_strict, number_is_valid, signature_halves};
 use crate::consensus::Decision;
 use crate::domain::Domain;
 use crate::event::{SignedEvent, check_fields};
@@ -13,8 +11,10 @@ use crate::keys::{KeyList, SignatureCheck};
 use crate::limits::{
     DECISION_BYTES_MAX, EVENT_BYTES_MAX, ITEM_BYTES_MAX, MIGRATED_BYTES_MAX, PROOF_STEPS_MAX, SIGNATURES_MAX,
 };
-use crate::message::pb::event::v1::{Event, Signature};
 use crate::pae::pae;
+use crate::protobuf::pb::control::v1 as pb;
+use crate::protobuf::pb::event::v1::{Event, Signature};
+use crate::protobuf::{StrictCodes, check_by_keys, decode_strict, number_is_valid, signature_halves};
 use crate::receipt::TxLeaf;
 use crate::refusal::ensure;
 use crate::wire::decode_canonical;
@@ -44,16 +44,17 @@ impl SignedRedrive {
         let operator = Digest::from_slice(&redrive.operator).ok_or_else(|| invalid("operator"))?;
         let origin = SignedEvent::decode(&redrive.origin).map_err(|_| invalid("origin"))?;
         check_proof_shape(&redrive)?;
+
         let fits = |new: &pb::Migration| {
             redrive.origin.len().saturating_add(new.encoded_len()) <= MIGRATED_BYTES_MAX
         };
-        ensure(redrive.migration.as_ref().is_none_or(fits), Code::RedriveMigration, || {
-            "the event and its migration together exceed 96 KiB".into()
-        })?;
+        let is_small = redrive.migration.as_ref().is_none_or(fits);
+        ensure(is_small, Code::RedriveMigration, "the event and its migration together exceed 96 KiB")?;
         let migrated = redrive.migration.as_ref().map(|new| origin.clone().migrate(Kid(operator), new));
         if let Some(migrated) = &migrated {
             check_migration(origin.event(), migrated.event())?;
         }
+
         signature_halves(signed.signatures.clone(), SIGNATURES_MAX, Code::AuthnDenySignatureList)?;
         Ok(Self { redrive, origin, migrated, bytes: signed.redrive, signatures: signed.signatures })
     }
@@ -90,9 +91,9 @@ impl SignedRedrive {
         signatures: &dyn SignatureCheck,
     ) -> Result<&pb::Redrive, Refusal> {
         let same = self.redrive.chain == chain.0.as_bytes();
-        ensure(same, Code::ChainOther, || "the redrive is for another chain".into())?;
+        ensure(same, Code::ChainOther, "the redrive is for another chain")?;
         let named = self.redrive.operator == operator.kid().0.as_bytes();
-        ensure(named, Code::AuthnDenyOtherKey, || "the redrive names another operator".into())?;
+        ensure(named, Code::AuthnDenyOtherKey, "the redrive names another operator")?;
         let message = redrive_signing_bytes(&self.bytes);
         check_by_keys(operator, self.signatures.clone(), &message, signatures)?;
         Ok(&self.redrive)
@@ -106,7 +107,7 @@ pub fn redrive_signing_bytes(redrive: &[u8]) -> Vec<u8> {
 }
 
 fn check_migration(old: &Event, new: &Event) -> Result<(), Refusal> {
-    let rule = |holds: bool, note: &'static str| ensure(holds, Code::RedriveMigration, || note.into());
+    let rule = |holds: bool, note: &'static str| ensure(holds, Code::RedriveMigration, note);
     rule(!is_exempt(&old.r#type) && !is_evidence(&old.r#type), "only a finding can be migrated")?;
     rule(old.encryption.is_none(), "the payload is encrypted")?;
     rule(old.custody.is_empty(), "custodians have signed the payload")?;
@@ -118,7 +119,7 @@ fn check_migration(old: &Event, new: &Event) -> Result<(), Refusal> {
 }
 
 fn check_proof_shape(redrive: &pb::Redrive) -> Result<(), Refusal> {
-    let field = |valid: bool, name: &'static str| ensure(valid, Code::RedriveField, || name.into());
+    let field = |valid: bool, name: &'static str| ensure(valid, Code::RedriveField, name);
     let is_path = |path: &[Vec<u8>]| {
         path.len() <= PROOF_STEPS_MAX && path.iter().all(|step| Digest::from_slice(step).is_some())
     };

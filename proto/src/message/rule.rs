@@ -1,9 +1,9 @@
 //! The payload of an event that asks for a rule, and the sentences that clients make of a rule's record.
 
-use super::pb::control::v1::{RuleCause, RuleEnding, RuleRecord};
-use super::pb::event::v1::{RuleAction, RuleRequest};
-use super::{StrictCodes, decode_strict, number_is_valid, text_is_clean};
 use crate::limits::{LIST_NAME_BYTES_MAX, RULE_REQUEST_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::protobuf::pb::control::v1::{RuleCause, RuleEnding, RuleRecord};
+use crate::protobuf::pb::event::v1::{RuleAction, RuleRequest};
+use crate::protobuf::{StrictCodes, decode_strict, number_is_valid, text_is_clean};
 use crate::refusal::ensure;
 use crate::scope::{is_scope, is_short_name};
 use crate::{Code, Refusal};
@@ -20,8 +20,9 @@ const CODES: StrictCodes =
 /// Decodes a request and checks its fields. `lift` is true for a request to lift or approve a rule.
 pub fn rule_request(bytes: &[u8], lift: bool) -> Result<RuleRequest, Refusal> {
     let request: RuleRequest = decode_strict(bytes, RULE_REQUEST_BYTES_MAX, &CODES)?;
-    let field = |valid: bool, name: &'static str| ensure(valid, Code::RuleRequest, || name.into());
+    let field = |valid: bool, name: &'static str| ensure(valid, Code::RuleRequest, name);
     field(request.scope.is_empty() || is_scope(&request.scope), "scope")?;
+
     if request.list.is_empty() {
         field(request.priority <= PRIORITY_MAX, "priority")?;
         field((request.ttl_ms == 0) == lift, "ttl_ms")?;
@@ -31,6 +32,7 @@ pub fn rule_request(bytes: &[u8], lift: bool) -> Result<RuleRequest, Refusal> {
         field(request.priority == 0, "priority")?;
         field(request.reason.is_empty(), "reason")?;
     }
+
     field(number_is_valid(request.ttl_ms), "ttl_ms")?;
     let action = RuleAction::try_from(request.action);
     field(action.is_ok_and(|action| (action == RuleAction::Unspecified) != lift), "action")?;

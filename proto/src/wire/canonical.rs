@@ -12,7 +12,7 @@ use std::io;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize as _, Deserializer, Serialize};
 
-use crate::refusal::ensure;
+use crate::refusal::ensure_with;
 use crate::{Code, Refusal};
 
 /// The nesting limit. The deepest messages nest less than half as deep.
@@ -49,15 +49,9 @@ pub fn encode_canonical<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
 
 /// Decodes a message from exactly its canonical bytes.
 pub fn decode_canonical<T: Wire>(bytes: &[u8]) -> Result<T, Refusal> {
-    if bytes.len() > T::BYTES_MAX {
-        let note = format!(
-            "the input has {} bytes, but the limit for `{}` is {}",
-            bytes.len(),
-            T::NAME,
-            T::BYTES_MAX
-        );
-        return Err(Refusal::new(Code::WireTooLarge, note));
-    }
+    ensure_with(bytes.len() <= T::BYTES_MAX, Code::WireTooLarge, || {
+        format!("the input has {} bytes, but the limit for `{}` is {}", bytes.len(), T::NAME, T::BYTES_MAX)
+    })?;
     let value: T = decode_guarded(bytes)?;
     value.check_shape()?;
     Ok(value)
@@ -96,7 +90,7 @@ pub(crate) fn read_format<'de, D: Deserializer<'de>, const KNOWN: u16>(input: D)
 
 /// Refuses every format version but the known one.
 pub fn check_format(name: &str, found: u16, known: u16) -> Result<(), Refusal> {
-    ensure(found == known, Code::WireVersion, || format!("{FORMAT_UNKNOWN}: {name} {found}").into())
+    ensure_with(found == known, Code::WireVersion, || format!("{FORMAT_UNKNOWN}: {name} {found}"))
 }
 
 /// A writer that accepts only these bytes, so that the comparison needs no second copy of the message.

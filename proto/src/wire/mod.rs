@@ -20,7 +20,7 @@ pub use list::List;
 pub(crate) use part::content;
 pub use part::{elements, nth, part};
 pub use prost::bytes::Bytes;
-pub use trust::{Checked, Decoded, Received, Verified};
+pub use trust::{Decoded, Received, Verified};
 
 pub(crate) use crate::union;
 pub(crate) use number::{NUMBER_MAX, number_newtype};

@@ -61,6 +61,7 @@ fn head(bytes: &[u8]) -> Option<(Kind, u64, &[u8])> {
         7 if (20..=22).contains(&(first & 31)) => return Some((Kind::Number, 0, rest)),
         _ => return None,
     };
+
     let width = match first & 31 {
         short @ ..=23 => return Some((kind, short.into(), rest)),
         24 => 1,
@@ -74,10 +75,9 @@ fn head(bytes: &[u8]) -> Option<(Kind, u64, &[u8])> {
 }
 
 /// Returns the bytes after the first element.
-fn skip_element(bytes: &[u8]) -> Option<&[u8]> {
+fn skip_element(mut bytes: &[u8]) -> Option<&[u8]> {
     // `open` counts the remaining elements at all depths, so deep nesting needs no recursion.
     let mut open = 1_u64;
-    let mut bytes = bytes;
     while open > 0 {
         let (kind, number, rest) = head(bytes)?;
         open = open.saturating_sub(1);

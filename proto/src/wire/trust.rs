@@ -8,8 +8,6 @@ use core::marker::PhantomData;
 
 use super::{Bytes, Wire, decode_canonical, encode_canonical};
 use crate::Refusal;
-use crate::consensus::Committee;
-use crate::keys::SignatureCheck;
 
 /// Bytes that claim to be a `T`.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -33,17 +31,6 @@ pub struct Verified<T> {
     bytes: Bytes,
 }
 
-/// A message that can be verified with the keys of its epoch.
-pub trait Checked: Wire {
-    /// Runs the cheap checks on all nested certificates: the signers, their number and the signature lengths.
-    fn check_form(&self, _committee: &Committee) -> Result<(), Refusal> {
-        Ok(())
-    }
-
-    /// Checks every signature.
-    fn check(&self, committee: &Committee, signatures: &dyn SignatureCheck) -> Result<(), Refusal>;
-}
-
 impl<T: Wire> Received<T> {
     /// Wraps external bytes.
     #[must_use]
@@ -63,6 +50,11 @@ impl<T: Wire> Decoded<T> {
         Received::new(encode_canonical(value)).decode()
     }
 
+    /// Marks a message whose signatures the caller has just verified.
+    pub(crate) fn assume_verified(self) -> Verified<T> {
+        Verified { value: self.value, bytes: self.bytes }
+    }
+
     /// Returns the unverified message.
     #[must_use]
     pub fn untrusted(&self) -> &T {
@@ -73,19 +65,6 @@ impl<T: Wire> Decoded<T> {
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
-    }
-}
-
-impl<T: Checked> Decoded<T> {
-    /// Checks all counts and lengths, and then verifies every signature.
-    pub fn verify(
-        self,
-        committee: &Committee,
-        signatures: &dyn SignatureCheck,
-    ) -> Result<Verified<T>, Refusal> {
-        self.value.check_form(committee)?;
-        self.value.check(committee, signatures)?;
-        Ok(Verified { value: self.value, bytes: self.bytes })
     }
 }
 
@@ -114,7 +93,7 @@ impl<T> Verified<T> {
         self.value
     }
 
-    /// Wraps a value that this crate has verified without [`Checked`], such as an event.
+    /// Wraps a value that this crate has verified without a committee, such as an event.
     pub(crate) fn new_unchecked(value: T, bytes: Bytes) -> Self {
         Self { value, bytes }
     }

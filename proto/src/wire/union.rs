@@ -6,15 +6,11 @@ macro_rules! union {
     ($name:ident { $($tag:literal => $variant:ident($content:ty)),+ $(,)? }) => {
         impl serde::Serialize for $name {
             fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                use serde::ser::SerializeTuple as _;
-                let mut tuple = serializer.serialize_tuple(2)?;
                 match self {
                     $(Self::$variant(content) => {
-                        tuple.serialize_element::<u8>(&$tag)?;
-                        tuple.serialize_element(content)?;
+                        <(u8, _) as serde::Serialize>::serialize(&($tag, content), serializer)
                     })+
                 }
-                tuple.end()
             }
         }
 

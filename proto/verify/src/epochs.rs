@@ -10,6 +10,7 @@ use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::limits::EPOCH_CHANGES_MAX;
 use cybermesh_proto::merkle::{leaf_hash, verify_inclusion};
 use cybermesh_proto::receipt::DecisionProof;
+use cybermesh_proto::refusal::ensure;
 use cybermesh_proto::wire::{List, Wire, decode_canonical, encode_canonical};
 use cybermesh_proto::{ChainId, Code, DecisionHash, Digest, Epoch, Height, Refusal};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
@@ -61,11 +62,12 @@ impl EpochMemory {
     pub fn from_bytes(bytes: &[u8], chain: ChainId) -> Result<Self, Refusal> {
         let damaged = |refusal: Refusal| Refusal::new(Code::ReceiptMemory, refusal.note);
         let memory: Self = decode_canonical(bytes).map_err(damaged)?;
-        if memory.chain == chain {
-            Ok(memory)
-        } else {
-            Err(Refusal::new(Code::ReceiptMemory, "the epoch memory belongs to another chain"))
-        }
+        memory.check_chain(chain)?;
+        Ok(memory)
+    }
+
+    pub(crate) fn check_chain(&self, chain: ChainId) -> Result<(), Refusal> {
+        ensure(self.chain == chain, Code::ReceiptMemory, "the epoch memory belongs to another chain")
     }
 
     /// Encodes the memory for storage.
@@ -81,15 +83,8 @@ impl Wire for EpochMemory {
     const BYTES_MAX: usize = 80 * 1024;
 
     fn check_shape(&self) -> Result<(), Refusal> {
-        let ascending = self.ends.windows(2).all(|pair| matches!(pair, [a, b] if a.height < b.height));
-        if ascending && self.version == 1 {
-            Ok(())
-        } else {
-            Err(Refusal::new(
-                Code::ReceiptMemory,
-                "the epochs are out of order, or the version is unsupported",
-            ))
-        }
+        let is_valid = self.version == 1 && self.ends.is_sorted_by(|a, b| a.height < b.height);
+        ensure(is_valid, Code::ReceiptMemory, "the epochs are out of order, or the version is unsupported")
     }
 }
 
@@ -113,23 +108,16 @@ pub(crate) fn certified_top<'a>(
     decision_proof: &'a DecisionProof,
     chain: ChainId,
 ) -> Result<DecisionToCertify<'a>, Refusal> {
-    let same_chain = |decision: &Decision| {
-        let note = || Refusal::new(Code::ChainOther, "the decision belongs to another chain");
-        if decision.chain == chain { Ok(()) } else { Err(note()) }
-    };
-    same_chain(decision)?;
-    match decision_proof {
-        DecisionProof::Certificate(certificate) => Ok((decision, certificate)),
-        DecisionProof::History(proof) => {
-            same_chain(&proof.decision)?;
-            let leaf = leaf_hash(decision.hash().0.as_bytes());
-            let index = decision.height.get();
-            let size = proof.decision.height.get();
-            verify_inclusion(&leaf, index, size, &proof.path, &proof.decision.history_root)
-                .map_err(|refusal| Refusal::new(Code::ReceiptHistory, refusal.note))?;
-            Ok((&proof.decision, &proof.certificate))
-        }
+    let top = decision_proof.top(decision);
+    let is_of_chain = decision.chain == chain && top.chain == chain;
+    ensure(is_of_chain, Code::ChainOther, "the decision belongs to another chain")?;
+
+    if let DecisionProof::History(proof) = decision_proof {
+        let leaf = leaf_hash(decision.hash().0.as_bytes());
+        verify_inclusion(&leaf, decision.height.get(), top.height.get(), &proof.path, &top.history_root)
+            .map_err(|refusal| Refusal::new(Code::ReceiptHistory, refusal.note))?;
     }
+    Ok((top, decision_proof.certificate()))
 }
 
 /// The known committees, and the epoch ends that are known from proofs or from the epoch memory.
@@ -184,6 +172,7 @@ impl KnownEpochs {
         if self.ends.get(index).is_some_and(|known| *known != end) {
             return Err(conflicting_end());
         }
+
         let next = epoch_change.follow(&self.newest, signatures)?;
         if self.ends.len() == index {
             self.ends.push(end);
@@ -221,8 +210,10 @@ impl KnownEpochs {
         let both = [decision, top];
         *step = Step::Heights;
         both.iter().try_for_each(|decision| self.check_within(decision))?;
+
         *step = Step::Certificate;
         certificate.check_decision(top, self.committee(top.epoch)?, signatures)?;
+
         *step = Step::ProvenEnds;
         // Both decisions are now proven. If either decision ends its epoch, the epoch has ended even without
         // an epoch change.
@@ -250,6 +241,7 @@ impl KnownEpochs {
             let note = format!("height {height} is not in epoch {epoch}, which begins after height {begun}");
             return Err(Refusal::new(Code::ReceiptEpochNotBegun, note));
         }
+
         let Some(end) = index(epoch).and_then(|index| self.ends.get(index)) else {
             return Ok(());
         };
@@ -258,6 +250,7 @@ impl KnownEpochs {
                 format!("height {height} is not in epoch {epoch}, which ended at height {}", end.height);
             return Err(Refusal::new(Code::ReceiptEpochEnded, note));
         }
+
         // Only the known last decision may have the last height or end the epoch.
         if (height == end.height || decision.ends_epoch()) && EpochEnd::of(decision) != *end {
             return Err(Refusal::new(

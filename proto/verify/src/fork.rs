@@ -75,10 +75,7 @@ impl Branch {
 
     /// Returns the decisions that have a certificate: one for each epoch.
     fn signed(&self) -> impl Iterator<Item = &Decision> {
-        let top = match &self.proof {
-            DecisionProof::Certificate(_) => &self.decision,
-            DecisionProof::History(proof) => &proof.decision,
-        };
+        let top = self.proof.top(&self.decision);
         self.epoch_changes.iter().map(|change| &change.decision).chain([top])
     }
 }

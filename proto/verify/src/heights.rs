@@ -7,14 +7,14 @@
 //! collects for it. A node can leave out a QC unnoticed, because nodes prune blocks early.
 
 use cybermesh_proto::commits::CommitsRecord;
-use cybermesh_proto::consensus::{Decision, DecisionCertificate, Header, Qc};
+use cybermesh_proto::consensus::{Checked as _, Decision, DecisionCertificate, Header, Qc};
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::limits::{BLOCK_BYTES_MAX, SIGNED_EVENT_OVERHEAD_MAX};
 use cybermesh_proto::merkle::root_of;
 use cybermesh_proto::message::pb::control::v1::Leaf;
 use cybermesh_proto::message::{leaf_from_bytes, outbox_leaf_hash};
 use cybermesh_proto::receipt::TxLeaf;
-use cybermesh_proto::wire::{Checked as _, decode_canonical};
+use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, Count, Digest, Height, Refusal};
 
 use crate::epochs::certified_top;
@@ -118,8 +118,10 @@ impl HeightsVerifier {
         if parts.is_empty() {
             return Err(mismatch("a page of heights is empty"));
         }
+
         self.certified = proof.iter().map(ClaimedDecision::certified).collect();
         let mut decisions = proven_decisions(&parts, proof, light_client, signatures)?.into_iter();
+
         let mut heights = Vec::new();
         for part in parts {
             let decision = if part.decision.is_empty() { None } else { decisions.next() };
@@ -130,6 +132,7 @@ impl HeightsVerifier {
                 (Some(_), Some(_)) => return Err(mismatch("a height lacks records or items")),
                 (None, _) => return Err(mismatch("a part continues no height, or adds nothing to it")),
             };
+
             height.leaves.extend(part.leaves)?;
             height.items.extend(part.items)?;
             if height.leaves.is_complete() && height.items.is_complete() {
@@ -152,10 +155,12 @@ impl HeightsVerifier {
         if decision.height != self.next {
             return Err(mismatch("the decision has another height than requested"));
         }
+
         let header: Header = decode_canonical(&part.header)?;
         if header.id() != decision.block {
             return Err(mismatch("the header belongs to another block than the decision"));
         }
+
         let qc = if part.qc.is_empty() {
             None
         } else {
@@ -167,17 +172,12 @@ impl HeightsVerifier {
             qc.check(light_client.committee_of(header.epoch)?, signatures)?;
             Some(part.qc.clone())
         };
+
         let commit = self.check_commit(&decision, &part.commit, light_client, signatures)?;
         let leaves = Entries::new(decision.outbox.count, ITEM_COPIES_MAX, LEAF_OVERHEAD_MAX);
-        let items = if self.detail == Detail::Items { decision.tx.size } else { Count::ZERO };
-        Ok(Unfinished {
-            decision,
-            header,
-            qc,
-            leaves,
-            items: Entries::new(items, 1, ITEM_OVERHEAD_MAX),
-            commit,
-        })
+        let item_count = if self.detail == Detail::Items { decision.tx.size } else { Count::ZERO };
+        let items = Entries::new(item_count, 1, ITEM_OVERHEAD_MAX);
+        Ok(Unfinished { decision, header, qc, leaves, items, commit })
     }
 
     /// Verifies the commits record of a proven decision as a consumer does, who knows no later epoch yet.

@@ -1,4 +1,4 @@
-//! Verifies receipts, outbound records and state proofs against one trusted genesis hash.
+//! Verifies receipts, whole heights and state proofs against one trusted genesis hash.
 //!
 //! **Promises.** An accepted result was certified by a quorum of the chain that the hash identifies. The
 //! crate is pure Rust, uses no I/O and no clock, never panics, and gives the same result on every machine.
@@ -18,7 +18,6 @@
 //! | a stream of whole heights | [`heights`] |
 //! | a snapshot | [`HeadVerifier`] |
 //! | all rows of a subtree, such as the rules of a tenant | [`SubtreeList`] |
-//! | live `control.*` topics | [`RecordVerifier`] |
 //! | the evidence of a fork | [`Fork`] |
 //!
 //! # Example

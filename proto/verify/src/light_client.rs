@@ -4,7 +4,7 @@ use cybermesh_proto::consensus::{Committee, Decision, EpochChange};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::receipt::DecisionProof;
-use cybermesh_proto::{Code, Epoch, Refusal};
+use cybermesh_proto::{Epoch, Refusal};
 
 use crate::epochs::{Assurance, EpochMemory, KnownEpochs, certified_top};
 use crate::steps::Step;
@@ -30,9 +30,7 @@ impl LightClient {
     /// Takes over remembered epoch ends that reach further than the known ends. The keys of those epochs can then prove
     /// no later height. The call refuses a memory of another chain, or one that contradicts a known end.
     pub fn remember(&mut self, memory: &EpochMemory) -> Result<(), Refusal> {
-        if memory.chain != self.genesis.chain() {
-            return Err(Refusal::new(Code::ReceiptMemory, "the epoch memory belongs to another chain"));
-        }
+        memory.check_chain(self.genesis.chain())?;
         self.known.add_ends(&memory.ends)
     }
 

@@ -1,6 +1,6 @@
 //! Verifies the parts of a snapshot, from the tree of the tenants down to the rows.
 //!
-//! Each verified part names the parts that must follow, so a source can omit nothing. A source that sends the parts
+//! Each verified part names the parts that must follow, so a sender can omit nothing. A sender that sends the parts
 //! unasked, such as a file, takes the last of the wanted parts first.
 //!
 //! ```
@@ -73,23 +73,26 @@ impl WantedPart {
         {
             return Err(false_piece("the part does not cover the requested range"));
         }
+
         let rest = request.rest_after(&part.range.to);
         if !planted(Fault::SnapshotPartUnverified) {
             let leaves = check_state_range(&part.range, &self.root)?;
             if !pairs(&part).map(|(key, value)| StateLeaf::of(key, value)).eq(leaves) {
                 return Err(false_piece("the rows of a part do not match its proof"));
             }
-            // Without this rule, a source could answer for ever with true parts that contain no row.
+            // Without this rule, a sender could answer for ever with true parts that contain no row.
             if rest.is_some() && !is_large(&part) {
                 return Err(false_piece("the part ends early although it is not full"));
             }
         }
+
         let rows = self.rows.saturating_sub(part.rows.len() as u64);
         let mut next = Vec::from_iter(rest.map(|request| Self { request, root: self.root, rows }));
         let mut entries = Vec::new();
         if request.is_for_rows() {
             return Ok(VerifiedPart { rows: Some(part), entries, next });
         }
+
         let invalid = || false_piece("a leaf of an upper tree is invalid");
         for (name, value) in pairs(&part) {
             let below = PartRequest::all(request.height, TreeName::new(name.to_vec()).ok_or_else(invalid)?);

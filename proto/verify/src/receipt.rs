@@ -96,28 +96,36 @@ fn run_steps(
     signatures: &dyn SignatureCheck,
     step: &mut Step,
 ) -> Result<(VerifiedReceipt, EpochMemory), Refusal> {
-    if trust.memory.is_some_and(|memory| memory.chain != trust.chain) {
-        return Err(Refusal::new(Code::ReceiptMemory, "the epoch memory belongs to another chain"));
+    if let Some(memory) = trust.memory {
+        memory.check_chain(trust.chain)?;
     }
+
     *step = Step::Encoding;
     let receipt: Receipt = decode_canonical(bytes)?;
+
     *step = Step::Genesis;
     receipt.head.check_chain(trust.chain)?;
+
     *step = Step::Leaf;
     check_leaf(&receipt)?;
+
     *step = Step::History;
     let certified = certified_top(&receipt.decision, &receipt.decision_proof, trust.chain)?;
+
     *step = Step::RememberedEnds;
     let mut known = KnownEpochs::remember(&receipt.head, trust.memory, &receipt.epoch_changes)?;
+
     *step = Step::EpochChanges;
     receipt.epoch_changes.iter().try_for_each(|epoch_change| known.extend(epoch_change, signatures))?;
     let assurance = known.prove(&receipt.decision, certified, signatures, step)?;
+
     *step = Step::Producer;
     let event = match &receipt.leaf.item {
         Item::Event(bytes) => Some(SignedEvent::read_in_leaf(&bytes.share())?),
         _ => None,
     };
     let producer = check_producer(event.as_ref(), trust.producer, signatures)?;
+
     let decision = &receipt.decision;
     let newest = certified.0;
     let verified_receipt = VerifiedReceipt {

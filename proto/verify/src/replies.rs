@@ -7,7 +7,8 @@
 
 use cybermesh_proto::audit::AuditLeaf;
 use cybermesh_proto::consensus::{
-    Block, Decision, DecisionCertificate, EpochChange, Heartbeat, HeartbeatStatement, Item, Validator,
+    Block, Checked as _, Decision, DecisionCertificate, EpochChange, Heartbeat, HeartbeatStatement, Item,
+    Validator,
 };
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::genesis::GenesisHead;
@@ -16,7 +17,7 @@ use cybermesh_proto::limits::EPOCH_CHANGES_MAX;
 use cybermesh_proto::merkle::{Path, verify_inclusion};
 use cybermesh_proto::receipt::{DecisionProof, HistoryProof, Receipt, TxLeaf};
 use cybermesh_proto::state_proof::StateProof;
-use cybermesh_proto::wire::{Checked as _, List, decode_canonical};
+use cybermesh_proto::wire::{List, decode_canonical};
 use cybermesh_proto::{Code, Digest, Epoch, Height, ItemId, Refusal};
 
 use crate::fork::Branch;
@@ -89,18 +90,11 @@ impl ClaimedDecision {
 
     /// Returns the certificate that [`Self::check`] verifies, with the decision that it signs.
     pub(crate) fn certified(&self) -> (Decision, DecisionCertificate) {
-        let certificate = match &self.proof {
-            DecisionProof::Certificate(certificate) => certificate,
-            DecisionProof::History(proof) => &proof.certificate,
-        };
-        (self.top().clone(), certificate.clone())
+        (self.top().clone(), self.proof.certificate().clone())
     }
 
     fn top(&self) -> &Decision {
-        match &self.proof {
-            DecisionProof::Certificate(_) => &self.decision,
-            DecisionProof::History(proof) => &proof.decision,
-        }
+        self.proof.top(&self.decision)
     }
 }
 
@@ -152,6 +146,7 @@ pub fn check_block(bytes: &[u8], decision: &Decision) -> Result<Option<Block>, R
     if block.header.id() == decision.block && block.header.view == decision.view {
         return Ok(Some(block));
     }
+
     let found: Digest = block.header.id().0;
     let note = format!(
         "the reply contains block {found} of view {}, but block {} of view {} was decided",
@@ -179,6 +174,7 @@ pub fn check_leaves<'a>(
         )?;
         leaves.push(leaf);
     }
+
     let ascending = leaves.is_sorted_by(|a, b| a.index < b.index);
     if !ascending || leaves.first().is_some_and(|first| first.index.get() < u64::from(from)) {
         return Err(mismatch("the items are out of order or before the requested range"));
@@ -206,6 +202,7 @@ pub fn check_audit_leaves(
     let leaves: Vec<AuditLeaf> =
         leaves.iter().map(|leaf| decode_canonical(leaf)).collect::<Result<_, _>>()?;
     let path = decode_path(path)?;
+
     let log = &decision.audit_log;
     let index = from.saturating_add(leaves.len().saturating_sub(1) as u64);
     let included = match leaves.last() {
@@ -239,6 +236,7 @@ pub fn check_item(
     if verified.payload_left_out {
         return Err(mismatch(PAYLOAD_LEFT_OUT));
     }
+
     let receipt: Receipt = decode_canonical(bytes)?;
     let redriven = if verified.outcome == Code::RedriveApplied { receipt.leaf.item.event() } else { None };
     let redriven = redriven.filter(|event| event.id() == id);

@@ -1,10 +1,10 @@
 //! Verifies the pieces of a snapshot against a genesis.
 //!
 //! **Promises.** The certified decision covers every accepted tile, block and row. The verifier chooses the
-//! pieces that it needs, so a source can omit nothing. A refusal leaves the verifier unchanged.
+//! pieces that it needs, so a sender can omit nothing. A refusal leaves the verifier unchanged.
 //!
-//! **Limit.** One source cannot prove that its head is recent, or that its validators have not retired. A
-//! node therefore compares several sources with [`HeadVerifier::check_same_past`].
+//! **Limit.** One sender cannot prove that its head is recent, or that its validators have not retired. A
+//! node therefore compares several senders with [`HeadVerifier::check_same_past`].
 
 use cybermesh_proto::consensus::{Committee, Decision, EpochChange};
 use cybermesh_proto::genesis::TrustedGenesis;
@@ -16,7 +16,7 @@ use cybermesh_proto::{Code, Height, Refusal};
 
 /// Leader rotation reads the current window and 11 earlier windows, each of two views for every validator.
 const VIEWS_PER_VALIDATOR: u64 = 24;
-/// The epoch changes of one source may take 256 MiB, about 8,000 changes of seven hybrid validators. Retired
+/// The epoch changes of one sender may take 256 MiB, about 8,000 changes of seven hybrid validators. Retired
 /// keys could sign any number of them.
 const EPOCH_CHANGES_BYTES_MAX: usize = 256 * 1024 * 1024;
 
@@ -116,6 +116,7 @@ impl HeadVerifier {
         if bytes > EPOCH_CHANGES_BYTES_MAX {
             return Err(Refusal::new(Code::WireTooLarge, "the epoch changes exceed 256 MiB"));
         }
+
         let next = epoch_change.follow(&self.committee, signatures)?;
         next.set.check(next.scheme, signatures)?;
         if self.certified().is_some_and(|decision| *decision != epoch_change.decision) {
@@ -124,6 +125,7 @@ impl HeadVerifier {
         if let Some(head) = &self.head {
             check_head(head, &next, signatures)?;
         }
+
         self.committee = next;
         self.epoch_changes.push(epoch_change);
         self.epoch_changes_bytes = bytes;
@@ -134,6 +136,7 @@ impl HeadVerifier {
         if !blocks.iter().map(|block| block.decision.height).eq(request.heights()) {
             return Err(false_piece("the blocks do not have the requested heights"));
         }
+
         let mut expected = match self.blocks.last() {
             Some(newer) => Some(newer.decision.previous),
             None => self.certified().map(Decision::hash),
@@ -144,6 +147,7 @@ impl HeadVerifier {
             }
             expected = Some(block.decision.previous);
         }
+
         self.blocks.extend(blocks);
         Ok(())
     }
@@ -167,10 +171,10 @@ impl HeadVerifier {
         &self.committee
     }
 
-    /// Refuses two sources that have proven decisions which cannot belong to one history.
+    /// Refuses two senders that have proven decisions which cannot belong to one history.
     ///
-    /// The caller compares the sources after every accepted piece. A call therefore covers only the heads and the
-    /// newest epoch change that both sources have, and its cost does not grow with the number of epochs.
+    /// The caller compares the senders after every accepted piece. A call therefore covers only the heads and the
+    /// newest epoch change that both senders have, and its cost does not grow with the number of epochs.
     pub fn check_same_past(&self, other: &Self) -> Result<(), Refusal> {
         match self.contradicted_by(other).or_else(|| other.contradicted_by(self)) {
             None => Ok(()),
@@ -219,6 +223,7 @@ fn check_head(
         let note = format!("the snapshot is of chain {}, not of chain {}", decision.chain, committee.chain);
         return Err(Refusal::new(Code::SnapshotOtherChain, note));
     }
+
     // Unlike a proof, a snapshot becomes the state of a node, which must know the rules of its rows.
     if decision.epoch >= committee.epoch {
         check_not_too_new(committee.protocol)?;
@@ -226,6 +231,7 @@ fn check_head(
     if decision.epoch != committee.epoch {
         return Ok(());
     }
+
     if decision.height <= committee.root.height {
         return Err(false_piece("the decision is not above the root of its epoch"));
     }

@@ -1,9 +1,10 @@
 //! Verifies state proofs, range proofs, and the completeness of a list of rows.
 
 use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::refusal::ensure_with;
 use cybermesh_proto::state_proof::{EntryProof, StateLeaf, StateProof, next_hash, root_of_leaves};
 use cybermesh_proto::state_range::StateRange;
-use cybermesh_proto::{Code, Digest, Height, Refusal};
+use cybermesh_proto::{Code, Digest, Refusal};
 
 /// Verifies a proof against a trusted state root.
 pub fn check_state_proof(proof: &StateProof, state_root: &Digest) -> Result<(), Refusal> {
@@ -18,29 +19,21 @@ pub fn check_state_range(range: &StateRange, state_root: &Digest) -> Result<Vec<
     Ok(leaves)
 }
 
-fn check_height(height: Height, decision: &Decision) -> Result<(), Refusal> {
-    if height == decision.height {
-        return Ok(());
-    }
-    let note =
-        format!("the proof is for height {height}, but the decision is for height {}", decision.height);
-    Err(Refusal::new(Code::StateProofHeight, note))
-}
-
 fn check_root(found: &Digest, state_root: &Digest) -> Result<(), Refusal> {
-    if found == state_root {
-        return Ok(());
-    }
-    Err(Refusal::new(
-        Code::StateProofRoot,
-        format!("the path leads to {found}, but the state root is {state_root}"),
-    ))
+    ensure_with(found == state_root, Code::StateProofRoot, || {
+        format!("the path leads to {found}, but the state root is {state_root}")
+    })
 }
 
 /// Verifies a proof against the decision of its height. The caller must verify that the decision is
 /// certified.
 pub fn check_state(proof: &StateProof, decision: &Decision) -> Result<(), Refusal> {
-    check_height(proof.height, decision)?;
+    ensure_with(proof.height == decision.height, Code::StateProofHeight, || {
+        format!(
+            "the proof is for height {}, but the decision is for height {}",
+            proof.height, decision.height
+        )
+    })?;
     check_state_proof(proof, &decision.state_root)
 }
 

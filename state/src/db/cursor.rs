@@ -7,7 +7,7 @@ use self_cell::self_cell;
 
 use super::{Db, verify_row};
 use crate::counter::Counter;
-use crate::error::StateError;
+use crate::error::Result;
 use crate::family::Family;
 
 /// A borrowed key and its verified value.
@@ -29,7 +29,7 @@ impl Db {
         from: &[u8],
         below: &[u8],
         fill_cache: bool,
-    ) -> Result<RowCursor<'_>, StateError> {
+    ) -> Result<RowCursor<'_>> {
         let mut options = ReadOptions::default();
         options.fill_cache(fill_cache);
         self.cursor_opt(family, from, below, options)
@@ -41,7 +41,7 @@ impl Db {
         from: &[u8],
         below: &[u8],
         mut options: ReadOptions,
-    ) -> Result<RowCursor<'_>, StateError> {
+    ) -> Result<RowCursor<'_>> {
         self.check_not_poisoned()?;
         options.set_iterate_upper_bound(below.max(from));
         options.set_total_order_seek(true);
@@ -52,7 +52,7 @@ impl Db {
     }
 
     /// Returns the last key of a family, without verifying its row.
-    pub(crate) fn last_key(&self, family: &Family) -> Result<Option<Vec<u8>>, StateError> {
+    pub(crate) fn last_key(&self, family: &Family) -> Result<Option<Vec<u8>>> {
         let mut rows = self.cursor(family, &[u8::MAX], &[u8::MAX], false)?;
         rows.inner.seek_to_last();
         Ok(rows.key()?.map(<[u8]>::to_vec))
@@ -66,7 +66,7 @@ impl Db {
 
 impl RowCursor<'_> {
     /// Returns the current row after verifying its checksum, or `None` at the end.
-    pub(crate) fn row(&self) -> Result<Option<RowRef<'_>>, StateError> {
+    pub(crate) fn row(&self) -> Result<Option<RowRef<'_>>> {
         match self.inner.item() {
             Some((key, stored)) => Ok(Some((key, verify_row(&self.family, key, stored)?))),
             None => self.inner.status().map(|()| None).map_err(|cause| self.db.read_error(cause)),
@@ -74,7 +74,7 @@ impl RowCursor<'_> {
     }
 
     /// Returns the current key without verifying its row, or `None` at the end.
-    pub(crate) fn key(&self) -> Result<Option<&[u8]>, StateError> {
+    pub(crate) fn key(&self) -> Result<Option<&[u8]>> {
         self.inner.status().map(|()| self.inner.key()).map_err(|cause| self.db.read_error(cause))
     }
 
@@ -107,24 +107,19 @@ impl Snapshot {
     }
 
     /// Returns the value of `key`, after verifying its checksum.
-    pub(crate) fn get(&self, family: &Family, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
+    pub(crate) fn get(&self, family: &Family, key: &[u8]) -> Result<Option<Vec<u8>>> {
         self.borrow_owner().get_opt(family, key, &self.options(), |value| Ok(value.to_vec()))
     }
 
     /// Like [`Self::get`], but the value does not displace other blocks from the cache.
-    pub(crate) fn get_uncached(&self, family: &Family, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
+    pub(crate) fn get_uncached(&self, family: &Family, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let mut options = self.options();
         options.fill_cache(false);
         self.borrow_owner().get_opt(family, key, &options, |value| Ok(value.to_vec()))
     }
 
     /// Opens a cursor at the last row with `from <= key < below`.
-    pub(crate) fn cursor_at_last(
-        &self,
-        family: &Family,
-        from: &[u8],
-        below: &[u8],
-    ) -> Result<RowCursor<'_>, StateError> {
+    pub(crate) fn cursor_at_last(&self, family: &Family, from: &[u8], below: &[u8]) -> Result<RowCursor<'_>> {
         let mut options = self.options();
         options.set_iterate_lower_bound(from);
         let below = below.max(from);
@@ -134,12 +129,7 @@ impl Snapshot {
     }
 
     /// Opens a cursor at the first row with `from <= key < below`.
-    pub(crate) fn cursor(
-        &self,
-        family: &Family,
-        from: &[u8],
-        below: &[u8],
-    ) -> Result<RowCursor<'_>, StateError> {
+    pub(crate) fn cursor(&self, family: &Family, from: &[u8], below: &[u8]) -> Result<RowCursor<'_>> {
         self.borrow_owner().cursor_opt(family, from, below, self.options())
     }
 }

@@ -13,7 +13,7 @@ use rocksdb::{
 use super::Db;
 use crate::checksum;
 use crate::counter::Counter;
-use crate::error::StateError;
+use crate::error::{Result, StateError};
 use crate::expiry::{Expiry, HeightAt};
 use crate::failpoints::{self, Failpoint};
 use crate::family::{self, Family};
@@ -33,7 +33,7 @@ impl Db {
         &self,
         family: &Family,
         keys: impl Iterator<Item = &'a [u8]> + Clone,
-    ) -> Result<(), StateError> {
+    ) -> Result<()> {
         self.check_not_poisoned()?;
         let handle = self.handle(family.name)?;
         let path = self.inner.path().join(UNFINISHED_TABLE);
@@ -43,6 +43,7 @@ impl Db {
         {
             return Err(StateError::disk(self.spec.name, "delete an unfinished table file", cause));
         }
+
         let options = family::options(family, &self.memory);
         self.persist(|| {
             let mut file = SstFileWriter::create(&options);
@@ -56,6 +57,7 @@ impl Db {
             file.finish()
         })?;
         failpoints::hit(Failpoint::IndexWritten);
+
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
         self.persist(|| self.inner.ingest_external_file_cf_opts(handle, &options, vec![&path]))?;
@@ -64,7 +66,7 @@ impl Db {
     }
 
     /// Deletes the table files that contain only expired rows. `key_of` returns the first key of a height.
-    pub(crate) fn delete_expired_files(&self, key_of: fn(u64) -> Vec<u8>) -> Result<(), StateError> {
+    pub(crate) fn delete_expired_files(&self, key_of: fn(u64) -> Vec<u8>) -> Result<()> {
         self.check_not_poisoned()?;
         for expiry in self.spec.expiring {
             // RocksDB includes the end of the range.
@@ -81,7 +83,7 @@ impl Db {
 
     /// Compacts all families to reclaim the space of deleted rows. The call is slow, so it suits only idle
     /// periods and tests.
-    pub(crate) fn compact(&self) -> Result<(), StateError> {
+    pub(crate) fn compact(&self) -> Result<()> {
         self.check_not_poisoned()?;
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
@@ -95,12 +97,13 @@ impl Db {
     }
 
     /// Merges some runs of small table files. A merge that finds no disk space leaves its files as they are.
-    pub(crate) fn merge_small_files(&self) -> Result<(), StateError> {
+    pub(crate) fn merge_small_files(&self) -> Result<()> {
         self.check_not_poisoned()?;
         let mut all = self.inner.live_files().map_err(|cause| self.read_error(cause))?;
         all.sort_unstable_by(|left, right| left.start_key.cmp(&right.start_key));
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+
         for family in self.spec.families {
             let files: Vec<_> = all.iter().filter(|file| file.column_family_name == family.name).collect();
             let ranges = files
@@ -116,26 +119,26 @@ impl Db {
 
     /// Returns the size of the memtables and the current table files in bytes. The size omits the files that
     /// only a running compaction or a slow reader needs, because pruning cannot free them.
-    pub(crate) fn stored_bytes(&self) -> Result<u64, StateError> {
+    pub(crate) fn stored_bytes(&self) -> Result<u64> {
         Ok(self.memtable_bytes()? + self.sum_of(LIVE_SST_FILES_SIZE)?)
     }
 
     /// Returns the size of all memtables in bytes.
-    pub(crate) fn memtable_bytes(&self) -> Result<u64, StateError> {
+    pub(crate) fn memtable_bytes(&self) -> Result<u64> {
         self.sum_of(CUR_SIZE_ALL_MEM_TABLES)
     }
 
     /// Returns the size of each family's table files in bytes.
-    pub(crate) fn table_bytes(&self) -> Result<Vec<(&'static str, u64)>, StateError> {
+    pub(crate) fn table_bytes(&self) -> Result<Vec<(&'static str, u64)>> {
         let size = |family: &Family| Ok((family.name, self.property(family, LIVE_SST_FILES_SIZE)?));
         self.spec.families.iter().map(size).collect()
     }
 
-    fn sum_of(&self, name: &PropName) -> Result<u64, StateError> {
+    fn sum_of(&self, name: &PropName) -> Result<u64> {
         self.spec.families.iter().map(|family| self.property(family, name)).sum()
     }
 
-    fn property(&self, family: &Family, name: &PropName) -> Result<u64, StateError> {
+    fn property(&self, family: &Family, name: &PropName) -> Result<u64> {
         self.check_not_poisoned()?;
         let found = self.inner.property_int_value_cf(self.handle(family.name)?, name);
         Ok(found.map_err(|cause| self.read_error(cause))?.unwrap_or_default())
@@ -153,6 +156,7 @@ fn range_to_merge<'a>(
     if bytes > bytes_max || run.iter().any(|file| file.size > bytes / 2) {
         return None;
     }
+
     let first = &run.first()?.start_key;
     let last = run.iter().map(|file| &file.end_key).max()?;
     let overlapping = family.iter().filter(|file| file.start_key <= *last && *first <= file.end_key);

@@ -19,7 +19,7 @@ use cybermesh_proto::protocol::Supported;
 
 use super::{Batch, Db, DbSpec};
 use crate::directory;
-use crate::error::StateError;
+use crate::error::{Result, StateError};
 use crate::family::Family;
 
 /// The format of a new store.
@@ -51,7 +51,7 @@ pub(crate) struct Migration {
 }
 
 impl Format {
-    fn read(store: &'static str, database: &Path) -> Result<Self, StateError> {
+    fn read(store: &'static str, database: &Path) -> Result<Self> {
         let unreadable =
             |cause: &dyn std::fmt::Display| StateError::disk(store, "read the file FORMAT", cause);
         let text = fs::read_to_string(database.join(FILE)).map_err(|cause| unreadable(&cause))?;
@@ -76,7 +76,7 @@ fn known(spec: DbSpec) -> impl Iterator<Item = &'static Migration> {
 }
 
 /// Checks that a database exists, and that this program reads its format.
-pub(crate) fn check_exists(spec: DbSpec, path: &Path) -> Result<(), StateError> {
+pub(crate) fn check_exists(spec: DbSpec, path: &Path) -> Result<()> {
     if !path.join("CURRENT").exists() {
         return Err(StateError::Missing { store: spec.name, location: path.display().to_string() });
     }
@@ -89,7 +89,7 @@ pub(crate) fn check_exists(spec: DbSpec, path: &Path) -> Result<(), StateError> 
 
 impl Db {
     /// Finishes the migrations up to the protocol version `active`. Their cursors stand in the family `marks`.
-    pub(crate) fn migrate(&self, marks: &Family, active: u32) -> Result<(), StateError> {
+    pub(crate) fn migrate(&self, marks: &Family, active: u32) -> Result<()> {
         let store = self.spec.name;
         let path = self.inner.path();
         let failed = |cause| StateError::disk(store, "raise the format", cause);
@@ -100,6 +100,7 @@ impl Db {
                 let raised = Format { number: migration.format, protocol: migration.protocol };
                 raised.write(path).and_then(|()| directory::sync(path)).map_err(failed)?;
             }
+
             while cursor != END {
                 let mut batch = self.batch();
                 let mut rows = self.scan(&migration.family, &cursor, END)?;

@@ -9,7 +9,7 @@ use cybermesh_proto::wire::{decode_canonical, elements, nth};
 
 use super::BATCHES;
 use crate::db::{Batch, Db};
-use crate::error::StateError;
+use crate::error::Result;
 
 /// A chunk ends at the first item boundary after 16 KiB, which is the size of a RocksDB table block.
 const CHUNK_BYTES: usize = 16 * 1024;
@@ -33,6 +33,7 @@ pub(super) fn put(batch: &mut Batch<'_>, body: &[u8], bytes: &[u8]) {
             batch.put(&BATCHES, &key(body, first), chunk);
         }
     };
+
     // A body without an item list is stored as a single chunk.
     let items = items_in_batch(bytes);
     let mut end = bytes.len() - items.len();
@@ -42,14 +43,15 @@ pub(super) fn put(batch: &mut Batch<'_>, body: &[u8], bytes: &[u8]) {
         next += Item::transaction_count_of(item) as u32;
         if end.saturating_sub(begin) >= CHUNK_BYTES && end < bytes.len() {
             put_chunk(first, bytes.get(begin..end).unwrap_or_default());
-            (begin, first) = (end, next);
+            begin = end;
+            first = next;
         }
     }
     put_chunk(first, bytes.get(begin..).unwrap_or_default());
 }
 
 /// Deletes a batch chunk by chunk, because point tombstones trigger an early compaction.
-pub(super) fn remove(batch: &mut Batch<'_>, db: &Db, body: &[u8]) -> Result<(), StateError> {
+pub(super) fn remove(batch: &mut Batch<'_>, db: &Db, body: &[u8]) -> Result<()> {
     for row in db.scan(&BATCHES, body, &[body, &[u8::MAX; 5]].concat())? {
         batch.delete(&BATCHES, &row?.0);
     }
@@ -57,21 +59,20 @@ pub(super) fn remove(batch: &mut Batch<'_>, db: &Db, body: &[u8]) -> Result<(), 
 }
 
 /// Reassembles the encoded batch from its chunks.
-pub(super) fn read(db: &Db, body: &[u8]) -> Result<Vec<u8>, StateError> {
+pub(super) fn read(db: &Db, body: &[u8]) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let below = [body, &[u8::MAX; 5]].concat();
     for row in db.scan(&BATCHES, body, &below)? {
         bytes.extend_from_slice(&row?.1);
     }
-    let complete = bytes
-        .split_first_chunk()
-        .filter(|(length, rest)| u32::from_be_bytes(**length) as usize == rest.len());
-    let damaged = || BATCHES.damaged(body, "a chunk of the batch is missing");
-    complete.map(|(_, rest)| rest.to_vec()).ok_or_else(damaged)
+    match bytes.split_first_chunk::<4>() {
+        Some((length, rest)) if u32::from_be_bytes(*length) as usize == rest.len() => Ok(rest.to_vec()),
+        _ => Err(BATCHES.damaged(body, "a chunk of the batch is missing")),
+    }
 }
 
 /// Reads the item that contains a transaction of the batch, and the index of the transaction in that item.
-pub(super) fn item(db: &Db, body: &[u8], index: u32) -> Result<Option<(Item, usize)>, StateError> {
+pub(super) fn item(db: &Db, body: &[u8], index: u32) -> Result<Option<(Item, usize)>> {
     let decode = |(encoded, nth): (&[u8], usize)| {
         Ok((decode_canonical(encoded).map_err(|_| BATCHES.damaged(body, "invalid item encoding"))?, nth))
     };

@@ -6,7 +6,7 @@ use super::{
     BATCH_KIND, BLOCK_KIND, BODIES, BodyKind, HEIGHTS, PayloadStore, chunks, index_key, list_key, listed_id,
     number_key,
 };
-use crate::error::StateError;
+use crate::error::Result;
 use crate::failpoints::{self, Failpoint};
 
 /// One step drops at most 1,024 bodies, because a put, and thus a vote, may wait for the step.
@@ -18,23 +18,25 @@ impl PayloadStore {
     ///
     /// Bodies expire only after the deletion of their index entries is durable, so a crash leaves no entry
     /// without a body. Epoch changes contain their own certificates and stay verifiable.
-    pub fn drop_below(&self, blocks: Height, batches: Height) -> Result<bool, StateError> {
+    pub fn drop_below(&self, blocks: Height, batches: Height) -> Result<bool> {
         let more_blocks = self.unindex_below(BLOCK_KIND, blocks)?;
         let more_batches = self.unindex_below(BATCH_KIND, batches)?;
         self.db.delete_expired_files(number_key)?;
         Ok(more_blocks || more_batches)
     }
 
-    fn unindex_below(&self, kind: BodyKind, floor: Height) -> Result<bool, StateError> {
-        let _guard = self.write_lock.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    fn unindex_below(&self, kind: BodyKind, floor: Height) -> Result<bool> {
+        let _guard = self.lock_writes();
         let from = list_key(kind, self.db.expired.get(kind.floor), &Digest::ZERO);
         let mut rows = self.db.scan(&BODIES, &from, &list_key(kind, floor, &Digest::ZERO))?;
+
         let mut batch = self.db.batch();
         for row in rows.by_ref().take(STEP_BODIES) {
             let (key, _) = row?;
             batch.delete(&HEIGHTS, &index_key(kind, &listed_id(&key)?));
             batch.delete(&BODIES, &key);
         }
+
         let next = rows.next().map(|row| listed_height(&row?.0)).transpose()?;
         if batch.len() > 0 {
             self.db.write(batch)?;
@@ -45,8 +47,8 @@ impl PayloadStore {
     }
 
     /// Drops individual batches that no block can include. A batch that is not stored is skipped.
-    pub fn drop_batches(&self, ids: &[BatchId]) -> Result<(), StateError> {
-        let _guard = self.write_lock.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    pub fn drop_batches(&self, ids: &[BatchId]) -> Result<()> {
+        let _guard = self.lock_writes();
         let mut batch = self.db.batch();
         for BatchId(id) in ids {
             let Some(place) = self.place(BATCH_KIND, id)? else { continue };
@@ -59,7 +61,7 @@ impl PayloadStore {
 }
 
 /// Decodes the height in a [`list_key`].
-fn listed_height(key: &[u8]) -> Result<Height, StateError> {
+fn listed_height(key: &[u8]) -> Result<Height> {
     let height = key.get(2..).and_then(<[u8]>::first_chunk);
     let height = height.ok_or_else(|| BODIES.damaged(key, "invalid height"))?;
     Ok(Height::new(u64::from_be_bytes(*height)))

@@ -21,7 +21,7 @@ use super::{
     outbox, rows, search, tiles,
 };
 use crate::db::{Batch, Snapshot};
-use crate::error::{StateError, ensure_equal, ensure_within};
+use crate::error::{Result, StateError, ensure_equal, ensure_within};
 
 /// A block's execution result and the node-local data that is written with it.
 #[derive(Clone, Copy, Debug)]
@@ -40,18 +40,20 @@ pub struct Commit<'a> {
 
 impl StateStore {
     /// Checks that the result extends the head, writes it atomically, and returns after it is on disk.
-    pub fn commit(&mut self, commit: &Commit<'_>) -> Result<(), StateError> {
+    pub fn commit(&mut self, commit: &Commit<'_>) -> Result<()> {
         let reader = &self.reader;
         reader.db.check_not_poisoned()?;
         let mut head = Head::clone(&reader.head());
         validate(reader.chain, &head, commit)?;
         reader.bound_index()?;
+
         let applied = commit.applied;
         let mut batch = reader.db.batch();
         advance_outbox(&mut head, applied)?;
         advance_logs(&mut batch, &mut head, applied)?;
         head.synced_generation = commit.synced_generation;
         let Decision { height, time_us, .. } = applied.decision;
+
         rows::put_block(&mut batch, applied, self.newest.tree(), &head.context);
         let index_keys = journal::keys_of(height, &applied.items);
         index::put(&mut batch, height, &index_keys);
@@ -59,15 +61,18 @@ impl StateStore {
         batch.put(&HEADS, &keys::at(height), &encode_canonical(&applied.heads));
         outbox::put(&mut batch, applied.decision.height, &applied.outbound);
         put_block(&mut batch, &applied.decision, commit.header, commit.batches, &applied.items)?;
+
         let context = ConsensusContext::of(applied.next.as_ref(), &applied.quarantines, applied.due)?;
         put_head(&mut batch, head.newest, &context, head.synced_generation);
         head.context = encode_canonical(&context);
         reader.db.write(batch)?;
+
         let mut cache = reader.cache();
         for ((_, value), hash) in applied.writes.iter().zip(&applied.tree.key_hashes) {
             cache.update(*hash, value.as_deref());
         }
         drop(cache);
+
         // A reader that sees the rows or the head of this height must also find its items.
         reader.add_to_index(height, index_keys);
         self.newest = Version::new(height, applied.tree.tree.clone(), Snapshot::of(&reader.db));
@@ -87,7 +92,7 @@ pub(super) fn put_block(
     header: &Header,
     batches: &[BatchRef],
     items: &[DecidedItem],
-) -> Result<(), StateError> {
+) -> Result<()> {
     let too_large =
         StateError::TooLarge { what: "batches of a block", size: batches.len(), limit: BLOCK_BATCHES_MAX };
     let key = keys::at(decision.height);
@@ -105,7 +110,7 @@ pub(super) fn put_head(batch: &mut Batch<'_>, newest: HeadSummary, context: &Con
 }
 
 /// Validates a commit against the head.
-fn validate(chain: ChainId, head: &Head, commit: &Commit<'_>) -> Result<(), StateError> {
+fn validate(chain: ChainId, head: &Head, commit: &Commit<'_>) -> Result<()> {
     let decision = &commit.applied.decision;
     ensure_equal("chain of the decision", &chain, &decision.chain)?;
     ensure_equal("height of the block", &head.newest.height.next(), &decision.height)?;
@@ -113,11 +118,13 @@ fn validate(chain: ChainId, head: &Head, commit: &Commit<'_>) -> Result<(), Stat
     ensure_equal("history root", &head.history.root(), &decision.history_root)?;
     ensure_equal("root of the tree", &decision.state_root, &commit.applied.tree.tree.root())?;
     ensure_equal("outbound heads", &decision.outbox.heads_hash, &commit.applied.heads.hash())?;
+
     check_rows(&commit.applied.writes, &commit.applied.tree)?;
     ensure_equal("replaced values", &commit.applied.writes.len(), &commit.applied.replaced.len())?;
     ensure_equal("height of the header", &decision.height, &commit.header.height)?;
     ensure_equal("view of the header", &decision.view, &commit.header.view)?;
     check_items(commit.applied, commit.batches)?;
+
     if commit.synced_generation < head.synced_generation {
         ensure_equal(
             "synced generation of the safety record, which must not decrease",
@@ -129,19 +136,19 @@ fn validate(chain: ChainId, head: &Head, commit: &Commit<'_>) -> Result<(), Stat
 }
 
 /// Checks that the keys ascend and that the tree update has a hash for each key.
-pub(super) fn check_rows(writes: &Writes, tree: &TreeUpdate) -> Result<(), StateError> {
-    ensure_equal("ascending keys", &true, &writes.is_sorted_by(|(one, _), (next, _)| one < next))?;
+pub(super) fn check_rows(writes: &Writes, tree: &TreeUpdate) -> Result<()> {
+    ensure_equal("ascending keys", &true, &writes.is_sorted_by(|(key, _), (next, _)| key < next))?;
     ensure_equal("keys of the tree", &writes.len(), &tree.key_hashes.len())
 }
 
-fn check_items(applied: &Applied, batches: &[BatchRef]) -> Result<(), StateError> {
+fn check_items(applied: &Applied, batches: &[BatchRef]) -> Result<()> {
     ensure_equal("items of the block", &applied.decision.tx.size.get(), &(applied.items.len() as u64))?;
     let batch = applied.items.iter().map(|item| item.batch as usize + 1).max().unwrap_or(0);
     ensure_within("batch of an item", batch, batches.len())
 }
 
 /// Checks the number of outbound leaves, and advances each partition's sequence number, which must have no gap.
-fn advance_outbox(head: &mut Head, applied: &Applied) -> Result<(), StateError> {
+fn advance_outbox(head: &mut Head, applied: &Applied) -> Result<()> {
     let outbox = &applied.decision.outbox;
     ensure_equal("outbound leaves", &outbox.count.get(), &(applied.outbound.len() as u64))?;
     for OutboundRow { topic, partition, seq, .. } in &applied.outbound {
@@ -153,7 +160,7 @@ fn advance_outbox(head: &mut Head, applied: &Applied) -> Result<(), StateError> 
 }
 
 /// Appends the audit leaves, checks them against the decision, and makes that decision the newest of the history.
-fn advance_logs(batch: &mut Batch<'_>, head: &mut Head, applied: &Applied) -> Result<(), StateError> {
+fn advance_logs(batch: &mut Batch<'_>, head: &mut Head, applied: &Applied) -> Result<()> {
     for (index, leaf) in (head.audit.size()..).zip(&applied.audit_leaves) {
         batch.put(&AUDIT, &keys::number(index), leaf);
     }

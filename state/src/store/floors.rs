@@ -11,7 +11,7 @@ use cybermesh_proto::{Height, TimeUs};
 use super::{MARKS, StateReader, keys};
 use crate::bytes::number_from;
 use crate::db::{Batch, Db};
-use crate::error::StateError;
+use crate::error::{Result, StateError};
 use crate::expiry::{Floor, Floors};
 
 const KEYS: [&[u8]; 5] =
@@ -23,7 +23,7 @@ pub(crate) fn put(batch: &mut Batch<'_>, floor: Floor, height: Height) {
 }
 
 /// Reads the stored floors.
-pub(super) fn read(db: &Db) -> Result<Floors, StateError> {
+pub(super) fn read(db: &Db) -> Result<Floors> {
     let floors = Floors::default();
     for (key, floor) in KEYS.into_iter().zip(Floor::ALL) {
         floors.raise(floor, Height::new(read_mark(db, key, "invalid height")?));
@@ -32,7 +32,7 @@ pub(super) fn read(db: &Db) -> Result<Floors, StateError> {
 }
 
 /// Reads a mark that is one number. `cause` describes any other content.
-pub(super) fn read_mark(db: &Db, key: &[u8], cause: &'static str) -> Result<u64, StateError> {
+pub(super) fn read_mark(db: &Db, key: &[u8], cause: &'static str) -> Result<u64> {
     number_from(&db.get_required(&MARKS, key)?, 0).ok_or_else(|| MARKS.damaged(key, cause))
 }
 
@@ -56,7 +56,7 @@ impl StateReader {
     }
 
     /// Returns the time of the retained block that is nearest to `height`, or zero before the first block.
-    pub fn time_of(&self, height: Height) -> Result<TimeUs, StateError> {
+    pub fn time_of(&self, height: Height) -> Result<TimeUs> {
         let mut height = height.max(Height::new(1)).min(self.newest().height);
         loop {
             match self.decision(height) {
@@ -71,8 +71,8 @@ impl StateReader {
         &self,
         floor: Floor,
         height: Height,
-        read: impl FnOnce() -> Result<T, StateError>,
-    ) -> Result<T, StateError> {
+        read: impl FnOnce() -> Result<T>,
+    ) -> Result<T> {
         let check = || super::check_height(height, self.floors.get(floor), self.newest().height);
         check()?;
         let result = read();
@@ -87,7 +87,7 @@ impl StateReader {
     }
 
     /// Returns the index of the oldest retained audit leaf.
-    pub fn oldest_audit_leaf(&self) -> Result<u64, StateError> {
+    pub fn oldest_audit_leaf(&self) -> Result<u64> {
         loop {
             let journal = self.oldest_journal();
             match self.decision(Height::new(journal.get().saturating_sub(1))) {

@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 use super::{INDEX, StateReader, UNINDEXED, floors, keys};
 use crate::bytes::{Reader, put_bytes};
 use crate::db::Batch;
-use crate::error::StateError;
+use crate::error::Result;
 use crate::expiry::Floor;
 
 /// A table file is due at 131,072 keys, which take about 7 MB of memory.
@@ -82,7 +82,7 @@ pub(super) fn put(batch: &mut Batch<'_>, height: Height, keys: &[Key]) {
 }
 
 /// Decodes a row that [`put`] has written.
-pub(super) fn decode(name: &[u8], row: &[u8]) -> Result<Vec<Key>, StateError> {
+pub(super) fn decode(name: &[u8], row: &[u8]) -> Result<Vec<Key>> {
     let keys = Reader::new(row).list(|reader| reader.bytes().map(Key::from_slice));
     keys.ok_or_else(|| UNINDEXED.damaged(name, "invalid list of keys"))
 }
@@ -101,12 +101,12 @@ impl StateReader {
     }
 
     /// Writes a table file if the tail has reached its limit.
-    pub(super) fn bound_index(&self) -> Result<(), StateError> {
+    pub(super) fn bound_index(&self) -> Result<()> {
         if self.tail(|tail| tail.open.len()) >= TAIL_KEYS_MAX { self.flush_index() } else { Ok(()) }
     }
 
     /// Rebuilds the tail after a start.
-    pub(super) fn read_unindexed(&self) -> Result<(), StateError> {
+    pub(super) fn read_unindexed(&self) -> Result<()> {
         let mut open = Runs::default();
         for row in self.db.scan(&UNINDEXED, &keys::at(self.floors.get(Floor::Unindexed)), keys::END)? {
             let (name, bytes) = row?;
@@ -117,7 +117,7 @@ impl StateReader {
     }
 
     /// Writes a table file if one is due.
-    pub(super) fn flush_index_if_due(&self) -> Result<(), StateError> {
+    pub(super) fn flush_index_if_due(&self) -> Result<()> {
         let oldest = self.floors.get(Floor::Unindexed).get();
         let is_due =
             self.tail(|tail| tail.open.len() >= FILE_KEYS || tail.height.get() >= oldest + FILE_HEIGHTS);
@@ -125,7 +125,7 @@ impl StateReader {
     }
 
     /// Moves the index keys that are in memory into a table file. Commits and searches go on meanwhile.
-    pub fn flush_index(&self) -> Result<(), StateError> {
+    pub fn flush_index(&self) -> Result<()> {
         let _writer = self.index.writer.lock().unwrap_or_else(PoisonError::into_inner);
         let (sealed, floor) = self.tail(|tail| {
             // Sealed keys are left only by a call that found the disk full.
@@ -133,9 +133,11 @@ impl StateReader {
             tail.sealed = Arc::new(tail.open.0.drain(..).rev().fold(left, merged));
             (Arc::clone(&tail.sealed), tail.height.next())
         });
+
         if !sealed.is_empty() {
             self.db.ingest(&INDEX, sealed.iter().map(Key::as_slice))?;
         }
+
         let mut batch = self.db.batch();
         floors::put(&mut batch, Floor::Unindexed, floor);
         self.db.write(batch)?;
@@ -152,7 +154,7 @@ impl StateReader {
         below: &[u8],
         limit: usize,
         is_wanted: impl Fn(&[u8]) -> bool,
-    ) -> Result<Vec<Vec<u8>>, StateError> {
+    ) -> Result<Vec<Vec<u8>>> {
         // A key leaves the tail only after it has entered the family, so this order of reads misses none.
         let mut found = BTreeSet::new();
         let tail = self.index.tail.read().unwrap_or_else(PoisonError::into_inner);
@@ -162,6 +164,7 @@ impl StateReader {
             found.extend(range.filter(|key| is_wanted(key)).take(limit).map(|key| key.to_vec()));
         }
         drop(tail);
+
         let rows = self.db.scan(&INDEX, from, below)?;
         for row in rows.filter(|row| row.as_ref().map_or(true, |(key, _)| is_wanted(key))).take(limit) {
             found.insert(row?.0);

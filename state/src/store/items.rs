@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ITEMS, StateReader, keys};
 use crate::bytes::{Reader, put_bytes, put_varint};
-use crate::error::StateError;
+use crate::error::Result;
 use crate::expiry::Floor;
 
 /// The location and outcome of a decided transaction.
@@ -100,7 +100,7 @@ fn find(batches: &[BatchRef], runs: &[OutcomeRun], mut index: u32) -> Option<Ite
 
 impl StateReader {
     /// Returns the entries of a block's transactions in order. Height 0 has none.
-    pub fn items(&self, height: Height) -> Result<Vec<ItemEntry>, StateError> {
+    pub fn items(&self, height: Height) -> Result<Vec<ItemEntry>> {
         if height == Height::ZERO {
             return Ok(Vec::new());
         }
@@ -120,17 +120,17 @@ impl StateReader {
     }
 
     /// Returns one entry of a block without listing the others, or `None` if `index` is out of range.
-    pub fn item(&self, height: Height, index: u32) -> Result<Option<ItemEntry>, StateError> {
+    pub fn item(&self, height: Height, index: u32) -> Result<Option<ItemEntry>> {
         let (batches, runs) = self.runs(Floor::Journal, height)?;
         Ok(find(&batches, &runs, index))
     }
 
     /// Returns the batch references of a block in order.
-    pub fn batches(&self, height: Height) -> Result<Vec<BatchRef>, StateError> {
+    pub fn batches(&self, height: Height) -> Result<Vec<BatchRef>> {
         Ok(self.runs(Floor::Decisions, height)?.0)
     }
 
-    fn runs(&self, floor: Floor, height: Height) -> Result<(Vec<BatchRef>, Vec<OutcomeRun>), StateError> {
+    fn runs(&self, floor: Floor, height: Height) -> Result<(Vec<BatchRef>, Vec<OutcomeRun>)> {
         let key = keys::at(height);
         let row = self.retained(floor, height, || self.db.get_required(&ITEMS, &key))?;
         decode(&row).ok_or_else(|| ITEMS.damaged(&key, "invalid item list"))

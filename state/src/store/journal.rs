@@ -13,17 +13,19 @@
 use std::ops::RangeInclusive;
 
 use cybermesh_executor::context::applied::DecidedItem;
-use cybermesh_proto::{Class, Code, Height, ItemId};
+use cybermesh_proto::{Class, Code, Digest, Height, ItemId};
 
 use super::index::Key;
 use super::{INDEX, StateReader, keys};
 use crate::bytes::put_bytes;
-use crate::error::{StateError, ensure_within};
+use crate::error::{Result, StateError, ensure_within};
 
 /// A page has at most 1,000 entries, which keeps responses small.
 pub(crate) const PAGE_MAX: usize = 1000;
 /// A lookup returns at most 16 positions of one item, because further duplicates add no information.
 const COPIES_MAX: usize = 16;
+/// A lookup by prefix examines at most 64 IDs. Only forged items share 4 bytes so often.
+const IDS_MAX: usize = 64;
 /// The byte after the layout version says to which index a key belongs.
 const BY_ID: u8 = 0;
 const BY_CASE: u8 = 1;
@@ -110,22 +112,32 @@ impl StateReader {
     /// Returns up to 16 positions at which an item was decided. A redrive that applied the item comes first.
     /// The first final outcome and its duplicates follow, and then the attempts without a final outcome,
     /// newest first.
-    pub fn positions_of(&self, id: &ItemId) -> Result<Vec<ItemPosition>, StateError> {
+    pub fn positions_of(&self, id: &ItemId) -> Result<Vec<ItemPosition>> {
         self.positions(id, REDRIVEN..=OPEN, COPIES_MAX)
     }
 
+    /// Returns the first 64 indexed IDs that begin with these bytes. Their items may be pruned.
+    pub fn ids_with_prefix(&self, prefix: &[u8]) -> Result<Vec<ItemId>> {
+        let mut from = [[keys::KEY_VERSION, BY_ID].as_slice(), prefix].concat();
+        let below = [from.as_slice(), &[0xff; ID_BYTES]].concat();
+        let mut ids = Vec::new();
+        while ids.len() < IDS_MAX {
+            let Some(key) = self.search(&from, &below, 1, |_| true)?.pop() else { break };
+            let id = key.get(2..ID_BYTES).and_then(Digest::from_slice);
+            let id = ItemId(id.ok_or_else(|| INDEX.damaged(&key, "invalid item ID"))?);
+            from = by_id(&id, OPEN + 1).to_vec();
+            ids.push(id);
+        }
+        Ok(ids)
+    }
+
     /// Returns whether the item has a final outcome in a block that the journal retains.
-    pub fn has_final_outcome(&self, id: &ItemId) -> Result<bool, StateError> {
+    pub fn has_final_outcome(&self, id: &ItemId) -> Result<bool> {
         Ok(!self.positions(id, FINAL..=FINAL, 1)?.is_empty())
     }
 
     /// Returns up to `limit` retained positions of an item that have one of the tags.
-    fn positions(
-        &self,
-        id: &ItemId,
-        tags: RangeInclusive<u8>,
-        limit: usize,
-    ) -> Result<Vec<ItemPosition>, StateError> {
+    fn positions(&self, id: &ItemId, tags: RangeInclusive<u8>, limit: usize) -> Result<Vec<ItemPosition>> {
         let is_retained =
             |key: &[u8]| position(key).is_none_or(|found| found.height >= self.oldest_journal());
         decode(self.search(&by_id(id, *tags.start()), &by_id(id, tags.end() + 1), limit, is_retained)?)
@@ -138,10 +150,11 @@ impl StateReader {
         correlation: &str,
         from: Option<ItemPosition>,
         limit: usize,
-    ) -> Result<Page, StateError> {
+    ) -> Result<Page> {
         ensure_within("page size", limit, PAGE_MAX)?;
         let name = by_case(tenant, correlation);
         let below = [name.as_slice(), &[0xff; POSITION_BYTES]].concat();
+
         loop {
             let first = from.unwrap_or(ItemPosition { height: self.oldest_journal(), index: 0 });
             let found = self.search(&key_of(name.clone(), first), &below, limit + 1, |_| true)?;
@@ -160,7 +173,7 @@ impl StateReader {
     }
 }
 
-fn decode(keys: Vec<Vec<u8>>) -> Result<Vec<ItemPosition>, StateError> {
+fn decode(keys: Vec<Vec<u8>>) -> Result<Vec<ItemPosition>> {
     keys.iter().map(|key| position(key).ok_or_else(|| INDEX.damaged(key, "invalid item position"))).collect()
 }
 

@@ -31,7 +31,7 @@ pub(crate) fn key(parts: &[&[u8]]) -> Vec<u8> {
 
 /// Returns the key for a height.
 pub(crate) fn at(height: Height) -> Vec<u8> {
-    key(&[&height.get().to_be_bytes()])
+    number(height.get())
 }
 
 /// Returns the key for a numeric index.

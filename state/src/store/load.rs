@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use cybermesh_executor::context::applied::{Quarantined, Writes};
+use cybermesh_executor::context::applied::Writes;
 use cybermesh_executor::context::secret::Secret;
 use cybermesh_executor::tree::{Tree, TreeUpdate};
 use cybermesh_model::rows::keys::single;
@@ -12,14 +12,14 @@ use cybermesh_model::rows::{Space, decode as decode_row};
 use cybermesh_model::view::Row;
 use cybermesh_proto::merkle::Frontier;
 use cybermesh_proto::state_proof::key_hash;
-use cybermesh_proto::{BlockId, DecisionHash, Digest, Height, TimeUs};
+use cybermesh_proto::{BlockId, DecisionHash, Digest, Height};
 
 use super::head::HeadSummary;
 use super::reads::ConsensusContext;
 use super::rows::{decode, name_of, put_entry, put_rows, scan};
 use super::{Log, MARKS, ROWS, SPEC, StateStore, commit, floors, keys, tiles};
 use crate::db::{Access, Batch, Db};
-use crate::error::StateError;
+use crate::error::Result;
 use crate::expiry::Floor;
 use crate::family::MemoryBudget;
 use crate::owner::Owner;
@@ -33,27 +33,16 @@ pub struct InitialState<'a> {
     pub tree: &'a TreeUpdate,
     /// The ID of the genesis block.
     pub block: BlockId,
-    /// The validators that start in quarantine.
-    pub quarantines: &'a [Quarantined],
-    /// The earliest time at which scheduled work, such as a rule expiry, is due.
-    pub due: Option<TimeUs>,
 }
 
 impl StateStore {
     /// Creates a store that contains the genesis state at height 0.
-    pub fn create(
-        path: &Path,
-        owner: &Owner,
-        memory: &MemoryBudget,
-        first: &InitialState<'_>,
-    ) -> Result<(), StateError> {
+    pub fn create(path: &Path, owner: &Owner, memory: &MemoryBudget, first: &InitialState<'_>) -> Result<()> {
         commit::check_rows(first.writes, first.tree)?;
-        // Genesis validation has already rejected an oversized quarantine list.
-        let context = ConsensusContext::of(None, first.quarantines, first.due).unwrap_or_default();
         let rows = first.writes.iter().filter_map(|(key, value)| Some((key.as_slice(), value.as_deref()?)));
         Db::create(SPEC, path, memory, |batch| {
             put_rows(batch, rows);
-            put_first_head(batch, owner, first.block, &first.tree.tree, &context);
+            put_first_head(batch, owner, first.block, &first.tree.tree);
         })
     }
 }
@@ -64,13 +53,13 @@ pub struct InitialLoader(Db);
 
 impl InitialLoader {
     /// Creates the store. The path must not exist.
-    pub fn begin(path: &Path, memory: &MemoryBudget) -> Result<Self, StateError> {
+    pub fn begin(path: &Path, memory: &MemoryBudget) -> Result<Self> {
         Db::create(SPEC, path, memory, |_| {})?;
         Db::open(SPEC, path, memory, Access::ReadWrite).map(Self)
     }
 
     /// Writes rows, in any order. A row replaces an earlier row with the same key.
-    pub fn add(&self, rows: &[Row]) -> Result<(), StateError> {
+    pub fn add(&self, rows: &[Row]) -> Result<()> {
         let mut batch = self.0.batch();
         let rows = rows.iter().map(|(key, value)| (key.as_slice(), value.as_slice()));
         put_rows(&mut batch, rows);
@@ -79,41 +68,32 @@ impl InitialLoader {
 
     /// Builds the tree, closes the store and returns the state root. `block` is the root block of the genesis.
     /// `progress` receives the number of rows that the tree contains so far.
-    pub fn finish(
-        self,
-        owner: &Owner,
-        block: BlockId,
-        mut progress: impl FnMut(u64),
-    ) -> Result<Digest, StateError> {
+    pub fn finish(self, owner: &Owner, block: BlockId, mut progress: impl FnMut(u64)) -> Result<Digest> {
         let builder = scan(&self.0, |rows| {
             progress(rows);
             Ok(())
         })?;
+
         // The continued chain derives its salts from the secret of the old chain.
         let key = single(Space::Secret);
         let name = name_of(&key, &key_hash(&key));
         let secret: Secret = decode_row(&key, decode(&name, &self.0.get_required(&ROWS, &name)?)?.1)?;
         let tree = builder.finish(|subtree| secret.salt(Height::ZERO, subtree));
+
         let mut batch = self.0.batch();
-        put_first_head(&mut batch, owner, block, &tree, &ConsensusContext::default());
+        put_first_head(&mut batch, owner, block, &tree);
         self.0.write(batch)?;
         Ok(tree.root())
     }
 }
 
 /// Writes the entries, the marks and the history of a store at height 0.
-fn put_first_head(
-    batch: &mut Batch<'_>,
-    owner: &Owner,
-    block: BlockId,
-    tree: &Tree,
-    context: &ConsensusContext,
-) {
+fn put_first_head(batch: &mut Batch<'_>, owner: &Owner, block: BlockId, tree: &Tree) {
     let decision = DecisionHash(owner.chain.0);
-    let state_root = tree.root();
+    let newest = HeadSummary { height: Height::ZERO, decision, block, state_root: tree.root() };
     tree.entries().for_each(|(id, entry)| put_entry(batch, id, &entry));
     tiles::append(batch, Log::History, &mut Frontier::default(), &[decision.0.as_bytes()]);
-    commit::put_head(batch, HeadSummary { height: Height::ZERO, decision, block, state_root }, context, 0);
+    commit::put_head(batch, newest, &ConsensusContext::default(), 0);
     Floor::ALL.into_iter().for_each(|floor| floors::put(batch, floor, Height::ZERO));
     batch.put(&MARKS, keys::OWNER, &owner.to_bytes());
 }

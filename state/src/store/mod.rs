@@ -43,7 +43,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use cybermesh_proto::{ChainId, Height};
 
 use crate::db::{Access, Db, DbSpec, Migration, WaitForSpace};
-use crate::error::StateError;
+use crate::error::{Result, StateError};
 use crate::expiry::{Expiry, Floor, Floors, HeightAt};
 use crate::failpoints::{Failpoint, SyncKind};
 use crate::family::{AccessPattern, DEFAULT, Family, MemoryBudget};
@@ -148,14 +148,14 @@ impl StateStore {
 
     /// Opens the store, rebuilds the tree from the rows, and runs the startup checks. Only the newest
     /// height can be read until [`Self::restore_from`] has been called.
-    pub fn open(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<Self, StateError> {
+    pub fn open(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<Self> {
         let reader = open::open(Db::open(SPEC, path, memory, Access::ReadWrite)?, owner, memory, |_| Ok(()))?;
         reader.expire(Floor::ALL);
         Ok(Self { newest: reader.current(), reader })
     }
 
     /// Finishes the migrations that are due, after which older programs refuse the store. Call it before any commit.
-    pub fn migrate(&self) -> Result<(), StateError> {
+    pub fn migrate(&self) -> Result<()> {
         // A block runs under a version only after its activation is certified, so no rollback can undo the activation.
         let newest = self.reader.decision(self.reader.newest().height)?;
         newest.map_or(Ok(()), |newest| self.reader.db.migrate(&MARKS, newest.protocol_version))
@@ -163,7 +163,7 @@ impl StateStore {
 
     /// Checks that the store would open, without modifying it. No other process may write to the store
     /// meanwhile.
-    pub fn check(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<(), StateError> {
+    pub fn check(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<()> {
         open::open(Db::open(SPEC, path, memory, Access::ReadOnly)?, owner, memory, |_| Ok(())).map(drop)
     }
 
@@ -174,7 +174,7 @@ impl StateStore {
     }
 
     /// Reclaims the disk space of pruned data. The call is slow.
-    pub fn compact(&self) -> Result<(), StateError> {
+    pub fn compact(&self) -> Result<()> {
         self.reader.db.compact()
     }
 }
@@ -195,27 +195,27 @@ impl StateReader {
 
     /// Returns the bytes used by the memtables, the shared block cache and the cache of rows,
     /// in this order.
-    pub fn memory_usage(&self) -> Result<[u64; 3], StateError> {
+    pub fn memory_usage(&self) -> Result<[u64; 3]> {
         Ok([self.db.memtable_bytes()?, self.db.cached_bytes(), self.cache().bytes()])
     }
 
     /// Returns the size of the memtables and the current table files in bytes.
-    pub fn stored_bytes(&self) -> Result<u64, StateError> {
+    pub fn stored_bytes(&self) -> Result<u64> {
         self.db.stored_bytes()
     }
 
     /// Merges some runs of small table files. Regular calls keep the number of files proportional to the data.
-    pub fn merge_small_files(&self) -> Result<(), StateError> {
+    pub fn merge_small_files(&self) -> Result<()> {
         self.db.merge_small_files()
     }
 
     /// Returns the size of each family's table files in bytes.
-    pub fn table_bytes(&self) -> Result<Vec<(&'static str, u64)>, StateError> {
+    pub fn table_bytes(&self) -> Result<Vec<(&'static str, u64)>> {
         self.db.table_bytes()
     }
 }
 
-fn check_height(height: Height, oldest: Height, newest: Height) -> Result<(), StateError> {
+fn check_height(height: Height, oldest: Height, newest: Height) -> Result<()> {
     if height < oldest {
         return Err(StateError::Pruned { height, oldest });
     }
@@ -228,15 +228,12 @@ fn check_height(height: Height, oldest: Height, newest: Height) -> Result<(), St
 #[cfg(feature = "fixtures")]
 impl StateReader {
     /// Counts the rows of a family and verifies their checksums. Only tests call this method.
-    pub fn count_rows(&self, name: &str) -> Result<usize, StateError> {
+    pub fn count_rows(&self, name: &str) -> Result<usize> {
         self.all_rows(name)?.try_fold(0, |rows, row| row.map(|_| rows + 1))
     }
 
     /// Returns the keys and values of a family. Only tests call this method.
-    pub fn all_rows(
-        &self,
-        name: &str,
-    ) -> Result<impl Iterator<Item = Result<crate::db::Row, StateError>>, StateError> {
+    pub fn all_rows(&self, name: &str) -> Result<impl Iterator<Item = Result<crate::db::Row>>> {
         let family = SPEC.families.iter().find(|family| family.name == name);
         let family = family.ok_or_else(|| StateError::disk(NAME, "read rows", "no such family"))?;
         self.db.scan(family, &[], &[0xff])

@@ -10,10 +10,13 @@ use cybermesh_proto::{Count, Digest, Height};
 use super::cache::RowCache;
 use super::head::{Head, HeadSummary};
 use super::versions::{Version, Versions};
-use super::{DECISIONS, ITEMS, Log, MARKS, RUNS, StateReader, TILES, floors, keys, outbox, rows};
+use super::{
+    DECISIONS, HEADERS, HEADS, ITEMS, Log, MARKS, OUTBOX, RUNS, StateReader, TILES, UNDO, UNINDEXED, floors,
+    keys, outbox, rows,
+};
 use crate::bytes::{Reader, number_from};
 use crate::db::{Db, Snapshot};
-use crate::error::{StateError, ensure_equal};
+use crate::error::{Result, ensure_equal};
 use crate::family::MemoryBudget;
 use crate::owner::Owner;
 
@@ -23,11 +26,12 @@ pub(super) fn open(
     db: Db,
     owner: &Owner,
     memory: &MemoryBudget,
-    progress: impl FnMut(u64) -> Result<(), StateError>,
-) -> Result<StateReader, StateError> {
+    progress: impl FnMut(u64) -> Result<()>,
+) -> Result<StateReader> {
     owner.check("the owner of the state store", &db.get_required(&MARKS, keys::OWNER)?)?;
     let row = db.get_required(&MARKS, keys::HEAD)?;
     let newest = HeadSummary::from_bytes(&row).ok_or_else(|| MARKS.damaged(keys::HEAD, "invalid head"))?;
+
     let floors = floors::read(&db)?;
     let head = Head {
         newest,
@@ -37,6 +41,7 @@ pub(super) fn open(
         synced_generation: floors::read_mark(&db, keys::SYNCED_GENERATION, "invalid number")?,
         context: db.get_required(&MARKS, keys::CONSENSUS_CONTEXT)?,
     };
+
     let tree = rows::rebuild(&db, progress)?;
     ensure_equal("root of the rows", &newest.state_root, &tree.root())?;
     let db = Arc::new(db);
@@ -52,6 +57,7 @@ pub(super) fn open(
         large_counts: Arc::default(),
         cache: Arc::new(Mutex::new(RowCache::new(memory.row_bytes))),
     };
+
     reader.consensus_context()?;
     let decision = reader.check_decision(&newest)?;
     reader.check_nothing_above(newest.height)?;
@@ -63,7 +69,7 @@ pub(super) fn open(
 }
 
 impl StateReader {
-    fn check_decision(&self, newest: &HeadSummary) -> Result<Option<Decision>, StateError> {
+    fn check_decision(&self, newest: &HeadSummary) -> Result<Option<Decision>> {
         let decision = self.decision(newest.height)?;
         match &decision {
             None => ensure_equal("decision of the first height", &self.chain.0, &newest.decision.0)?,
@@ -78,19 +84,10 @@ impl StateReader {
     }
 
     /// Checks that no family keyed by height has a row above `newest`.
-    fn check_nothing_above(&self, newest: Height) -> Result<(), StateError> {
+    fn check_nothing_above(&self, newest: Height) -> Result<()> {
         let from = keys::at(newest.next());
-        for family in [
-            &DECISIONS,
-            &super::HEADERS,
-            &ITEMS,
-            &super::HEADS,
-            &super::UNDO,
-            &super::UNINDEXED,
-            &super::OUTBOX,
-        ] {
-            let above = self.db.first(family, &from, keys::END)?.map(|(key, _)| key);
-            if let Some(key) = above {
+        for family in &[DECISIONS, HEADERS, ITEMS, HEADS, UNDO, UNINDEXED, OUTBOX] {
+            if let Some((key, _)) = self.db.first(family, &from, keys::END)? {
                 return Err(family.damaged(&key, "the row is above the newest height"));
             }
         }
@@ -98,9 +95,9 @@ impl StateReader {
     }
 
     /// Rebuilds the frontier of the audit log from its tiles and checks it against the newest decision.
-    fn read_audit_log(&self, decision: Option<&Decision>) -> Result<Frontier, StateError> {
+    fn read_audit_log(&self, decision: Option<&Decision>) -> Result<Frontier> {
         let empty = LogState { size: Count::ZERO, root: empty_root() };
-        let LogState { size, root } = decision.map_or(empty, |one| one.audit_log);
+        let LogState { size, root } = decision.map_or(empty, |decision| decision.audit_log);
         let frontier = self.frontier(Log::Audit, size.get())?;
         ensure_equal("audit log", &root, &frontier.root())?;
         self.check_no_leaf_above(Log::Audit, size.get())?;
@@ -108,7 +105,7 @@ impl StateReader {
     }
 
     /// Rebuilds the frontier of the history from its tiles and checks it against the newest decision.
-    fn read_history(&self, head: &HeadSummary, decision: Option<&Decision>) -> Result<Frontier, StateError> {
+    fn read_history(&self, head: &HeadSummary, decision: Option<&Decision>) -> Result<Frontier> {
         if let Some(decision) = decision {
             let below = self.frontier(Log::History, decision.height.get())?;
             ensure_equal("root of the history", &decision.history_root, &below.root())?;
@@ -123,7 +120,7 @@ impl StateReader {
     }
 
     /// Checks that the last row of leaf hashes ends exactly at `size`.
-    fn check_no_leaf_above(&self, log: Log, size: u64) -> Result<(), StateError> {
+    fn check_no_leaf_above(&self, log: Log, size: u64) -> Result<()> {
         let from = keys::tile(log as u8, 0, 0);
         let below = keys::tile(log as u8, 1, 0);
         let Some((key, hashes)) = self.db.last(&TILES, &from, &below)? else {
@@ -135,7 +132,7 @@ impl StateReader {
     }
 
     /// Reads the newest sequence number of each partition from its last row in `runs`.
-    fn read_seqs(&self) -> Result<BTreeMap<(u16, u32), u64>, StateError> {
+    fn read_seqs(&self) -> Result<BTreeMap<(u16, u32), u64>> {
         let mut seqs = BTreeMap::new();
         let mut from = keys::START.to_vec();
         while let Some((key, _)) = self.db.first(&RUNS, &from, keys::END)? {

@@ -9,13 +9,12 @@
 use std::collections::BTreeMap;
 
 use cybermesh_executor::context::applied::{OutboundBody, OutboundRow};
-use cybermesh_proto::merkle::BlockTree;
 use cybermesh_proto::{Digest, Height};
 
 use super::{OUTBOX, RUNS, StateReader, keys};
 use crate::bytes::{Reader, put_bytes, put_varint};
 use crate::db::Batch;
-use crate::error::StateError;
+use crate::error::Result;
 use crate::expiry::Floor;
 
 /// An outbox leaf and its position in the chain.
@@ -39,20 +38,14 @@ pub(super) fn put(batch: &mut Batch<'_>, height: Height, leaves: &[OutboundRow])
     for leaf in leaves {
         runs.entry((leaf.topic, leaf.partition)).or_insert((leaf.seq, leaf.seq)).1 = leaf.seq;
     }
-    for (partition, seqs) in runs {
-        put_run(batch, height, partition, seqs);
+    for ((topic, partition), (first, last)) in runs {
+        put_run(batch, &run_key(topic, partition, first), height, last);
     }
 }
 
-/// Records that a block produced the sequence numbers `first..=last` of a partition.
-pub(super) fn put_run(
-    batch: &mut Batch<'_>,
-    height: Height,
-    (topic, partition): (u16, u32),
-    (first, last): (u64, u64),
-) {
-    let row = [height.get().to_be_bytes(), last.to_be_bytes()].concat();
-    batch.put(&RUNS, &run_key(topic, partition, first), &row);
+/// Records that a block produced the sequence numbers from that in the [`run_key`] up to `last`.
+pub(super) fn put_run(batch: &mut Batch<'_>, key: &[u8], height: Height, last: u64) {
+    batch.put(&RUNS, key, &[height.get().to_be_bytes(), last.to_be_bytes()].concat());
 }
 
 /// The height of a block and the last sequence number that it produced for a partition.
@@ -61,7 +54,7 @@ pub(super) struct BlockSeqs {
     pub(super) last: u64,
 }
 
-pub(super) fn run(key: &[u8], row: &[u8]) -> Result<BlockSeqs, StateError> {
+pub(super) fn run(key: &[u8], row: &[u8]) -> Result<BlockSeqs> {
     let mut reader = Reader::new(row);
     let run = reader.array().zip(reader.array()).filter(|_| reader.is_empty());
     let (height, last) = run.ok_or_else(|| RUNS.damaged(key, "invalid sequence range"))?;
@@ -112,7 +105,7 @@ fn leaf(reader: &mut Reader<'_>) -> Option<OutboundRow> {
 
 impl StateReader {
     /// Returns the outbound leaves of a block in order. The list is empty if the block has no leaves.
-    pub fn outbox(&self, height: Height) -> Result<Vec<OutboxLeaf>, StateError> {
+    pub fn outbox(&self, height: Height) -> Result<Vec<OutboxLeaf>> {
         let key = keys::at(height);
         let Some(row) = self.retained(Floor::Journal, height, || self.db.get(&OUTBOX, &key))? else {
             return Ok(Vec::new());
@@ -120,11 +113,5 @@ impl StateReader {
         let damaged = || OUTBOX.damaged(&key, "invalid leaf list");
         let leaves = (0..).zip(Reader::new(&row).list(leaf).ok_or_else(damaged)?);
         Ok(leaves.map(|(position, row)| OutboxLeaf { height, position, row }).collect())
-    }
-
-    /// Returns the path from a leaf to the outbox root in its block's decision.
-    pub fn outbox_path(&self, height: Height, position: u32) -> Result<Option<Vec<Digest>>, StateError> {
-        let hashes: Vec<_> = self.outbox(height)?.iter().map(|leaf| leaf.row.leaf_hash).collect();
-        Ok(BlockTree::of_hashes(&hashes).path(position as usize))
     }
 }

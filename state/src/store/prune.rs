@@ -12,7 +12,7 @@ use cybermesh_proto::consensus::Decision;
 use super::tiles::TILE;
 use super::{AUDIT, Log, RUNS, StateReader, StateStore, TILES, floors, keys, outbox};
 use crate::db::Batch;
-use crate::error::StateError;
+use crate::error::Result;
 use crate::expiry::Floor;
 use crate::failpoints::{self, Failpoint};
 use crate::family::Family;
@@ -33,16 +33,18 @@ pub struct Horizon {
 impl StateStore {
     /// Raises the floors to `horizon` with one small write. A floor never falls, and the newest height is always
     /// retained.
-    pub fn prune(&mut self, horizon: &Horizon) -> Result<(), StateError> {
+    pub fn prune(&mut self, horizon: &Horizon) -> Result<()> {
         const PRUNED: [Floor; 4] = [Floor::Blocks, Floor::Journal, Floor::Decisions, Floor::Undo];
         let reader = &self.reader;
         let highest = horizon.blocks.max(horizon.journal).max(horizon.undo);
         super::check_height(highest, Height::ZERO, reader.newest().height)?;
+
         let before = PRUNED.map(|floor| reader.floors.get(floor));
         let mut batch = reader.db.batch();
         reader.floors.raise(Floor::Blocks, horizon.blocks);
         reader.floors.raise(Floor::Undo, horizon.undo);
         reader.prune_journal(&mut batch, horizon.journal.min(reader.oldest()))?;
+
         if PRUNED.map(|floor| reader.floors.get(floor)) != before {
             for floor in PRUNED {
                 floors::put(&mut batch, floor, reader.floors.get(floor));
@@ -62,21 +64,21 @@ impl StateReader {
     /// The call also moves the index keys from memory into a table file when that is due.
     ///
     /// The call follows the floors that are on disk, so any thread may make it at any time.
-    pub fn reclaim(&self, payload: &PayloadStore, batch_lifetime: u64) -> Result<bool, StateError> {
+    pub fn reclaim(&self, payload: &PayloadStore, batch_lifetime: u64) -> Result<bool> {
         self.flush_index_if_due()?;
         self.db.delete_expired_files(keys::number)?;
         let batches = self.db.expired.get(Floor::Journal).get().saturating_sub(batch_lifetime);
         payload.drop_below(self.db.expired.get(Floor::Blocks), Height::new(batches))
     }
 
-    fn prune_journal(&self, batch: &mut Batch<'_>, floor: Height) -> Result<(), StateError> {
+    fn prune_journal(&self, batch: &mut Batch<'_>, floor: Height) -> Result<()> {
         let last = Height::new(floor.get().saturating_sub(1));
         if last.get() / TILE > self.oldest_decision().get() / TILE
             && let Some(decision) = self.decision(last)?
         {
             self.prune_logs(batch, &decision)?;
             for ((topic, partition), newest) in &self.head().seqs {
-                self.prune_runs(batch, (*topic, *partition), *newest, floor)?;
+                self.prune_runs(batch, *topic, *partition, *newest, floor)?;
             }
         }
         self.floors.raise(Floor::Journal, floor);
@@ -85,7 +87,7 @@ impl StateReader {
     }
 
     /// Deletes the audit leaves up to `last`, and the leaf tiles that no later proof reads.
-    fn prune_logs(&self, batch: &mut Batch<'_>, last: &Decision) -> Result<(), StateError> {
+    fn prune_logs(&self, batch: &mut Batch<'_>, last: &Decision) -> Result<()> {
         let tile_of = |log: Log, leaf: u64| keys::tile(log as u8, 0, leaf - leaf % TILE);
         let mut delete_tiles =
             |log, below| self.delete_rows(batch, &TILES, &tile_of(log, 0), &tile_of(log, below));
@@ -101,13 +103,15 @@ impl StateReader {
     fn prune_runs(
         &self,
         batch: &mut Batch<'_>,
-        (topic, partition): (u16, u32),
+        topic: u16,
+        partition: u32,
         newest: u64,
         floor: Height,
-    ) -> Result<(), StateError> {
+    ) -> Result<()> {
         let key_of = |seq| outbox::run_key(topic, partition, seq);
         let mut last_pruned = key_of(0);
         let mut seqs = 0..newest + 1;
+
         while !seqs.is_empty() {
             let middle = seqs.start.midpoint(seqs.end);
             match self.db.first(&RUNS, &key_of(middle), &key_of(seqs.end))? {
@@ -123,13 +127,7 @@ impl StateReader {
 
     /// Deletes the rows with `from <= key < below`. The tombstone begins at the first such row, because
     /// overlapping range tombstones slow down every read.
-    fn delete_rows(
-        &self,
-        batch: &mut Batch<'_>,
-        family: &Family,
-        from: &[u8],
-        below: &[u8],
-    ) -> Result<(), StateError> {
+    fn delete_rows(&self, batch: &mut Batch<'_>, family: &Family, from: &[u8], below: &[u8]) -> Result<()> {
         if let Some((first, _)) = self.db.first(family, from, below)? {
             batch.delete_range(family, &first, below);
         }

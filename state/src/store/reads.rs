@@ -10,7 +10,7 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 use super::head::HeadSummary;
 use super::journal::PAGE_MAX;
 use super::{AUDIT, DECISIONS, HEADERS, HEADS, Log, MARKS, StateReader, keys};
-use crate::error::{StateError, ensure_equal, ensure_within};
+use crate::error::{Result, StateError, ensure_equal, ensure_within};
 use crate::expiry::Floor;
 
 /// The part of the newest block's result that consensus needs to resume after a restart.
@@ -33,10 +33,10 @@ impl ConsensusContext {
         next: Option<&ValidatorSet>,
         quarantines: &[Quarantined],
         due: Option<TimeUs>,
-    ) -> Result<Self, StateError> {
+    ) -> Result<Self> {
         let too_large =
             StateError::TooLarge { what: "quarantines", size: quarantines.len(), limit: QUARANTINES_MAX };
-        let quarantines = quarantines.iter().map(|one| (one.validator, one.begin, one.end)).collect();
+        let quarantines = quarantines.iter().map(|entry| (entry.validator, entry.begin, entry.end)).collect();
         Ok(Self { next: next.cloned(), quarantines: List::new(quarantines).ok_or(too_large)?, due })
     }
 }
@@ -61,7 +61,7 @@ impl StateReader {
     }
 
     /// Returns the decision at `height`, or `None` for height 0.
-    pub fn decision(&self, height: Height) -> Result<Option<Decision>, StateError> {
+    pub fn decision(&self, height: Height) -> Result<Option<Decision>> {
         if height == Height::ZERO {
             return Ok(None);
         }
@@ -75,7 +75,7 @@ impl StateReader {
 
     /// Returns the header of the block at `height`, or `None` for height 0. A header is kept as long as its
     /// decision.
-    pub fn header(&self, height: Height) -> Result<Option<Header>, StateError> {
+    pub fn header(&self, height: Height) -> Result<Option<Header>> {
         let Some(decision) = self.decision(height)? else { return Ok(None) };
         let key = keys::at(height);
         let row = self.retained(Floor::Decisions, height, || self.db.get_required(&HEADERS, &key))?;
@@ -87,7 +87,7 @@ impl StateReader {
 
     /// Returns the newest sequence number of every outbound partition after `height`, including the count of commits
     /// records. Height 0 has no records, and gives an empty list. The heads are kept as long as the decision.
-    pub fn heads(&self, height: Height) -> Result<OutboxHeads, StateError> {
+    pub fn heads(&self, height: Height) -> Result<OutboxHeads> {
         self.retained(Floor::Decisions, height, || {
             let Some(decision) = self.decision(height)? else { return Ok(OutboxHeads(List::default())) };
             let key = keys::at(height);
@@ -99,12 +99,12 @@ impl StateReader {
     }
 
     /// Returns the path from the decision at `height` to the history root of the decision at `newer`.
-    pub fn history_path(&self, height: Height, newer: Height) -> Result<Option<Vec<Digest>>, StateError> {
+    pub fn history_path(&self, height: Height, newer: Height) -> Result<Option<Vec<Digest>>> {
         self.inclusion(Log::History, height.get(), newer.get())
     }
 
     /// Returns up to `limit` audit leaves, starting at index `from`.
-    pub fn audit_leaves(&self, from: u64, limit: usize) -> Result<Vec<Vec<u8>>, StateError> {
+    pub fn audit_leaves(&self, from: u64, limit: usize) -> Result<Vec<Vec<u8>>> {
         ensure_within("audit leaves", limit, PAGE_MAX)?;
         let below = from.saturating_add(limit as u64).min(self.log_size(Log::Audit));
         let leaves = (from..below).map(|index| self.db.get_required(&AUDIT, &keys::number(index))).collect();
@@ -112,7 +112,7 @@ impl StateReader {
     }
 
     /// Returns the consensus context after the newest block.
-    pub fn consensus_context(&self) -> Result<ConsensusContext, StateError> {
+    pub fn consensus_context(&self) -> Result<ConsensusContext> {
         let row = self.db.get_required(&MARKS, keys::CONSENSUS_CONTEXT)?;
         decode_canonical(&row)
             .map_err(|_| MARKS.damaged(keys::CONSENSUS_CONTEXT, "invalid consensus context"))

@@ -18,7 +18,7 @@ use super::head::HeadSummary;
 use super::reads::ConsensusContext;
 use super::{HEADS, Log, MARKS, SPEC, StateReader, commit, floors, keys, open, outbox, rows, tiles};
 use crate::db::{Access, Batch, Db};
-use crate::error::StateError;
+use crate::error::Result;
 use crate::expiry::Floor;
 use crate::family::MemoryBudget;
 use crate::owner::Owner;
@@ -37,11 +37,12 @@ impl Restore {
         owner: &Owner,
         memory: &MemoryBudget,
         head: &VerifiedHead,
-    ) -> Result<Self, StateError> {
+    ) -> Result<Self> {
         Db::create(SPEC, path, memory, |batch| {
             put_marks(batch, owner, head);
             put_tiles(batch, head.head());
         })?;
+
         let db = Db::open(SPEC, path, memory, Access::ReadWrite)?;
         for blocks in head.blocks().chunks(BLOCKS_MAX) {
             let mut batch = db.batch();
@@ -53,7 +54,7 @@ impl Restore {
         Ok(Self { db, owner: *owner, memory: memory.clone() })
     }
 
-    pub(crate) fn add(&self, part: &VerifiedPart) -> Result<(), StateError> {
+    pub(crate) fn add(&self, part: &VerifiedPart) -> Result<()> {
         let mut batch = self.db.batch();
         rows::put_rows(&mut batch, part.rows());
         part.entries().iter().for_each(|(id, entry)| rows::put_entry(&mut batch, id, entry));
@@ -66,8 +67,8 @@ impl Restore {
         chain: &Chain,
         head: &VerifiedHead,
         synced_generation: u64,
-        progress: impl FnMut(u64) -> Result<(), StateError>,
-    ) -> Result<(), StateError> {
+        progress: impl FnMut(u64) -> Result<()>,
+    ) -> Result<()> {
         let reader = open::open(self.db, &self.owner, &self.memory, progress)?;
         let mut batch = reader.db.batch();
         batch.put(&MARKS, keys::SYNCED_GENERATION, &synced_generation.to_be_bytes());
@@ -104,21 +105,18 @@ fn put_tiles(batch: &mut Batch<'_>, head: &SnapshotHead) {
 }
 
 /// Writes the consensus context and the newest sequence number of each outbound partition.
-fn put_derived(
-    batch: &mut Batch<'_>,
-    reader: &StateReader,
-    chain: &Chain,
-    header: &Header,
-) -> Result<(), StateError> {
+fn put_derived(batch: &mut Batch<'_>, reader: &StateReader, chain: &Chain, header: &Header) -> Result<()> {
     let after = outlook(reader, chain, &PureRust, header)?;
     let context = ConsensusContext::of(after.next.as_ref(), &after.quarantines, after.due)?;
     batch.put(&MARKS, keys::CONSENSUS_CONTEXT, &encode_canonical(&context));
+
     let heads = outbound::heads(chain, reader, header.epoch)?;
     batch.put(&HEADS, &keys::at(header.height), &encode_canonical(&heads));
     // Commits records and epoch changes have no outbox leaves.
     for topic in heads.0.iter().filter(|heads| ![COMMITS, EPOCHS].contains(&heads.topic)) {
         for (partition, seq) in (0..).zip(topic.seqs.iter()).filter(|(_, seq)| seq.get() > 0) {
-            outbox::put_run(batch, header.height, (topic.topic, partition), (seq.get(), seq.get()));
+            let key = outbox::run_key(topic.topic, partition, seq.get());
+            outbox::put_run(batch, &key, header.height, seq.get());
         }
     }
     Ok(())
@@ -135,7 +133,7 @@ impl From<TiledLog> for Log {
 
 impl StateReader {
     /// Returns the hashes of one tile.
-    pub fn tile(&self, log: TiledLog, span: TileSpan) -> Result<Vec<Digest>, StateError> {
+    pub fn tile(&self, log: TiledLog, span: TileSpan) -> Result<Vec<Digest>> {
         self.hashes(log.into(), span.level, span.first, span.first + span.count)
     }
 }

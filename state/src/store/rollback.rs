@@ -17,7 +17,7 @@ use super::{
     UNDO, UNINDEXED, Version, floors, index, keys, outbox, rows,
 };
 use crate::db::Batch;
-use crate::error::StateError;
+use crate::error::Result;
 use crate::expiry::Floor;
 use crate::family::Family;
 
@@ -32,10 +32,11 @@ impl StateStore {
     /// Deletes the results above `to`, and closes the store. No reader of the store may be used afterwards.
     ///
     /// The call refuses a height that the undo records cannot restore, and then changes nothing.
-    pub fn roll_back(self, to: Height) -> Result<(), StateError> {
+    pub fn roll_back(self, to: Height) -> Result<()> {
         let reader = &self.reader;
         let mut head = reader.newest();
         super::check_height(to, reader.oldest_undo(), head.height)?;
+
         let mut tree = self.tree().clone();
         while head.height > to {
             let mut batch = reader.db.batch();
@@ -43,13 +44,11 @@ impl StateStore {
             while head.height > last && batch.size_in_bytes() < STEP_BYTES {
                 head = reader.undo_block(&mut batch, head.height, &mut tree)?;
             }
+
             reader.truncate_logs(&mut batch, head.height)?;
             reader.truncate_segments(&mut batch, head.height)?;
-            floors::put(
-                &mut batch,
-                Floor::Unindexed,
-                reader.floors.get(Floor::Unindexed).min(head.height.next()),
-            );
+            let unindexed = reader.floors.get(Floor::Unindexed).min(head.height.next());
+            floors::put(&mut batch, Floor::Unindexed, unindexed);
             batch.put(&MARKS, keys::HEAD, &head.to_bytes());
             reader.db.write(batch)?;
         }
@@ -64,20 +63,17 @@ impl StateReader {
     }
 
     /// Deletes the result of `height` except for its logs and segments. Returns the head before that block.
-    fn undo_block(
-        &self,
-        batch: &mut Batch<'_>,
-        height: Height,
-        tree: &mut Tree,
-    ) -> Result<HeadSummary, StateError> {
+    fn undo_block(&self, batch: &mut Batch<'_>, height: Height, tree: &mut Tree) -> Result<HeadSummary> {
         let key = keys::at(height);
         let below = Height::new(height.get() - 1);
         let (Some(decision), Some(header)) = (self.decision(height)?, self.header(height)?) else {
             return Err(DECISIONS.damaged(&key, "missing row"));
         };
+
         let (undo, update) = self.undo(below, tree)?;
         rows::put_undone(batch, &undo.rows, &update);
         batch.put(&MARKS, keys::CONSENSUS_CONTEXT, &undo.context);
+
         if let Some(row) = self.db.get(&UNINDEXED, &key)? {
             index::decode(&key, &row)?.iter().for_each(|indexed| batch.delete(&INDEX, indexed));
         }
@@ -88,6 +84,7 @@ impl StateReader {
         for ((topic, partition), seq) in first_seqs {
             batch.delete(&RUNS, &outbox::run_key(topic, partition, seq));
         }
+
         for family in [DECISIONS, HEADERS, HEADS, ITEMS, OUTBOX, UNINDEXED] {
             batch.delete(&family, &key);
         }
@@ -102,13 +99,14 @@ impl StateReader {
     }
 
     /// Deletes the leaves and hashes that blocks above `height` have appended. No row belongs to two blocks.
-    fn truncate_logs(&self, batch: &mut Batch<'_>, height: Height) -> Result<(), StateError> {
+    fn truncate_logs(&self, batch: &mut Batch<'_>, height: Height) -> Result<()> {
         // A range tombstone would also cover the keys of later blocks, and slow down their reads.
         let mut delete = |family: &Family, from: &[u8], below: &[u8]| {
             self.db
                 .scan(family, from, below)?
                 .try_for_each(|row| row.map(|(key, _)| batch.delete(family, &key)))
         };
+
         let audit_size = self.decision(height)?.map_or(0, |decision| decision.audit_log.size.get());
         delete(&AUDIT, &keys::number(audit_size), keys::END)?;
         for (log, mut size) in [(Log::Audit, audit_size), (Log::History, height.next().get())] {
@@ -138,7 +136,7 @@ impl<'a> Rewind<'a> {
     }
 
     /// Undoes one more block and returns its height, or returns `None` if no undo record is left.
-    pub fn undo_block(&mut self) -> Result<Option<Height>, StateError> {
+    pub fn undo_block(&mut self) -> Result<Option<Height>> {
         let height = self.version.height();
         if height <= self.reader.oldest_undo() {
             return Ok(None);

@@ -22,7 +22,7 @@ use cybermesh_proto::{Digest, Height};
 use super::{ENTRIES, KEYS, ROWS, UNDO, keys};
 use crate::bytes::{Reader, put_bytes, put_varint};
 use crate::db::{Batch, Db};
-use crate::error::StateError;
+use crate::error::{Result, StateError};
 use crate::family::Family;
 
 /// A rebuild reports its progress every 16,384 rows.
@@ -78,14 +78,14 @@ fn encode_into(bytes: &mut Vec<u8>, key: &[u8], value: &[u8]) {
 }
 
 /// Splits the value that `rows` stores under `name` into key and value.
-pub(super) fn decode<'a>(name: &[u8], bytes: &'a [u8]) -> Result<(&'a [u8], &'a [u8]), StateError> {
+pub(super) fn decode<'a>(name: &[u8], bytes: &'a [u8]) -> Result<(&'a [u8], &'a [u8])> {
     let mut reader = Reader::new(bytes);
     let key = reader.bytes().ok_or_else(|| ROWS.damaged(name, "invalid row"))?;
     Ok((key, reader.rest()))
 }
 
 /// Decodes like [`decode`], and copies the row.
-pub(super) fn decode_owned(name: &[u8], bytes: &[u8]) -> Result<Row, StateError> {
+pub(super) fn decode_owned(name: &[u8], bytes: &[u8]) -> Result<Row> {
     decode(name, bytes).map(|(key, value)| (key.to_vec(), value.to_vec()))
 }
 
@@ -102,6 +102,7 @@ pub(super) fn put_block(batch: &mut Batch<'_>, applied: &Applied, before: &Tree,
         put_bytes(&mut undo, &entry.to_bytes());
     }
     put_entries(batch, update);
+
     let mut changes = Vec::with_capacity(writes.len());
     for (((key, new), old), hash) in writes.iter().zip(replaced).zip(&update.key_hashes) {
         put_bytes(&mut undo, key);
@@ -114,6 +115,7 @@ pub(super) fn put_block(batch: &mut Batch<'_>, applied: &Applied, before: &Tree,
         }
         changes.push((subtree_of(key).unwrap_or_default(), hash, key, new));
     }
+
     // The memtable inserts sorted keys faster.
     changes.sort_unstable_by_key(|(subtree, hash, ..)| (*subtree, *hash));
     let mut name = Vec::new();
@@ -127,6 +129,7 @@ pub(super) fn put_block(batch: &mut Batch<'_>, applied: &Applied, before: &Tree,
             batch.delete(&ROWS, &name);
         }
     }
+
     // The record has the height that it restores, so it expires with the floor of that height.
     batch.put(&UNDO, &keys::number(applied.decision.height.get().saturating_sub(1)), &undo);
 }
@@ -171,7 +174,7 @@ pub(super) fn put_rows<'a>(batch: &mut Batch<'_>, rows: impl IntoIterator<Item =
 
 impl Undo {
     /// Decodes the record that restores the state after `height` from the state after the next height.
-    pub(super) fn decode(height: Height, record: &[u8]) -> Result<Self, StateError> {
+    pub(super) fn decode(height: Height, record: &[u8]) -> Result<Self> {
         Self::read(Reader::new(record)).ok_or_else(|| UNDO.damaged(&keys::at(height), "invalid undo record"))
     }
 
@@ -197,13 +200,11 @@ pub(super) fn salt(entries: &Entries, id: &[u8]) -> Digest {
 }
 
 /// Reads all rows once. `progress` receives the number of rows so far, and its error ends the scan.
-pub(super) fn scan(
-    db: &Db,
-    mut progress: impl FnMut(u64) -> Result<(), StateError>,
-) -> Result<Builder, StateError> {
+pub(super) fn scan(db: &Db, mut progress: impl FnMut(u64) -> Result<()>) -> Result<Builder> {
     let mut builder = Builder::default();
     let mut rows = db.cursor(&ROWS, &[], &[u8::MAX], false)?;
     let mut done = 0;
+
     while let Some(name) = rows.key()? {
         let damaged = |error| name_subtree(&ROWS, name, error);
         let Some((_, bytes)) = rows.row().map_err(damaged)? else { break };
@@ -217,15 +218,13 @@ pub(super) fn scan(
         }
         rows.advance();
     }
+
     progress(done)?;
     Ok(builder)
 }
 
 /// Rebuilds the tree from the rows. The error for a damaged, missing or extra row names its subtree.
-pub(super) fn rebuild(
-    db: &Db,
-    progress: impl FnMut(u64) -> Result<(), StateError>,
-) -> Result<Tree, StateError> {
+pub(super) fn rebuild(db: &Db, progress: impl FnMut(u64) -> Result<()>) -> Result<Tree> {
     let mut entries = Entries::new();
     let mut rows = db.cursor(&ENTRIES, keys::START, keys::END, false)?;
     while let Some(name) = rows.key()? {
@@ -234,6 +233,7 @@ pub(super) fn rebuild(
         entries.insert(subtree_in(name).to_vec(), entry.ok_or_else(|| ViewError::differs(subtree_in(name)))?);
         rows.advance();
     }
+
     let tree = scan(db, progress)?.finish(|id| salt(&entries, id));
     let mut ids = entries.keys().map(Vec::as_slice).chain(tree.entries().map(|(id, _)| id));
     if let Some(id) = ids.find(|id| tree.entry(id).as_ref() != entries.get(*id)) {

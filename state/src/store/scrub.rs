@@ -15,25 +15,26 @@ use super::{
     search,
 };
 use crate::db::Snapshot;
-use crate::error::StateError;
+use crate::error::{Result, StateError};
 use crate::expiry::Floor;
 use crate::family::Family;
 use crate::payload::{self, PayloadStore};
 
-fn ensure(is_valid: bool, family: &Family, key: &[u8], cause: &'static str) -> Result<(), StateError> {
+fn ensure(is_valid: bool, family: &Family, key: &[u8], cause: &'static str) -> Result<()> {
     if is_valid { Ok(()) } else { Err(family.damaged(key, cause)) }
 }
 
 impl StateReader {
     /// Compares a row of `rows` or `entries` with the newest tree, which finds damaged and extra rows, and
     /// decodes a segment. Returns the bytes read.
-    pub(crate) fn scrub_row(&self, family: &Family, name: &[u8]) -> Result<usize, StateError> {
+    pub(crate) fn scrub_row(&self, family: &Family, name: &[u8]) -> Result<usize> {
         if *family == SEGMENTS {
             return search::scrub(&Snapshot::of(&self.db), name);
         }
         if ![ROWS, ENTRIES].contains(family) {
             return Ok(0);
         }
+
         // A commit may have changed the row since the caller read it.
         let version = self.current();
         let Some(bytes) = version.snapshot().get(family, name)? else { return Ok(0) };
@@ -46,12 +47,13 @@ impl StateReader {
             name == rows::name_of(key, &hash)
                 && version.tree().value_hash(subtree, &hash) == Some(value_hash(value))
         };
+
         if is_equal { Ok(bytes.len()) } else { Err(ViewError::differs(subtree).into()) }
     }
 
     /// Looks for the rows of the newest tree's leaves, which finds missing rows. `from` and the result are keys of
     /// `rows`, and the result is `None` at the end.
-    pub(crate) fn scrub_leaves(&self, from: &[u8], leaves_max: usize) -> Result<Option<Vec<u8>>, StateError> {
+    pub(crate) fn scrub_leaves(&self, from: &[u8], leaves_max: usize) -> Result<Option<Vec<u8>>> {
         let version = self.current();
         let start = rows::subtree_in(from);
         let Some(subtree) = version.tree().entries().map(|(id, _)| id).filter(|id| *id >= start).min() else {
@@ -59,6 +61,7 @@ impl StateReader {
         };
         let first =
             from.last_chunk().filter(|_| subtree == start).map_or(Digest::ZERO, |hash| Digest::new(*hash));
+
         let has = |family, key: &[u8]| {
             Ok::<_, StateError>(version.snapshot().get(family, &keys::key(&[key]))?.is_some())
         };
@@ -72,6 +75,7 @@ impl StateReader {
         if !is_complete {
             return Err(ViewError::differs(subtree).into());
         }
+
         if let Some(next) = hashes.next() {
             return Ok(Some(keys::row(subtree, &next)));
         }
@@ -88,16 +92,18 @@ impl StateReader {
         height: Height,
         is_last: bool,
         payload: &PayloadStore,
-    ) -> Result<usize, StateError> {
+    ) -> Result<usize> {
         let Some(decision) = self.decision(height)? else { return Ok(0) };
         self.header(height)?;
         if height >= self.oldest_journal() {
             self.heads(height)?;
         }
+
         let below = Height::new(height.get() - 1);
         let before = self.decision(below)?;
         let previous = before.as_ref().map_or(self.chain.0, |before| before.hash().0);
         ensure(previous == decision.previous.0, &DECISIONS, &keys::at(below), "the next decision differs")?;
+
         self.retained(Floor::Journal, height, || {
             if is_last || height.get().is_multiple_of(TILE) {
                 self.scrub_log(Log::History, height.get(), decision.history_root)?;
@@ -109,7 +115,7 @@ impl StateReader {
     }
 
     /// Compares the tiles with the root of a log, and the last full tile with its hash on the next level.
-    fn scrub_log(&self, log: Log, size: u64, root: Digest) -> Result<(), StateError> {
+    fn scrub_log(&self, log: Log, size: u64, root: Digest) -> Result<()> {
         let full = size / TILE;
         let name = keys::tile(log as u8, 0, full * TILE);
         ensure(self.log_root(log, size)? == root, &TILES, &name, "the log differs from the decision")?;
@@ -125,7 +131,7 @@ impl StateReader {
     }
 
     /// Compares the audit leaves of a height, which begin at `first`, with their tiles.
-    fn scrub_audit(&self, first: u64, decision: &Decision, is_last: bool) -> Result<(), StateError> {
+    fn scrub_audit(&self, first: u64, decision: &Decision, is_last: bool) -> Result<()> {
         let size = decision.audit_log.size.get();
         let mut low = first;
         while low < size {
@@ -137,35 +143,28 @@ impl StateReader {
             }
             low = high;
         }
+
         if is_last || size / TILE > first / TILE {
             self.scrub_log(Log::Audit, size, decision.audit_log.root)?;
         }
         Ok(())
     }
 
-    fn scrub_outbox(&self, decision: &Decision) -> Result<(), StateError> {
+    fn scrub_outbox(&self, decision: &Decision) -> Result<()> {
         let name = keys::at(decision.height);
         let mut hashes = Vec::new();
         for leaf in self.outbox(decision.height)? {
             if let OutboundBody::Inline(bytes) = &leaf.row.body {
-                ensure(
-                    leaf_hash(bytes) == leaf.row.leaf_hash,
-                    &OUTBOX,
-                    &name,
-                    "a leaf differs from its hash",
-                )?;
+                let is_equal = leaf_hash(bytes) == leaf.row.leaf_hash;
+                ensure(is_equal, &OUTBOX, &name, "a leaf differs from its hash")?;
             }
             hashes.push(leaf.row.leaf_hash);
         }
-        ensure(
-            root_of(&hashes) == decision.outbox.root,
-            &OUTBOX,
-            &name,
-            "the leaves differ from the decision",
-        )
+        let is_equal = root_of(&hashes) == decision.outbox.root;
+        ensure(is_equal, &OUTBOX, &name, "the leaves differ from the decision")
     }
 
-    fn scrub_items(&self, decision: &Decision, payload: &PayloadStore) -> Result<usize, StateError> {
+    fn scrub_items(&self, decision: &Decision, payload: &PayloadStore) -> Result<usize> {
         let height = decision.height;
         let load = |batch: &BatchRef| match payload.batch(&batch.id) {
             Ok(None) | Err(StateError::Damaged { .. }) => Err(StateError::Missing {

@@ -9,7 +9,7 @@ use cybermesh_proto::merkle::{Frontier, Tiled, leaf_hash, node_hash};
 
 use super::{StateReader, TILES, keys};
 use crate::db::Batch;
-use crate::error::StateError;
+use crate::error::{Result, StateError};
 
 /// A tile contains 2^8 hashes of one level.
 const TILE_BITS: u32 = 8;
@@ -65,7 +65,7 @@ struct Stored<'a>(&'a StateReader, Log);
 impl Tiled for Stored<'_> {
     type Error = StateError;
 
-    fn hashes(&self, level: u8, low: u64, high: u64) -> Result<Vec<Digest>, StateError> {
+    fn hashes(&self, level: u8, low: u64, high: u64) -> Result<Vec<Digest>> {
         self.0.hashes(self.1, level, low, high)
     }
 }
@@ -82,14 +82,14 @@ impl StateReader {
     }
 
     /// Returns the root over the first `size` leaves.
-    pub fn log_root(&self, log: Log, size: u64) -> Result<Digest, StateError> {
+    pub fn log_root(&self, log: Log, size: u64) -> Result<Digest> {
         self.check_log_size(log, size)?;
         Ok(self.frontier(log, size)?.root())
     }
 
     /// Returns the path from leaf `index` to the root over the first `size` leaves, or `None` if `index >=
     /// size`.
-    pub fn inclusion(&self, log: Log, index: u64, size: u64) -> Result<Option<Vec<Digest>>, StateError> {
+    pub fn inclusion(&self, log: Log, index: u64, size: u64) -> Result<Option<Vec<Digest>>> {
         self.check_log_size(log, size)?;
         if index >= size {
             return Ok(None);
@@ -97,7 +97,7 @@ impl StateReader {
         Stored(self, log).inclusion_path(index, size).map(Some)
     }
 
-    fn check_log_size(&self, log: Log, size: u64) -> Result<(), StateError> {
+    fn check_log_size(&self, log: Log, size: u64) -> Result<()> {
         let found = self.log_size(log);
         if size <= found {
             return Ok(());
@@ -110,12 +110,12 @@ impl StateReader {
     }
 
     /// Rebuilds the frontier of a log at `size` from its tiles.
-    pub(super) fn frontier(&self, log: Log, size: u64) -> Result<Frontier, StateError> {
+    pub(super) fn frontier(&self, log: Log, size: u64) -> Result<Frontier> {
         Stored(self, log).frontier(size)
     }
 
     /// Returns the hashes `low..high` of one level. The range must be within one tile.
-    pub(super) fn hashes(&self, log: Log, level: u8, low: u64, high: u64) -> Result<Vec<Digest>, StateError> {
+    pub(super) fn hashes(&self, log: Log, level: u8, low: u64, high: u64) -> Result<Vec<Digest>> {
         let start = low - low % TILE;
         let from = keys::tile(log as u8, level, start);
         let below = keys::tile(log as u8, level, high);
@@ -128,6 +128,7 @@ impl StateReader {
             }
             found.extend(bytes.chunks_exact(32).filter_map(Digest::from_slice));
         }
+
         let wanted = found.get((low - start) as usize..(high - start) as usize);
         match wanted {
             Some(hashes) => Ok(hashes.to_vec()),
@@ -138,7 +139,7 @@ impl StateReader {
 
     /// Returns whether all leaves of the tile at `start` are older than the journal. Pruning deletes such
     /// tiles at level 0, and a store from a snapshot lacks them at every level.
-    pub(super) fn precedes_journal(&self, log: Log, level: u8, start: u64) -> Result<bool, StateError> {
+    pub(super) fn precedes_journal(&self, log: Log, level: u8, start: u64) -> Result<bool> {
         let oldest = match log {
             Log::Audit => self.oldest_audit_leaf()?,
             Log::History => self.oldest_journal().get(),

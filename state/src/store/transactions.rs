@@ -16,7 +16,7 @@ use cybermesh_proto::{Count, Digest, Height};
 
 use super::items::ItemEntry;
 use super::{ITEMS, StateReader, keys};
-use crate::error::{StateError, ensure_equal};
+use crate::error::{Result, ensure_equal};
 use crate::expiry::Floor;
 
 /// One event of a bundle or another item, with its outcome.
@@ -108,8 +108,8 @@ impl StateReader {
     pub fn transactions(
         &self,
         height: Height,
-        load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>, StateError>,
-    ) -> Result<Vec<Transaction>, StateError> {
+        load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>>,
+    ) -> Result<Vec<Transaction>> {
         let entries = self.items(height)?;
         let mut transactions = Vec::with_capacity(entries.len());
         while transactions.len() < entries.len() {
@@ -124,17 +124,19 @@ impl StateReader {
         height: Height,
         entries: &[ItemEntry],
         index: usize,
-        load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>, StateError>,
-    ) -> Result<Vec<Transaction>, StateError> {
+        load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>>,
+    ) -> Result<Vec<Transaction>> {
         let key = keys::at(height);
         let reference = entries.get(index).ok_or_else(|| ITEMS.damaged(&key, "no such transaction"))?.batch;
         let first =
             entries[..index].iter().rposition(|entry| entry.batch != reference).map_or(0, |at| at + 1);
+
         let batch = self.retained(Floor::Journal, height, || load_batch(&key, &reference, &load))?;
         let mut places = Vec::new();
         for item in batch.items.iter() {
             places.extend((0..item.transaction_count()).map(|nth| (item, nth)));
         }
+
         let mut transactions = Vec::with_capacity(places.len());
         for (&entry, index) in
             entries[first..].iter().take_while(|entry| entry.batch == reference).zip(first..)
@@ -146,23 +148,13 @@ impl StateReader {
         Ok(transactions)
     }
 
-    /// Returns the leaves of all transactions of a block. Only tests can afford a copy of the signatures for each event.
-    #[cfg(feature = "fixtures")]
-    pub fn tx_leaves(
-        &self,
-        height: Height,
-        load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>, StateError>,
-    ) -> Result<Vec<TxLeaf>, StateError> {
-        Ok(self.transactions(height, load)?.iter().map(Transaction::leaf).collect())
-    }
-
     /// Returns a transaction with its inclusion proof, or `None` if the block has no such transaction.
     pub fn tx_proof(
         &self,
         height: Height,
         index: u32,
-        load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>, StateError>,
-    ) -> Result<Option<TxProof>, StateError> {
+        load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>>,
+    ) -> Result<Option<TxProof>> {
         let Some(decision) = self.decision(height)? else {
             return Ok(None);
         };
@@ -178,8 +170,8 @@ impl StateReader {
 fn load_batch(
     key: &[u8],
     reference: &BatchRef,
-    load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>, StateError>,
-) -> Result<Batch, StateError> {
+    load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>>,
+) -> Result<Batch> {
     let bytes = load(reference)?;
     let bytes = bytes.ok_or_else(|| ITEMS.damaged(key, "a batch of the block is missing"))?;
     let batch: Batch =

@@ -17,7 +17,7 @@ use cybermesh_proto::{Digest, Height, TimeUs};
 use super::rows::{self, Undo};
 use super::{KEYS, ROWS, StateReader, StateStore, UNDO, keys};
 use crate::db::Snapshot;
-use crate::error::{StateError, ensure_equal};
+use crate::error::{Result, ensure_equal};
 use crate::expiry::Floor;
 
 /// A version below the certified height stays for 10 s of block time, so that a client can read it in several calls.
@@ -75,6 +75,7 @@ impl Versions {
         certified: Height,
     ) -> Vec<Version> {
         self.earlier.push_back((std::mem::replace(&mut self.newest, version), time, writes));
+
         let below = self.earlier.iter().take_while(|(version, ..)| version.height < certified);
         let mut writes: usize = below.map(|(.., writes)| writes).sum();
         let mut dropped = Vec::new();
@@ -87,6 +88,7 @@ impl Versions {
             writes -= replaced;
             dropped.extend(self.earlier.pop_front().map(|(version, ..)| version));
         }
+
         dropped.extend(self.certified.take_if(|version| version.height < certified));
         while self.earlier.len() > UNCERTIFIED_MAX
             && let Some((version, ..)) =
@@ -115,7 +117,7 @@ impl Version {
     }
 
     /// Returns a row or its absence with the proof, or `None` for an invalid key or an unknown tenant.
-    pub fn proof(&self, key: &[u8]) -> Result<Option<StateProof>, StateError> {
+    pub fn proof(&self, key: &[u8]) -> Result<Option<StateProof>> {
         Ok(tree::prove(self, self.height, key)?)
     }
 
@@ -124,13 +126,14 @@ impl Version {
     }
 
     /// Returns a row as the snapshot has it, without the undone values.
-    pub(super) fn stored(&self, subtree: &[u8], hash: Digest) -> Result<Option<Row>, StateError> {
+    pub(super) fn stored(&self, subtree: &[u8], hash: Digest) -> Result<Option<Row>> {
         self.rows.stored(&keys::row(subtree, &hash))
     }
 
     /// Turns this version into that of the preceding height, with the tree and the rows of its undo record.
     pub(super) fn go_back(&mut self, height: Height, tree: Tree, replaced: Writes) {
-        (self.height, self.tree) = (height, tree);
+        self.height = height;
+        self.tree = tree;
         let mut layer = self.rows.undone.pop().map(Arc::unwrap_or_clone).unwrap_or_default();
         layer.extend(replaced);
         self.rows.undone.push(Arc::new(layer));
@@ -146,17 +149,15 @@ impl Version {
     }
 }
 
-type Value = Result<Option<Vec<u8>>, StateError>;
-
 impl Rows {
-    fn read(&self, key: &[u8], hash: &Digest) -> Value {
+    fn read(&self, key: &[u8], hash: &Digest) -> Result<Option<Vec<u8>>> {
         match self.undone.iter().rev().find_map(|layer| layer.get(key)) {
             Some(value) => Ok(value.clone()),
             None => Ok(self.stored(&rows::name_of(key, hash))?.map(|(_, value)| value)),
         }
     }
 
-    fn stored(&self, name: &[u8]) -> Result<Option<Row>, StateError> {
+    fn stored(&self, name: &[u8]) -> Result<Option<Row>> {
         self.snapshot.get(&ROWS, name)?.map(|bytes| rows::decode_owned(name, &bytes)).transpose()
     }
 
@@ -171,6 +172,7 @@ impl Rows {
             first = view.get(key)?.map(|value| (key.to_vec(), value));
             stored.advance();
         }
+
         // A later block may have deleted an earlier key.
         for layer in &self.undone {
             let below = first.as_ref().map_or(below, |(key, _)| key).max(from).to_vec();
@@ -209,9 +211,10 @@ impl TreeView for Version {
             undone.extend(rows.map(|(key, value)| (key_hash(key), (key, value))));
         }
         let mut undone = undone.split_off(&from);
+
         let end = keys::prefix_end(&keys::key(&[subtree]));
         let mut stored = self.rows.snapshot.cursor(&ROWS, &keys::row(subtree, &from), &end)?;
-        let mut next = move || -> Result<Option<Row>, StateError> {
+        let mut next = move || -> Result<Option<Row>> {
             loop {
                 let row = stored.row()?;
                 let hash = row.and_then(|(name, _)| name.last_chunk().copied()).map(Digest::new);
@@ -253,7 +256,7 @@ impl StateReader {
     }
 
     /// Returns the state after a recent height.
-    pub fn at(&self, height: Height) -> Result<Version, StateError> {
+    pub fn at(&self, height: Height) -> Result<Version> {
         self.versions(|versions| {
             if let Some(certified) = versions.certified.as_ref().filter(|version| version.height == height) {
                 return Ok(certified.clone());
@@ -267,7 +270,7 @@ impl StateReader {
 
     /// Returns the undo record that restores `height` from the tree of the next height, and the restored tree. The
     /// root of that tree must equal the root in the decision.
-    pub(super) fn undo(&self, height: Height, after: &Tree) -> Result<(Undo, TreeUpdate), StateError> {
+    pub(super) fn undo(&self, height: Height, after: &Tree) -> Result<(Undo, TreeUpdate)> {
         let record = self.retained(Floor::Undo, height, || self.db.get_required(&UNDO, &keys::at(height)))?;
         let undo = Undo::decode(height, &record)?;
         let update = after.update(&undo.rows, |id| rows::salt(&undo.entries, id))?;
@@ -281,11 +284,12 @@ impl StateReader {
 impl StateStore {
     /// Restores the version of `certified` and the newest versions above it, and compares each with its decision. A
     /// node calls this method after it has opened the store, and for a certificate of a dropped version.
-    pub fn restore_from(&mut self, certified: Height) -> Result<(), StateError> {
+    pub fn restore_from(&mut self, certified: Height) -> Result<()> {
         let reader = &self.reader;
         let lock = || reader.versions.write().unwrap_or_else(PoisonError::into_inner);
         let mut kept = lock().oldest().clone();
         let mut tree = kept.tree.clone();
+
         // One layer undoes all blocks below the kept versions.
         let mut layer = Layer::new();
         for height in (certified.get()..kept.height.get()).rev().map(Height::new) {
@@ -302,9 +306,11 @@ impl StateStore {
                     layer.insert(key, value);
                 }
             }
+
             let has_room = lock().earlier.len() < UNCERTIFIED_MAX;
             if has_room || height == certified {
-                (kept.height, kept.tree) = (height, tree.clone());
+                kept.height = height;
+                kept.tree = tree.clone();
                 kept.rows.undone.push(Arc::new(std::mem::take(&mut layer)));
                 if has_room {
                     let time = reader.time_of(height.next())?;

@@ -40,7 +40,7 @@ export const tests = {
     const cluster = await ownCluster(t, '--operator');
     await cluster.ask('auth', 'register', 'viewer', '--role', 'viewer', '--tenant', 'acme', ...KEYS);
     for (const last of [1, 2, 2]) await cluster.send({ entity_value: `192.0.2.${last}`, severity_id: 2 });
-    await cluster.ask('rule', 'deny', DENIED, '--reason', 'scans', '--tenant', 'acme');
+    await cluster.ask('rule', 'deny', DENIED, '--reason', 'scans', '--scope', 'acme');
     const proxy = await startProxy(cluster.origin, {
       authorization: `Bearer ${readFileSync(join(cluster.folder, 'viewer/client.token'), 'utf8').trim()}`,
     });
@@ -137,33 +137,9 @@ export const tests = {
 
   async 'a subject with scores in two tenants opens with the highest, and no request is refused'(t) {
     const cluster = await ownCluster(t);
-    await cluster.ask('keys', 'create', 'producers/far.key', '--role', 'producer', '--open-keys');
-    const terms = [
-      '--reason',
-      'test',
-      '--until-height',
-      '100000',
-      '--genesis',
-      cluster.genesis,
-      '--out',
-      'far.gov',
-    ];
-    await cluster.ask(
-      'gov',
-      'propose',
-      'register-key',
-      'producers/far.key.pub',
-      '--tenant',
-      'globex',
-      '--owner',
-      'far',
-      '--type',
-      'Anomaly.*',
-      ...terms,
-    );
-    for (const number of [1, 2])
-      await cluster.ask('gov', 'sign', 'far.gov', '--key', `administrators/admin-${number}.key`);
-    await cluster.ask('gov', 'submit', 'far.gov');
+    await cluster.ask('key', 'create', 'producers/far.key', '--role', 'producer', '--open-keys');
+    const terms = ['--tenant', 'globex', '--owner', 'far', '--type', 'Anomaly.*'];
+    await cluster.ask('key', 'register', 'producers/far.key.pub', ...terms, ...KEYS);
     await cluster.send({ entity_value: ATTACKER, confidence_bp: 2000 });
     await cluster.send({ entity_value: ATTACKER, tenant: 'globex' }, 'far');
     const proxy = await startProxy(cluster.origin);

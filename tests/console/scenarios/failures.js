@@ -27,7 +27,7 @@ export const tests = {
       'Working, but one more failure stops decisions.',
       '3 of 4',
       'node-3 is missing',
-      'cybermesh doctor',
+      'cybermesh node doctor',
     );
     assert.doesNotMatch(await tab.text(), /node-4 is missing/);
     await tab.shows('The node has no recent heartbeat of node-3.');
@@ -48,7 +48,7 @@ export const tests = {
     await other.visit('/validators');
     await other.concludes('No quorum: 2 of 4 validators are online; 3 are needed.');
     await other.visit('/health');
-    await other.shows('node-4 is missing', 'cybermesh doctor');
+    await other.shows('node-4 is missing', 'cybermesh node doctor');
     assert.doesNotMatch(await other.text(), /unknown command/);
     await after('both back', () => cluster.start('node-3', 'node-4'), HEALTHY, '4 of 4');
     await cluster.send({ entity_value: '192.0.2.2' });

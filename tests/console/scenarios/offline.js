@@ -13,7 +13,7 @@ import { receiptCase, receiptCases } from '../support/vectors.js';
 import { lazy } from '../support/wait.js';
 
 const FILE = join(scratch, 'verify.html');
-const written = lazy(() => run(scratch, 'verify', 'page', '--out', FILE));
+const written = lazy(() => run(scratch, 'proof', 'save', '--page', '--out', FILE));
 
 async function openFile(suffix = '') {
   await written();

@@ -49,7 +49,7 @@ const CONTENT = {
     /certified/i,
     /^Outbound records$/m,
     'put the event into a batch',
-    'the file that cybermesh verify page writes',
+    'the file that cybermesh proof save --page writes',
     /This finding weighs [\d.]+ % in the score of/,
     'rests on this event',
   ],
@@ -158,7 +158,7 @@ export const tests = {
     const keys = ['--key', 'administrators/admin-1.key', '--key', 'administrators/admin-2.key'];
     await cluster.ask('auth', 'register', 'viewer', '--role', 'viewer', '--tenant', 'globex', ...keys);
     for (const tenant of ['acme', 'globex'])
-      await cluster.ask('rule', 'deny', DENIED, '--reason', REASON, '--tenant', tenant);
+      await cluster.ask('rule', 'deny', DENIED, '--reason', REASON, '--scope', tenant);
     const tab = await openConsole(cluster.origin, cluster.genesis);
     await eventually(async () => assert.equal((await cluster.get('/v1/rules')).rules.length, 2));
     await tab.visit(`/subject/ip/${DENIED}`);
@@ -280,7 +280,7 @@ export const tests = {
     await (await download).saveAs(file);
     assert.ok(
       (
-        await run(scratch, '--output', 'json', 'verify', 'receipt', file, '--genesis', cluster.genesis)
+        await run(scratch, '--output', 'json', 'proof', 'verify', file, '--genesis', cluster.genesis)
       ).includes(event.id),
     );
   },

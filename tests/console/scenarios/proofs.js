@@ -401,21 +401,9 @@ export const tests = {
   async 'the console follows an epoch change, unless it has a flipped bit'(t) {
     const cluster = await ownCluster(t);
     const before = await cluster.get('/v1/validators?proof=true');
-    await cluster.ask('keys', 'create', 'node-5.key', '--role', 'validator', '--open-keys');
-    const terms = [
-      '--reason',
-      'test',
-      '--until-height',
-      '100000',
-      '--genesis',
-      cluster.genesis,
-      '--out',
-      'change.gov',
-    ];
-    await cluster.ask('gov', 'propose', 'change-validators', '--add', 'node-5=node-5.key.pub', ...terms);
-    for (const number of [1, 2])
-      await cluster.ask('gov', 'sign', 'change.gov', '--key', `administrators/admin-${number}.key`);
-    await cluster.ask('gov', 'submit', 'change.gov');
+    await cluster.ask('key', 'create', 'node-5.key', '--role', 'validator', '--open-keys');
+    const keys = ['--key', 'administrators/admin-1.key', '--key', 'administrators/admin-2.key'];
+    await cluster.ask('gov', 'validators', '--add', 'node-5=node-5.key.pub', ...keys);
     await eventually(async () => assert.equal((await cluster.get('/v1/validators')).epoch, 1));
     const target = await Attack.open(cluster, '/validators', 'node-5 joined');
     for (const position of POSITIONS) {

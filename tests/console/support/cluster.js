@@ -79,12 +79,12 @@ class Cluster {
       JSON.parse(error.stdout || error.stderr),
     );
     assert.equal(sent.outcome, outcome, JSON.stringify(sent));
-    const { id } = await this.ask('event', 'show', signed);
+    const { id } = await this.ask('event', 'show', '--offline', signed);
     const { height } = await eventually(() => this.get(`/v1/events/${id}`));
     return { id, height, receipt };
   }
 
-  /** Starts the named nodes of a cluster that `init` created. */
+  /** Starts the named nodes of a cluster that `cluster init` created. */
   start(...names) {
     for (const name of names) {
       this.#nodes.set(name, start(name, this.folder, ['start', '--with-parent', '--home', name], SETTINGS));
@@ -104,16 +104,17 @@ export async function devCluster() {
   return Object.assign(new Cluster(folder), { printed: dev.output });
 }
 
-/** Starts a cluster with the given options of `cybermesh init`. The nodes are killed after the test `t`. */
+/** Starts a cluster with the given options of `cybermesh cluster init`. The nodes are killed after the test `t`. */
 export async function ownCluster(t, ...options) {
   const folder = mkdtempSync(join(scratch, 'cluster-'));
   const common = ['--open-keys', '--producer', 'edge-1', '--tenant', 'acme', '--port', await freePorts()];
-  await run(scratch, 'init', '--dir', folder, ...common, ...options);
+  await run(scratch, 'cluster', 'init', '--dir', folder, ...common, ...options);
   const cluster = new Cluster(folder);
   cluster.start(...cluster.names);
   t.after(() => cluster.kill(...cluster.names));
   // A ready node answers reads only after the first certified decision.
-  const isCertified = async (name) => assert.ok((await cluster.ask('health', '--home', name)).certified > 0);
+  const isCertified = async (name) =>
+    assert.ok((await cluster.ask('node', 'doctor', '--ready', '--home', name)).certified > 0);
   await eventually(() => Promise.all(cluster.names.map(isCertified)));
   return cluster;
 }

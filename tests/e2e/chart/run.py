@@ -183,11 +183,11 @@ threading.Thread(
     target=http.server.ThreadingHTTPServer(("10.9.0.1", 8080), Sink).serve_forever, daemon=True
 ).start()
 sh("""for name in mesh-0 mesh-1 mesh-2 mesh-3; do
-        cybermesh card create $name --host $name.mesh.security.svc --home $name
+        cybermesh cluster card $name --host $name.mesh.security.svc --home $name
         install -D -t objects/$name $name/keys/validator.key $name/tls/tls.key passphrase
     done
-    cybermesh keys create admin.key --role administrator; cybermesh keys create gateway.key
-    cybermesh card combine mesh-?.card --dir chain --administrator admin.key.pub --threshold 1 --tenant acme --producer gateway:suricata=gateway.key.pub \
+    cybermesh key create admin.key --role administrator; cybermesh key create gateway.key
+    cybermesh cluster init mesh-?.card --dir chain --administrator admin.key.pub --threshold 1 --tenant acme --producer gateway:suricata=gateway.key.pub \
         --bridge mesh-0-bridge --bridge mesh-1-bridge --bridge mesh-2-bridge --bridge mesh-3-bridge
     cp -r chain/public objects/mesh-chain; for n in 0 1 2 3; do cp -r chain/mesh-$n-bridge/client objects/mesh-$n-bridge; done""")
 genesis = json.loads(Path("chain/endpoints.json").read_text())["genesis"]

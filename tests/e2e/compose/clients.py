@@ -100,7 +100,7 @@ def a_line_is_signed_before_the_input_ends() -> None:
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1
     ) as signer:
         signer.stdin.write(finding("198.51.100.21"))
-        assert_equal(ask("event", "show", "-", input=signer.stdout.readline())["seq"], 3)
+        assert_equal(ask("event", "show", "--offline", "-", input=signer.stdout.readline())["seq"], 3)
 
 
 def the_kit_needs_no_program_and_works_beside_stock_stubs() -> None:
@@ -146,7 +146,7 @@ def a_registered_folder_suffices_to_sign_and_send() -> None:
     line = run(["cybermesh", "event", "sign"], input=finding("198.51.100.23"), env=shop)
     send = ["cybermesh", "event", "send", "-", "--receipt", "shop.cmr"]
     until("the outcome", lambda: "event.applied" in run(send, range(8), input=line, env=shop))
-    assert_in("verified", run(["cybermesh", "verify", "receipt", "shop.cmr"], env=shop), "the receipt")
+    assert_in("verified", run(["cybermesh", "proof", "verify", "shop.cmr"], env=shop), "the receipt")
 
 
 def the_gateway_names_a_missing_policy_and_a_wrong_token() -> None:
@@ -219,7 +219,17 @@ def reflection_knows_events_and_the_details_of_errors() -> None:
 
 
 def a_bridge_is_healthy_until_it_reaches_too_few_nodes() -> None:
-    health = [*COMPOSE, "exec", "bridge-3", "cybermesh", "health", "--metrics", "127.0.0.1:7403"]
+    health = [
+        *COMPOSE,
+        "exec",
+        "bridge-3",
+        "cybermesh",
+        "node",
+        "doctor",
+        "--ready",
+        "--metrics",
+        "127.0.0.1:7403",
+    ]
     run(health)
     run([*COMPOSE, "kill", "node-3"])
     until("the passed check", lambda: run(health, (0, 3)))

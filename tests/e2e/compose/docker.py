@@ -94,7 +94,7 @@ def entry_point(name: str) -> list:
 def wait(name: str) -> None:
     """Waits until a running service is healthy. Like an engine, the function fails if the service ends."""
     check, deadline = (
-        SERVICES[name].get("healthcheck", {"test": ["CMD", "cybermesh", "health"]}),
+        SERVICES[name].get("healthcheck", {"test": ["CMD", "cybermesh", "node", "doctor", "--ready"]}),
         time.monotonic() + START_S,
     )
     while (

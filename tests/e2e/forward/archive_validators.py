@@ -124,31 +124,17 @@ def equivocation(setup: Setup) -> str:
 
 def _replace(setup: Setup, cluster: Cluster, stack: ExitStack, old: str, new: str) -> int:
     """Replaces a validator by governance and starts the new one. Returns the last height of the old epoch."""
-    home, proposal, genesis = cluster.home / new, cluster.home / "replace.gov", cluster.trust[1].hex()
+    home = cluster.home / new
+    genesis = cluster.trust[1].hex()
     peers = []
     for name, address in zip(cluster.names, cluster.addresses):
         host, port = address.split(":")
         # The peer port is two below the HTTP port.
         peers += ["--peer", f"{name}={host}:{int(port) - 2}"]
     join = ["--join", cluster.home / "genesis.cbor", "--genesis", genesis, "--dir", home, "--name", new]
-    cluster.cli("init", *join, "--port", free_port(10), "--open-keys", *peers)
-    change = ["change-validators", "--remove", old, "--add", f"{new}={home}/keys/validator.key.pub"]
-    cluster.cli(
-        "gov",
-        "propose",
-        *change,
-        "--reason",
-        "test",
-        "--until-height",
-        100000,
-        "--genesis",
-        genesis,
-        "--out",
-        proposal,
-    )
-    for number in (1, 2):
-        cluster.cli("gov", "sign", proposal, "--key", cluster.home / f"administrators/admin-{number}.key")
-    height = cluster.cli("gov", "submit", proposal)["height"]
+    cluster.cli("cluster", "init", *join, "--port", free_port(10), "--open-keys", *peers)
+    change = ["--remove", old, "--add", f"{new}={home}/keys/validator.key.pub"]
+    height = cluster.cli("gov", "validators", *change, "--reason", "test", *cluster.administrators)["height"]
     command = [setup.program, "start", "--home", home]
     stack.enter_context(Process(setup.logs / f"{cluster.home.name}-{new}.log", command, env=cluster.env))
     return height

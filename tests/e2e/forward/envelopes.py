@@ -303,11 +303,7 @@ def _inbox(setup: Setup, queue: str, region: str = REGION) -> Logged:
 
 
 def _register(setup: Setup, key) -> None:
-    cluster, proposal = setup.cluster, setup.root / "qsl.gov"
-    cluster.cli("keys", "create", key, "--role", "forwarder", "--open-keys")
-    terms = ["--tenant", "qsl", "--owner", "forwarder", "--reason", "test", "--until-height", 100000]
-    terms += ["--genesis", cluster.trust[1].hex()]
-    cluster.cli("gov", "propose", "register-key", f"{key}.pub", *terms, "--out", proposal)
-    for administrator in cluster.administrators[1::2]:
-        cluster.cli("gov", "sign", proposal, "--key", administrator)
-    cluster.cli("gov", "submit", proposal)
+    cluster = setup.cluster
+    cluster.cli("key", "create", key, "--role", "forwarder", "--open-keys")
+    terms = ["--tenant", "qsl", "--owner", "forwarder", "--reason", "test"]
+    cluster.cli("key", "register", f"{key}.pub", *terms, *cluster.administrators)

@@ -42,13 +42,14 @@ class Setup:
         """Returns a folder with a new authority, and its certificate for the loopback address."""
         home, folder = self.root / f"{name}-authority", self.root / name
         addresses = [word for host in range(1, 5) for word in ("--host", f"192.0.2.{host}")]
-        run([self.program, "init", "--dir", home, "--open-keys", *addresses])
+        run([self.program, "cluster", "init", "--dir", home, "--open-keys", *addresses])
         hosts = ["--host", "127.0.0.1", "--host", "localhost"]
         run(
             [
                 self.program,
-                "keys",
-                "certificate",
+                "cluster",
+                "certify",
+                "--name",
                 name,
                 *hosts,
                 "--ca",

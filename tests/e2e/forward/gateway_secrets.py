@@ -103,8 +103,10 @@ def gateway_secrets(setup: Setup) -> str:
             cluster.home / "gateway.toml",
             cluster.home / "producers/persons",
         )
-        cluster.cli("keys", "create", reader, "--role", "reader", "--open-keys", "--periods", 2)
-        cluster.cli("reader", "set", "soc", f"{reader}.pub", "--tenant", "acme", *cluster.administrators)
+        cluster.cli("key", "create", reader, "--role", "reader", "--open-keys", "--periods", 2)
+        cluster.cli(
+            "key", "register", "--reader", "soc", f"{reader}.pub", "--tenant", "acme", *cluster.administrators
+        )
         sources = [
             f'redis = "secret"\n{SECRET}',
             f'topic = "detector-secret"\n{SECRET}',
@@ -141,7 +143,7 @@ def gateway_secrets(setup: Setup) -> str:
             )[:2]
         ]
         opened = [
-            cluster.cli("event", "why", one, "--reader-key", reader, "--persons", store)["payload"]
+            cluster.cli("event", "show", one, "--reader-key", reader, "--persons", store)["payload"]
             for one in ids
         ]
         assert_equal(opened, sent, "the decrypted payloads")
@@ -150,8 +152,8 @@ def gateway_secrets(setup: Setup) -> str:
             "2:",
             "skipped dead letters",
         )
-        cluster.cli("person", "erase", name, "--persons", store)
-        cluster.cli("snapshot", "save", cluster.home / "state.snapshot")
+        cluster.cli("gateway", "erase", name, "--persons", store)
+        cluster.cli("node", "backup", cluster.home / "state.snapshot")
         wanted = [*(f"secrets/{node}/" for node in cluster.names), "/data/control.events.v1-0/"]
         until(
             "the control is everywhere",

@@ -222,13 +222,22 @@ def gateway_journal_secrets(setup: Setup) -> str:
             kind=kind,
         ) as gateway:
             gateway.wait_for_log("gateway_not_ready")
-            cluster.cli("keys", "create", key, "--role", "reader", "--open-keys", "--periods", 2)
-            cluster.cli("reader", "set", "journal", f"{key}.pub", "--tenant", "acme", *cluster.administrators)
+            cluster.cli("key", "create", key, "--role", "reader", "--open-keys", "--periods", 2)
+            cluster.cli(
+                "key",
+                "register",
+                "--reader",
+                "journal",
+                f"{key}.pub",
+                "--tenant",
+                "acme",
+                *cluster.administrators,
+            )
             events.wait_for(gateway, 1)
             gateway.wait_for_log("gateway_dead_letters")
             _wait_until_finished(gateway, folder / "state")
     [event] = until("the search", lambda: cluster.cli("event", "list", "--type", kind)["events"])
-    opened = cluster.cli("event", "why", event["id"], "--reader-key", key, "--persons", store)
+    opened = cluster.cli("event", "show", event["id"], "--reader-key", key, "--persons", store)
     assert_equal(
         (opened["person"], json.loads(opened["payload"])["MESSAGE"]),
         (name, f"{name} from 11.7.0.2 {marker}"),

@@ -1,4 +1,4 @@
-"""The store of persons in Redis, between a gateway, the sinks that decrypt, and `person erase`."""
+"""The store of persons in Redis, between a gateway, the sinks that decrypt, and `gateway erase`."""
 
 import json
 from base64 import b64decode
@@ -46,11 +46,11 @@ def _persons(setup: Setup, stack: ExitStack) -> str:
             return json.load(answer)["events"][0]
 
     for key in keys.values():
-        command("keys", "create", key, "--role", "reader", "--open-keys")
+        command("key", "create", key, "--role", "reader", "--open-keys")
     administrators = [
         word for number in (1, 2) for word in ("--key", cluster.home / f"administrators/admin-{number}.key")
     ]
-    command("reader", "set", "soc", f"{keys['soc']}.pub", "--tenant", "acme", *administrators)
+    command("key", "register", "--reader", "soc", f"{keys['soc']}.pub", "--tenant", "acme", *administrators)
     try:
         command("rule", "deny", f"person:{NAME}", "--reason", "test", "--persons", server.url)
         raise RuntimeError("a Redis that may lose secrets was accepted")
@@ -130,12 +130,14 @@ def _persons(setup: Setup, stack: ExitStack) -> str:
     )
 
     raw.config_set("rdbcompression", "no")
-    assert_in("1 person erased", command("person", "erase", NAME, "--persons", server.url), "the answer")
+    assert_in("1 person erased", command("gateway", "erase", NAME, "--persons", server.url), "the answer")
     assert_equal(
         _files_with(folder, secret, NAME.encode()), set(), "the files of Redis with the secret or the name"
     )
     assert_equal(_files_with(folder, b"acme\0bob"), {".rdb"}, "the files with another person")
-    assert_in("0 persons erased", command("person", "erase", "--persons", server.url), "the pending erasures")
+    assert_in(
+        "0 persons erased", command("gateway", "erase", "--persons", server.url), "the pending erasures"
+    )
     with forward("erased") as forwarder:
         forwarder.reach(height, "erased", "erased_archive")
     events, archived = delivered("erased")

@@ -29,29 +29,8 @@ source = [
 
 
 def _shorten_periods(cluster: Cluster, *others: str) -> None:
-    motion = cluster.home / "periods.gov"
-    terms = [
-        "--reason",
-        "test",
-        "--until-height",
-        100000,
-        "--genesis",
-        cluster.endpoints["genesis"],
-        "--out",
-        motion,
-    ]
-    cluster.cli(
-        "gov",
-        "propose",
-        "change-parameters",
-        "agent_ack_min_ms=500",
-        f"agent_ack_quiet_ms={PERIOD_S * 1000}",
-        *others,
-        *terms,
-    )
-    for key in cluster.administrators[1::2]:
-        cluster.cli("gov", "sign", motion, "--key", key)
-    cluster.cli("gov", "submit", motion)
+    periods = ["agent_ack_min_ms=500", f"agent_ack_quiet_ms={PERIOD_S * 1000}"]
+    cluster.cli("gov", "set", *periods, *others, *cluster.administrators)
 
 
 def _sources(cluster: Cluster, field: str) -> dict:

@@ -216,7 +216,7 @@ class Site:
         self.gateway.wait_for_log("gateway_listening")
         # The nodes learn the agent's height from its first acknowledgement.
         cluster.cli("rule", "deny", "198.51.100.7", "--reason", "test", "--ttl", "10m")
-        cluster.cli("rule", "coverage", "198.51.100.7", "--wait", "60s")
+        cluster.cli("rule", "explain", "--coverage", "198.51.100.7", "--wait", "60s")
 
     def detect(self, send) -> str:
         """Calls `send` with the headers of a new span, and returns its `traceparent`."""

@@ -48,7 +48,7 @@ class Cluster(clusters.Cluster):
         (home / "passphrase").write_text("four words that three programs know\n")
         self.passphrase = "--passphrase-file", home / "passphrase"
         self.cli(
-            "keys",
+            "key",
             "create",
             home / "soc.key",
             "--role",
@@ -59,8 +59,8 @@ class Cluster(clusters.Cluster):
             2,
             *self.passphrase,
         )
-        self.cli("keys", "create", home / "other.key", "--role", "reader", "--periods", 1, *self.passphrase)
-        self.govern("reader", "set", "soc", home / "soc.key.pub")
+        self.cli("key", "create", home / "other.key", "--role", "reader", "--periods", 1, *self.passphrase)
+        self.govern("key", "register", "--reader", "soc", home / "soc.key.pub")
         self.govern("auth", "register", "kit", "--role", "producer", "--out", home / "kit")
         self.token = (home / "kit/client.token").read_text().strip()
         self.languages = ["rust", "python"]
@@ -128,7 +128,7 @@ class Cluster(clusters.Cluster):
             "--output",
             "json",
             "event",
-            "why",
+            "show",
             event.id.hex(),
             "--reader-key",
             key,
@@ -333,7 +333,7 @@ def unknown_demand_requires_all_signatures(cluster: Cluster) -> None:
 
 
 def forged_row_is_refused_and_the_next_node_serves(cluster: Cluster) -> None:
-    cluster.govern("reader", "set", "thief", cluster.home / "other.key.pub")
+    cluster.govern("key", "register", "--reader", "thief", cluster.home / "other.key.pub")
     true, false = (
         json.loads((cluster.home / f"{name}.key.pub").read_text())["periods"][0]["key"]
         for name in ("soc", "other")
@@ -374,7 +374,7 @@ def stale_row_is_refused_and_a_replaced_key_never_returns(cluster: Cluster) -> N
         reader = cluster.reader(nodes=[node])
         with after(served[0], 0):
             assert_equal(recipient(reader), old)
-        cluster.govern("reader", "set", "soc", cluster.home / "other.key.pub")
+        cluster.govern("key", "register", "--reader", "soc", cluster.home / "other.key.pub")
         served.append(proof_of(cluster, "soc"))
         with after(served[0], 11):
             assert_equal(recipient(reader), new, "after a refresh")
@@ -387,7 +387,7 @@ def stale_row_is_refused_and_a_replaced_key_never_returns(cluster: Cluster) -> N
             assert_equal(
                 recipient(cluster.reader(nodes=[node])), "reader.no_key", "a new reader, with a proof of 61 s"
             )
-    cluster.govern("reader", "remove", "soc")
+    cluster.govern("key", "revoke", "--reader", "soc")
     assert_equal(recipient(cluster.reader()), "reader.no_key", "a removed reader")
 
 

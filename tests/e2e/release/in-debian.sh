@@ -29,7 +29,7 @@ id cybermesh{,-backup,-gateway,-forward,-bridge,-list}
 : The user of the node can make and open a home.
 echo 'four words for nodes' | install -o cybermesh -m 600 /dev/stdin /etc/cybermesh/passphrase
 echo 'four words for administrators' | install -o cybermesh -m 600 /dev/stdin /etc/cybermesh/admin
-as_node cybermesh init --dir "${home%/*}" --passphrase-file /etc/cybermesh/passphrase --admin-passphrase-file /etc/cybermesh/admin
+as_node cybermesh cluster init --dir "${home%/*}" --passphrase-file /etc/cybermesh/passphrase --admin-passphrase-file /etc/cybermesh/admin
 systemctl enable cybermesh cybermesh@gateway cybermesh-agent
 before=$(kept) units=$(enabled)
 
@@ -41,7 +41,7 @@ for name in "${packages[@]}"; do
     apt-get install -y "/srv/$name.deb"
 done
 [ "$(kept) $(enabled)" = "$before $units" ]
-as_node cybermesh config check --home "$home"
+as_node cybermesh node config --check --home "$home"
 
 : Purge. The programs and the units go. The keys stay, and the packages say so.
 said=$(apt-get purge -y "${packages[@]}")
@@ -51,5 +51,5 @@ said=$(apt-get purge -y "${packages[@]}")
 
 : The archives work in /usr/local, with the same home.
 for archive in *-linux.tar.gz; do tar -xf "$archive" -C /usr/local --strip-components=1; done
-as_node /usr/local/bin/cybermesh config check --home "$home"
+as_node /usr/local/bin/cybermesh node config --check --home "$home"
 systemd-analyze verify cybermesh.service cybermesh-agent.service cybermesh-backup.service

@@ -19,7 +19,7 @@ use cybermesh_server::home::{ClusterPlan, NodePlan, ProducerPlan, open_keys};
 use cybermesh_service::Failure;
 pub use cybermesh_support::TIMEOUT;
 use cybermesh_support::Wait;
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::error::ensure;
@@ -36,7 +36,7 @@ const LOG_LEVEL: (&str, &str) = ("log.level", "info,cybermesh_engine::consensus=
 pub(crate) const TENANT: &str = "acme";
 /// The file in a bridge's folder with the settings of its Kafka clients.
 pub(crate) const KAFKA_SETTINGS: &str = "kafka.settings";
-/// The file in which a node captures the messages of its peers.
+/// The file in which a node captures the messages of its peers, if the file exists at its start.
 pub(crate) const CAPTURE_FILE: &str = "capture";
 
 /// The configuration of a test cluster.
@@ -58,6 +58,8 @@ pub struct Plan {
     pub hosts: Vec<IpAddr>,
     /// Whether each kill also simulates a power loss.
     pub power: bool,
+    /// Whether the nodes capture the messages of their peers.
+    pub captures: bool,
     /// The Kafka connection, if a bridge runs beside each node.
     pub brokers: Option<Connection>,
     /// Settings of all nodes, which override those of the test cluster.
@@ -77,6 +79,7 @@ pub struct TestCluster {
     /// The binary for CLI commands.
     pub program: PathBuf,
     power: Option<Power>,
+    captures: bool,
     /// The Kafka connection, if any.
     pub(crate) brokers: Option<Connection>,
     /// Whether an attacker writes to `control.*`, so that invalid records do not fail the scenario.
@@ -120,10 +123,7 @@ impl TestCluster {
             producers: (1..=plan.producers).map(producer).chain(plan.keys.clone()).collect(),
             partitions: 3,
             // Idle blocks are frequent, because scenarios wait for heights without any load.
-            ..launch::plan(
-                plan.nodes,
-                &[("log.capture", CAPTURE_FILE), ("core.idle_block_ms", "1000"), LOG_LEVEL],
-            )
+            ..launch::plan(plan.nodes, &[("core.idle_block_ms", "1000"), LOG_LEVEL])
         };
         plan_of_cluster.settings.extend(plan.settings.clone());
         if plan.brokers.is_some() {
@@ -155,6 +155,7 @@ impl TestCluster {
             brokers,
             expects_forgeries,
             restarts_bridges: false,
+            captures: plan.captures,
             detours: BTreeMap::new(),
             settings: plan_of_cluster.settings,
             random,
@@ -203,6 +204,11 @@ impl TestCluster {
     pub fn start_node(&mut self, index: usize) -> Result<(), TestError> {
         if let (Some(power), Some(node)) = (&mut self.power, self.local.nodes.get(index)) {
             power.on(index, &node.home)?;
+        }
+        if self.captures
+            && let Some(node) = self.local.nodes.get(index)
+        {
+            std::fs::File::options().create(true).append(true).open(node.home.join(CAPTURE_FILE))?;
         }
         Ok(self.local.start(index)?)
     }
@@ -268,8 +274,16 @@ impl TestCluster {
 
     /// Kills all nodes simultaneously.
     pub fn kill_all(&mut self) -> Result<(), TestError> {
-        self.local.kill_all()?;
+        self.kill_processes()?;
         (0..self.n()).try_for_each(|index| self.after_kill(index))
+    }
+
+    /// Kills all nodes at once and waits for the processes to exit, without any check.
+    pub(crate) fn kill_processes(&mut self) -> std::io::Result<()> {
+        for pid in self.local.nodes.iter().filter_map(|node| Pid::from_raw(node.pid()?.try_into().ok()?)) {
+            kill_process(pid, Signal::KILL)?;
+        }
+        (0..self.local.nodes.len()).try_for_each(|index| self.local.kill(index))
     }
 
     fn after_kill(&mut self, index: usize) -> Result<(), TestError> {

@@ -220,7 +220,7 @@ impl TestCluster {
 
     /// Kills all nodes, and checks their capture files for equivocations.
     fn check_no_equivocation(&mut self) -> Result<(), TestError> {
-        self.local.kill_all()?;
+        self.kill_processes()?;
         for node in &self.local.nodes {
             self.statements.read_capture(&node.home.join(CAPTURE_FILE))?;
         }

@@ -75,7 +75,8 @@ pub fn dev(program: &str, options: &[&str]) -> Result<Dev, TestError> {
 
     let mut stdout = BufReader::new(process.stdout.take().ok_or_else(|| io::Error::other("no pipe"))?);
     let mut printed = String::new();
-    let last = if options.contains(&"--demo") { "cybermesh event case" } else { "cybermesh bench" };
+    let last =
+        if options.contains(&"--demo") { "cybermesh event list --timeline" } else { "cybermesh bench" };
     while !printed.contains(last) {
         ensure(stdout.read_line(&mut printed)? > 0, || format!("dev exited early: {printed}"))?;
     }

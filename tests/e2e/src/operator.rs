@@ -131,28 +131,17 @@ pub(crate) fn raise_file_limit() -> Result<(), TestError> {
     Ok(raised.map_err(std::io::Error::from)?)
 }
 
-/// Proposes a governance change, signs it as two administrators, and submits it.
+/// Works like [`administer`], and checks that the chain has applied a change.
 pub(crate) async fn govern(cluster: &TestCluster, change: &[&str]) -> Result<(), TestError> {
-    // The height makes the file name unique.
-    let height = cluster.height().await;
-    let until = (height + 100_000).to_string();
-    let chain = cluster.local.chain.to_string();
-    let file = path(cluster, &format!("change-{height}.gov"));
-    let terms =
-        ["--reason", "end-to-end test", "--until-height", &until, "--genesis", &chain, "--out", &file];
-    run_cli(cluster, &[change, &terms].concat()).await?;
-    for key in cluster.local.administrators.iter().take(2) {
-        run_cli(cluster, &["gov", "sign", &file, "--key", &key.display().to_string()]).await?;
-    }
-    let result = run_cli(cluster, &["gov", "submit", &file]).await?;
+    let result = administer(cluster, change).await?;
     ensure(result.contains(Code::GovernanceApplied.name()), || format!("a change was not applied: {result}"))
 }
 
-/// Runs a `cybermesh` command that two administrators sign.
-pub(crate) async fn administer(cluster: &TestCluster, words: &[&str]) -> Result<(), TestError> {
+/// Runs a `cybermesh` command that two administrators sign, and returns its output.
+pub(crate) async fn administer(cluster: &TestCluster, words: &[&str]) -> Result<String, TestError> {
     let keys = cluster.local.administrators.iter().take(2).filter_map(|key| key.to_str());
     let words = Vec::from_iter(words.iter().copied().chain(keys.flat_map(|key| ["--key", key])));
-    run_cli(cluster, &words).await.map(drop)
+    run_cli(cluster, &words).await
 }
 
 pub(crate) fn path(cluster: &TestCluster, name: &str) -> String {

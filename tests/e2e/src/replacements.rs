@@ -50,7 +50,8 @@ pub(crate) async fn verify_records(cluster: &mut TestCluster) -> Result<String, 
     let (chain, first) = (cluster.local.chain.to_string(), first.unwrap_or_default());
     // The folder has begun late, and the first event shows that it was early enough.
     let from = u64::MAX.to_string();
-    let verify = ["verify", "records", &records_folder, "--genesis", &chain, "--from", &from, "--print"];
+    let verify =
+        ["proof", "verify", "--records", &records_folder, "--genesis", &chain, "--from", &from, "--print"];
     let printed = run_cli(cluster, &verify).await?;
     let is_kept = printed.lines().any(|record| record.contains(&first) && record.contains("event.applied"));
     ensure(is_kept, || format!("the folder lacks event {first}"))?;

@@ -1,6 +1,6 @@
 //! Detects equivocation: no validator may sign two different statements for one slot, even across restarts.
 //!
-//! The input is each node's capture of peer messages (`log.capture`): proposals, votes, timeouts and
+//! The input is each node's capture of peer messages: proposals, votes, timeouts and
 //! attestations, including the statements inside certificates. Signatures are not verified again, because all
 //! nodes in these scenarios are honest.
 
@@ -54,7 +54,7 @@ impl Statements {
         self.slots.len()
     }
 
-    /// Reads and deletes the capture file of a stopped node.
+    /// Reads and empties the capture file of a stopped node.
     pub fn read_capture(&mut self, file: &Path) -> Result<(), TestError> {
         if !file.exists() {
             return Ok(());
@@ -69,7 +69,7 @@ impl Statements {
         ensure(is_torn_tail(rest), || {
             format!("the capture {} is corrupt from byte {} on", file.display(), bytes.len() - rest.len())
         })?;
-        Ok(std::fs::remove_file(file)?)
+        Ok(std::fs::write(file, [])?)
     }
 
     fn on_message(&mut self, kind: Kind, bytes: &[u8]) -> Result<(), TestError> {

@@ -50,7 +50,7 @@ impl TestCluster {
     /// validators have certified a block. The old nodes run until [`Self::retire`] removes them.
     pub(crate) async fn replace_validators(&mut self, prefix: &str) -> Result<(), TestError> {
         let old = self.n();
-        let mut change = ["gov", "propose", "change-validators"].map(String::from).to_vec();
+        let mut change = ["gov", "validators"].map(String::from).to_vec();
         for index in 0..old {
             let name = format!("{prefix}-{}", index + 1);
             self.add_node(&name)?;

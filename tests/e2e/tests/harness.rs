@@ -140,6 +140,7 @@ fn plan(tags: &[Tag]) -> Result<Plan, Failed> {
         port: 7400,
         hosts: Vec::new(),
         power: false,
+        captures: true,
         brokers: broker::connection()?,
         settings: Vec::new(),
     })

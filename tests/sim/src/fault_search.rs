@@ -6,9 +6,9 @@
 
 use std::fmt;
 
-use cybermesh_proto::planted::Fault;
-
 use crate::plan::Plan;
+use crate::planted::Fault::Product;
+use crate::planted::{Fault, Switch};
 use crate::run::Options;
 use crate::sweep::sweep;
 
@@ -16,68 +16,72 @@ use crate::sweep::sweep;
 const GENERIC_PLANS: [&str; 4] = ["generic", "generic-epochs", "twins-drawn", "crash-everywhere"];
 
 /// Each planted fault with the plan that targets it, and the property that this plan must see violated.
-pub const TARGETS: [(Fault, &str, &str); Fault::ALL.len()] = [
-    (Fault::DecideOnHeight, "byz-split-three", "agreement"),
-    (Fault::ParentUntied, "byz-foreign-parent", "votes-follow-certificates"),
+pub const TARGETS: [(Fault, &str, &str); 61] = [
+    (Product(Switch::DecideOnHeight), "byz-split-three", "agreement"),
+    (Product(Switch::ParentUntied), "byz-foreign-parent", "votes-follow-certificates"),
     (Fault::VoteBeforePersist, "calm", "persist-then-release"),
-    (Fault::ForgetLastVoted, "calm", "persist-then-release"),
-    (Fault::QuorumTooSmall, "calm", "certificate-has-a-quorum"),
-    (Fault::TimeoutSkipsLock, "lossy", "timeouts-claim-attested-blocks"),
-    (Fault::IgnoreTcQc, "byz-split-two", "votes-follow-certificates"),
-    (Fault::TcWithoutQc, "byz-claim-liar", "no-honest-node-is-accused"),
-    (Fault::DuplicateSigner, "byz-forger", "run-completes"),
-    (Fault::AncestorsOutOfOrder, "lossy", "heights-are-dense"),
-    (Fault::TimeoutSentOnce, "flapping", "run-completes"),
-    (Fault::IgnoreLateQc, "byz-split-two", "the-newest-certificate-is-kept"),
-    (Fault::LaggardsUnanswered, "reconfigure-silent", "run-completes"),
-    (Fault::AttestOnlyLive, "lost-attestation", "every-applied-height-is-attested"),
-    (Fault::NewestAwaited, "slow-straggler", "certification-keeps-up"),
+    (Product(Switch::ForgetLastVoted), "calm", "persist-then-release"),
+    (Product(Switch::QuorumTooSmall), "calm", "certificate-has-a-quorum"),
+    (Product(Switch::TimeoutSkipsLock), "lossy", "timeouts-claim-attested-blocks"),
+    (Product(Switch::IgnoreTcQc), "byz-split-two", "votes-follow-certificates"),
+    (Product(Switch::TcWithoutQc), "byz-claim-liar", "no-honest-node-is-accused"),
+    (Product(Switch::DuplicateSigner), "byz-forger", "run-completes"),
+    (Product(Switch::AncestorsOutOfOrder), "lossy", "heights-are-dense"),
+    (Product(Switch::TimeoutSentOnce), "flapping", "run-completes"),
+    (Product(Switch::IgnoreLateQc), "byz-split-two", "the-newest-certificate-is-kept"),
+    (Product(Switch::LaggardsUnanswered), "reconfigure-silent", "run-completes"),
+    (Product(Switch::AttestOnlyLive), "lost-attestation", "every-applied-height-is-attested"),
+    (Product(Switch::NewestAwaited), "slow-straggler", "certification-keeps-up"),
     (Fault::LeaderFromLocal, "lossy", "no-honest-node-is-accused"),
-    (Fault::ExclusionUncapped, "lossy", "at-most-f-are-left-out"),
-    (Fault::SyncUnverified, "byz-lying-sync", "no-fence-without-cause"),
-    (Fault::QcIsDecision, "hidden-qc", "agreement"),
-    (Fault::RejoinVotesAtOnce, "lost-record", "fence-covers-signed-views"),
+    (Product(Switch::ExclusionUncapped), "lossy", "at-most-f-are-left-out"),
+    (Product(Switch::SyncUnverified), "byz-lying-sync", "no-fence-without-cause"),
+    (Product(Switch::QcIsDecision), "hidden-qc", "agreement"),
+    (Product(Switch::RejoinVotesAtOnce), "lost-record", "fence-covers-signed-views"),
     (Fault::FenceNotInRecord, "lost-record", "fence-is-not-lifted-early"),
-    (Fault::MarkDroppedEarly, "lost-record", "fence-is-not-lifted-early"),
+    (Product(Switch::MarkDroppedEarly), "lost-record", "fence-is-not-lifted-early"),
     (Fault::GenerationBeforeSync, "power-cut", "no-fence-without-cause"),
     (Fault::FoundNotSynced, "kill-then-cut", "synced-records-are-found"),
-    (Fault::PayloadNotDurable, "calm", "payload-is-durable"),
-    (Fault::VoteBeforeBatchWrite, "late-batches", "payload-is-durable"),
+    (Product(Switch::PayloadNotDurable), "calm", "payload-is-durable"),
+    (Product(Switch::VoteBeforeBatchWrite), "late-batches", "payload-is-durable"),
     (Fault::SetFromUndecided, "reconfigure", "epoch-begins-certified"),
-    (Fault::EpochlessStatements, "reconfigure", "no-honest-node-is-accused"),
-    (Fault::NoLowerTimeBound, "byz-clock-stall", "votes-bound-the-time"),
-    (Fault::DueUnbounded, "due-slow-executor", "batches-are-included"),
-    (Fault::OrderingUnbounded, "slow-executor", "ordering-is-bounded"),
-    (Fault::NoIdleTimer, "idle-and-wake", "decision-after-healing"),
-    (Fault::CompareSignatures, "twin", "evidence-verifies"),
-    (Fault::AttestAfterTimeout, "hidden-qc", "no-attestation-after-a-timeout"),
+    (Product(Switch::EpochlessStatements), "reconfigure", "no-honest-node-is-accused"),
+    (Product(Switch::NoLowerTimeBound), "byz-clock-stall", "votes-bound-the-time"),
+    (Product(Switch::DueUnbounded), "due-slow-executor", "batches-are-included"),
+    (Product(Switch::OrderingUnbounded), "slow-executor", "ordering-is-bounded"),
+    (Product(Switch::NoIdleTimer), "idle-and-wake", "decision-after-healing"),
+    (Product(Switch::CompareSignatures), "twin", "evidence-verifies"),
+    (Product(Switch::AttestAfterTimeout), "hidden-qc", "no-attestation-after-a-timeout"),
     (Fault::AttestBeforePersist, "calm", "persist-then-release"),
-    (Fault::EarlyResultTakesEffect, "hidden-end", "void-blocks-are-not-applied"),
-    (Fault::AnyEarlyResultCommitted, "hidden-qc", "only-decided-results-are-written"),
-    (Fault::ResultsComparedByHeight, "hidden-qc", "no-halt-without-cause"),
-    (Fault::DecidedNotAttestedAfterTimeout, "due-slow-executor", "every-applied-height-is-attested"),
+    (Product(Switch::EarlyResultTakesEffect), "hidden-end", "void-blocks-are-not-applied"),
+    (Product(Switch::AnyEarlyResultCommitted), "hidden-qc", "only-decided-results-are-written"),
+    (Product(Switch::ResultsComparedByHeight), "hidden-qc", "no-halt-without-cause"),
+    (
+        Product(Switch::DecidedNotAttestedAfterTimeout),
+        "due-slow-executor",
+        "every-applied-height-is-attested",
+    ),
     (Fault::AttestationNotShown, "crash-random", "attestations-are-shown"),
-    (Fault::PledgeIgnored, "bad-build-three", "certificates-have-one-history"),
+    (Product(Switch::PledgeIgnored), "bad-build-three", "certificates-have-one-history"),
     (Fault::OnlyChangedAttestationSkipped, "bad-build-three", "certificates-have-one-history"),
-    (Fault::TimersDoNotLookAgain, "single-events", "timeouts-have-a-reason"),
-    (Fault::PayloadUnbounded, "byz-stuffer", "payload-is-bounded"),
-    (Fault::SystemItemsBehindEvents, "flood", "system-items-have-their-own-batches"),
+    (Product(Switch::TimersDoNotLookAgain), "single-events", "timeouts-have-a-reason"),
+    (Product(Switch::PayloadUnbounded), "byz-stuffer", "payload-is-bounded"),
+    (Product(Switch::SystemItemsBehindEvents), "flood", "system-items-have-their-own-batches"),
     (Fault::ItemsReturnTwice, "byz-silent-crash", "items-are-packed-once"),
-    (Fault::OrderedForgotten, "calm", "batches-are-ordered-once"),
-    (Fault::BatchNumberNotRecovered, "clocks-leap-restart", "batch-numbers-rise"),
-    (Fault::AbandonedBatchesRequested, "byz-disk-filler", "abandoned-batches-are-not-requested"),
-    (Fault::AbandonedBatchesKept, "byz-disk-filler", "expired-batches-are-deleted"),
-    (Fault::DiskQuotaIgnored, "byz-disk-filler", "disk-usage-is-bounded"),
-    (Fault::DecidedBatchesChecked, "batches-expire", "decided-batches-skip-the-check"),
-    (Fault::DecidedBatchesDeleted, "byz-disk-filler", "ordered-batches-stay-on-disk"),
-    (Fault::OnePeerForcesSnapshot, "byz-snapshot-liar", "no-snapshot-without-cause"),
-    (Fault::TrickleDelaysSnapshot, "byz-snapshot-liar", "run-completes"),
-    (Fault::SnapshotPartUnverified, "byz-snapshot-liar", "snapshots-equal-the-state"),
-    (Fault::PruneIgnoresConsensus, "pruned-restarts", "no-honest-node-is-accused"),
-    (Fault::SeqUsedAgain, "twins-drawn", "effects-happen-once"),
+    (Product(Switch::OrderedForgotten), "calm", "batches-are-ordered-once"),
+    (Product(Switch::BatchNumberNotRecovered), "clocks-leap-restart", "batch-numbers-rise"),
+    (Product(Switch::AbandonedBatchesRequested), "byz-disk-filler", "abandoned-batches-are-not-requested"),
+    (Product(Switch::AbandonedBatchesKept), "byz-disk-filler", "expired-batches-are-deleted"),
+    (Product(Switch::DiskQuotaIgnored), "byz-disk-filler", "disk-usage-is-bounded"),
+    (Product(Switch::DecidedBatchesChecked), "batches-expire", "decided-batches-skip-the-check"),
+    (Product(Switch::DecidedBatchesDeleted), "byz-disk-filler", "ordered-batches-stay-on-disk"),
+    (Product(Switch::OnePeerForcesSnapshot), "byz-snapshot-liar", "no-snapshot-without-cause"),
+    (Product(Switch::TrickleDelaysSnapshot), "byz-snapshot-liar", "run-completes"),
+    (Product(Switch::SnapshotPartUnverified), "byz-snapshot-liar", "snapshots-equal-the-state"),
+    (Product(Switch::PruneIgnoresConsensus), "pruned-restarts", "no-honest-node-is-accused"),
+    (Product(Switch::SeqUsedAgain), "twins-drawn", "effects-happen-once"),
     (Fault::PartlyUsedBundleSkipped, "bundles", "no-event-is-lost"),
     (Fault::BundlesOfBatchUnverified, "byz-bundle-forger", "bundles-stay-whole"),
-    (Fault::RuleFromBuild, "upgrade-rolling", "honest-results-are-not-contradicted"),
+    (Product(Switch::RuleFromBuild), "upgrade-rolling", "honest-results-are-not-contradicted"),
 ];
 
 /// The result of the search for one planted fault.
@@ -133,7 +137,7 @@ fn first(plans: &[&Plan], fault: Fault, seeds: u64) -> Option<Detection> {
 
 impl fmt::Display for FaultSearch {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = format!("{:?}", self.fault);
+        let name = self.fault.to_string();
         match &self.first {
             Some(found) => {
                 let Detection { plan, seed, property } = found;

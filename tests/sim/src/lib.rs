@@ -9,7 +9,9 @@
 //! | module | content |
 //! |---|---|
 //! | [`plan`] | the description of a run |
-//! | [`world`] | the clock, the event queue, fault injection and clients |
+//! | [`world`] | the event loop, fault injection and clients |
+//! | [`mod@env`], [`committees`] | the clock, the event queue, the trace and the other state that all nodes share |
+//! | [`planted`], [`fault_search`] | deliberate bugs, and the plans that detect them |
 //! | [`net`], [`disk`] | the simulated network and storage |
 //! | [`node`] | the driver of one node |
 //! | [`byzantine`], [`twins`] | Byzantine behaviours |
@@ -21,8 +23,10 @@
 
 pub mod accounts;
 pub mod byzantine;
+pub mod committees;
 pub mod costs;
 pub mod disk;
+pub mod env;
 pub mod fault_search;
 pub mod fingerprint;
 pub mod keys;
@@ -30,6 +34,7 @@ pub mod ledger;
 pub mod net;
 pub mod node;
 pub mod plan;
+pub mod planted;
 pub mod properties;
 mod random_faults;
 pub mod run;

@@ -3,13 +3,14 @@
 use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
-use cybermesh_proto::planted::{Fault, RULES};
+use cybermesh_proto::planted::RULES;
 use cybermesh_sim::costs;
-use cybermesh_sim::fault_search::search;
+use cybermesh_sim::fault_search::{TARGETS, search};
 use cybermesh_sim::keys::Keys;
 use cybermesh_sim::plan::{Plan, all, named};
+use cybermesh_sim::planted::Fault;
 use cybermesh_sim::properties::RunStatus;
-use cybermesh_sim::run::{Options, Outcome, fault_named, run};
+use cybermesh_sim::run::{Options, Outcome, run};
 use cybermesh_sim::sweep::{Row, sweep};
 use cybermesh_sim::twins::exhaustive;
 
@@ -141,7 +142,8 @@ fn main() -> ExitCode {
 }
 
 fn planted_fault(name: &str) -> Result<Fault, String> {
-    fault_named(name).ok_or_else(|| format!("unknown planted fault {name}"))
+    let mut faults = TARGETS.into_iter().map(|(fault, ..)| fault);
+    faults.find(|fault| fault.to_string() == name).ok_or_else(|| format!("unknown planted fault {name}"))
 }
 
 fn faults(seeds: u64, only: Option<&str>) -> Result<bool, String> {
@@ -152,13 +154,13 @@ fn faults(seeds: u64, only: Option<&str>) -> Result<bool, String> {
         "planted fault", "found first by plan", "seed", "violated property"
     );
     let (mut missed, mut generic, mut total) = (Vec::new(), 0, 0);
-    for fault in Fault::ALL.into_iter().filter(|fault| only.is_none_or(|only| only == *fault)) {
+    for (fault, ..) in TARGETS.into_iter().filter(|(fault, ..)| only.is_none_or(|only| only == *fault)) {
         let search = search(&plans, fault, seeds);
         println!("{search}");
         total += 1;
         generic += u64::from(search.generic.is_some());
         if search.first.is_none() {
-            missed.push(format!("{fault:?}"));
+            missed.push(fault.to_string());
         }
     }
     println!("{generic} of {total} found by generic plans");

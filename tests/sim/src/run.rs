@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use cybermesh_proto::Digest;
-use cybermesh_proto::planted::{Fault, RULES, plant, take_reached};
+use cybermesh_proto::planted::{RULES, take_reached};
 
 use crate::plan::Plan;
+use crate::planted::plant;
 use crate::properties::{RunStatus, Violation};
 pub use crate::world::Options;
 use crate::world::World;
@@ -99,10 +100,4 @@ fn vacuous(plan: &Plan, outcome: &Outcome) -> Option<String> {
     };
     let missing = plan.expect.injected.iter().find(|(kind, least)| count(kind) < **least);
     missing.map(|(kind, least)| format!("{kind}: {} of {least}", count(kind)))
-}
-
-/// The planted fault of this name.
-#[must_use]
-pub fn fault_named(name: &str) -> Option<Fault> {
-    Fault::ALL.into_iter().find(|fault| format!("{fault:?}") == name)
 }

@@ -37,7 +37,7 @@ impl World {
             let key = self.nodes[number as usize].key;
             self.env.running.entry(key).or_default().push(number);
             let at = self.env.rng.between(1, 20_000);
-            self.env.after(at, crate::world::Event::Start(number));
+            self.env.after(at, crate::env::Event::Start(number));
             self.env.inject("twin");
         }
         let processes = self.nodes.len();

@@ -1,9 +1,11 @@
 //! Tests that runs are deterministic, that the regression seeds pass, and that planted faults are
 //! detected.
 
-use cybermesh_proto::planted::Fault;
+use std::collections::BTreeSet;
+
 use cybermesh_sim::fault_search::TARGETS;
 use cybermesh_sim::plan::named;
+use cybermesh_sim::planted::{Fault, Switch};
 use cybermesh_sim::properties::RunStatus;
 use cybermesh_sim::run::{Options, Outcome, run};
 
@@ -92,8 +94,16 @@ fn regression_seeds_pass() {
 }
 
 #[test]
+fn every_switch_has_one_target() {
+    let faults = BTreeSet::from(TARGETS.map(|(fault, ..)| fault));
+    assert_eq!(faults.len(), TARGETS.len());
+    // The conformance tests detect the last switch.
+    let switches = faults.iter().filter(|fault| matches!(fault, Fault::Product(_)));
+    assert_eq!(switches.count(), Switch::ReducerPanics as usize);
+}
+
+#[test]
 fn a_planted_fault_breaks_the_property_it_is_about() {
-    assert_eq!(TARGETS.map(|(fault, ..)| fault), Fault::ALL);
     let mut missed = Vec::new();
     for (fault, name, property) in TARGETS {
         let plan = named(name).unwrap();

@@ -11,36 +11,43 @@ use crate::tree::{File, assert_no_findings, files};
 
 /// The lines of code that each crate, the console and each kit may have.
 const BUDGETS: &[(&str, usize)] = &[
-    ("consensus", 5_159),
-    ("executor", 6_204),
-    ("executor/policy", 1_289),
-    ("ingest", 1_421),
-    ("ingest/bridge", 1_052),
-    ("ingest/forward", 4_566),
-    ("ingest/gateway", 5_954),
+    ("consensus", 5_027),
+    ("executor", 5_859),
+    ("executor/policy", 1_285),
+    ("ingest/bridge", 1_534),
+    ("ingest/forward", 4_449),
+    ("ingest/gateway", 5_754),
+    ("ingest/kafka", 1_187),
     ("ingest/mapping", 960),
-    ("mempool", 3_252),
-    ("node", 15_368),
-    ("node/agent", 4_124),
-    ("node/auditor", 1_514),
-    ("proto/client", 3_802),
-    ("node/engine", 4_003),
+    ("mempool", 3_219),
+    ("node", 10_163),
+    ("node/agent", 4_079),
+    ("node/api", 10_966),
+    ("node/auditor", 1_602),
+    ("node/console/verifier", 523),
+    ("node/engine", 3_921),
     ("node/join", 411),
-    ("node/net", 3_395),
-    ("node/server", 16_884),
-    ("proto/service", 2_525),
-    ("node/console/verifier", 533),
-    ("proto", 7_542),
+    ("node/local", 2_155),
+    ("node/net", 3_223),
+    ("node/server", 5_444),
+    ("node/terminal", 481),
+    ("proto", 7_272),
     ("proto/api", 128),
-    ("proto/keys", 1_542),
-    ("proto/model", 3_165),
-    ("proto/model/answers", 2_114),
-    ("proto/verify", 1_780),
-    ("state", 6_271),
+    ("proto/client", 5_278),
+    ("proto/keys", 1_530),
+    ("proto/metrics", 67),
+    ("proto/model", 3_155),
+    ("proto/model/answers", 2_133),
+    ("proto/service", 2_701),
+    ("proto/verify", 1_448),
+    ("state", 5_753),
     ("node/console", 3_431),
     ("deploy/kits/go", 2_773),
     ("deploy/kits/python", 3_003),
 ];
+
+/// No budget may pass 12,000 lines. A larger crate has more than one job.
+const CRATE_MAX: usize = 12_000;
 
 fn is_product(file: &File) -> bool {
     let Some((stem, ending)) = file.path.rsplit_once('.') else { return false };
@@ -167,6 +174,15 @@ fn code_beyond_its_budget_is_refused() {
     assert_no_findings(
         &findings,
         "Remove code, or raise the figure in tests/tidy/src/budgets.rs and say why in the commit.",
+    );
+}
+
+#[test]
+fn no_budget_passes_the_limit_of_a_crate() {
+    let large = BUDGETS.iter().filter(|(_, lines)| *lines > CRATE_MAX);
+    assert_no_findings(
+        &Vec::from_iter(large.map(|(folder, _)| folder.to_string())),
+        "Split the crate by its jobs.",
     );
 }
 

@@ -5,6 +5,8 @@
 //!
 //! A parent and its own modules may import each other. The lint therefore searches twice: once without the imports
 //! from parent to descendant, and once without those from descendant to parent.
+//!
+//! Folders go one way, too: a folder counts as one module for its siblings.
 
 use crate::lexer::{is_word_char, lex};
 use crate::tree::{File, assert_no_findings, files};
@@ -204,6 +206,72 @@ fn cycles(files: &[File]) -> Vec<String> {
         .keys()
         .filter_map(|module| graphs.iter().find_map(|graph| cycle_through(graph, module)))
         .collect()
+}
+
+/// Returns the ancestor of `module` that is a sibling of an ancestor of `other`. A module counts as its own ancestor.
+fn branch<'a>(module: &'a str, other: &str) -> &'a str {
+    match parent(module) {
+        Some(folder) if !is_ancestor(folder, other) => branch(folder, other),
+        _ => module,
+    }
+}
+
+/// Returns the imports between the entries of each folder.
+fn between_siblings(files: &[File]) -> Graph<'_> {
+    let mut siblings = Graph::new();
+    for (from, imports) in Modules::parse(files).graph(|a, b| is_ancestor(a, b) || is_ancestor(b, a)) {
+        for (to, item) in imports {
+            siblings.entry(branch(from, to)).or_default().entry(branch(to, from)).or_insert(item);
+        }
+    }
+    siblings
+}
+
+fn folder_cycles(files: &[File]) -> Vec<String> {
+    let graph = between_siblings(files);
+    graph.keys().filter_map(|module| cycle_through(&graph, module)).collect()
+}
+
+/// Returns the Rust files of a folder, except the files of unit tests.
+fn without_unit_tests(folder: &str) -> Vec<File> {
+    let mut found = files(folder, ".rs");
+    found.retain(|file| file.path.split_once("/src/").is_some_and(|(_, inside)| !inside.contains("tests")));
+    found
+}
+
+#[test]
+fn no_folders_import_each_other() {
+    assert_no_findings(
+        &folder_cycles(&without_unit_tests("")),
+        "Move the shared items into the lower folder.",
+    );
+}
+
+#[test]
+fn group_of_commands_imports_no_other_group() {
+    let files = without_unit_tests("node/src");
+    let mut findings = Vec::new();
+    for (from, imports) in between_siblings(&files) {
+        if parent(from) == Some("node/src") && from != "node/src/program" {
+            let groups = imports.iter().filter(|(to, _)| **to != "node/src/shared");
+            findings.extend(groups.map(|(to, item)| format!("{from} -> {to} ({item})")));
+        }
+    }
+    assert_no_findings(&findings, "Move the item into a library, or into node/src/shared.");
+}
+
+#[test]
+fn cycle_between_folders_is_found_without_a_cycle_of_files() {
+    let sources = [
+        ("src/a/high.rs", "use crate::b::B;"),
+        ("src/a/low.rs", "pub struct Low;"),
+        ("src/a/mod.rs", ""),
+        ("src/b/mod.rs", "pub struct B(crate::a::low::Low);"),
+        ("src/lib.rs", ""),
+    ];
+    let files = sources.map(|(path, text)| File { path: path.to_owned(), text: text.to_owned() });
+    assert!(cycles(&files).is_empty());
+    assert_eq!(folder_cycles(&files)[0], "src/a -> src/b (B) -> src/a (Low)");
 }
 
 #[test]

@@ -153,6 +153,12 @@ fn the_readme_has_at_most_700_words() {
 }
 
 #[test]
+fn the_architecture_page_has_at_most_2500_words() {
+    let words = read("docs/internals/architecture.md").split_whitespace().count();
+    assert!(words <= 2500, "architecture.md has {words} words. Move the details to the page of their topic.");
+}
+
+#[test]
 fn the_verification_page_has_at_most_2500_words() {
     let words = read("docs/reference/verification.md").split_whitespace().count();
     assert!(words <= 2500, "verification.md has {words} words. Move what no verifier needs to wire.md.");
@@ -193,10 +199,10 @@ fn the_index_lists_every_document_and_decision() {
 
 /// A link to a Rust file may be followed by names in backticks, up to the next link or table cell.
 #[test]
-fn the_architecture_page_names_items_that_their_files_define() {
-    let page = read("docs/internals/architecture.md");
+fn the_architecture_pages_name_items_that_their_files_define() {
+    let pages = ["docs/internals/architecture.md", "docs/internals/node.md"].map(read).concat();
     let mut findings = Vec::new();
-    for link in page.split("](../../").skip(1) {
+    for link in pages.split("](../../").skip(1) {
         let (path, after) = link.split_once(')').unwrap();
         let names = after.split(['[', '|', '\n']).next().unwrap();
         for name in names.split('`').skip(1).step_by(2) {
@@ -209,7 +215,7 @@ fn the_architecture_page_names_items_that_their_files_define() {
             }
         }
     }
-    assert_no_findings(&findings, "Update docs/internals/architecture.md.");
+    assert_no_findings(&findings, "Update docs/internals/architecture.md or node.md.");
 }
 
 #[test]

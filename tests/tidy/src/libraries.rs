@@ -15,12 +15,8 @@ struct Restriction {
 const RESTRICTIONS: &[Restriction] = &[
     Restriction { library: "rocksdb", crates: &["cybermesh-state"], tests_too: true },
     Restriction { library: "librocksdb-sys", crates: &["cybermesh-state"], tests_too: true },
-    // The end-to-end tests need a Kafka client that breaks our rules.
-    Restriction {
-        library: "rdkafka*",
-        crates: &["cybermesh", "cybermesh-bridge", "cybermesh-kafka", "cybermesh-gateway", "cybermesh-e2e"],
-        tests_too: true,
-    },
+    // Tests need a Kafka client that breaks our rules.
+    Restriction { library: "rdkafka*", crates: &["cybermesh-kafka"], tests_too: false },
     Restriction { library: "aws-lc-*", crates: &["cybermesh-keys"], tests_too: false },
     Restriction { library: "libp2p*", crates: &["cybermesh-net"], tests_too: false },
     Restriction {
@@ -30,6 +26,8 @@ const RESTRICTIONS: &[Restriction] = &[
             "cybermesh-service",
             "cybermesh-client",
             "cybermesh-auditor",
+            "cybermesh-node-api",
+            "cybermesh-local",
             "cybermesh-server",
             "cybermesh",
         ],
@@ -47,6 +45,8 @@ const RESTRICTIONS: &[Restriction] = &[
             "cybermesh-forward",
             "cybermesh-net",
             "cybermesh-engine",
+            "cybermesh-node-api",
+            "cybermesh-local",
             "cybermesh-server",
             "cybermesh",
         ],

@@ -12,7 +12,7 @@ const DETERMINISTIC: &[&str] = &["proto", "consensus", "mempool", "executor", "n
 /// The folders that get the list without its deterministic part. Clippy uses the nearest file upwards, so
 /// `proto/keys`, which does I/O, needs a copy of its own below `proto`.
 const COMMON: &[&str] =
-    &["", "proto/keys", "proto/api", "proto/model/answers", "proto/service", "proto/client"];
+    &["", "proto/keys", "proto/api", "proto/model/answers", "proto/metrics", "proto/service", "proto/client"];
 /// The only file that may contain unsafe code, and its crate, which therefore has a copy of the workspace's lints.
 const EXPORTS: &str = "node/console/verifier/src/exports.rs";
 const WASM: &str = "node/console/verifier";

@@ -26,7 +26,7 @@ image: {{ required "set `image` to the image of a release, with its tag" .Values
 {{- end }}
 
 {{- define "genesis" -}}
-{{- if not (regexMatch "^[0-9a-f]{64}$" (toString .Values.genesis)) }}{{ fail "set `genesis` to the hash that `cybermesh card combine` printed" }}{{ end }}
+{{- if not (regexMatch "^[0-9a-f]{64}$" (toString .Values.genesis)) }}{{ fail "set `genesis` to the hash that `cybermesh cluster init` printed" }}{{ end }}
 {{- quote .Values.genesis }}
 {{- end }}
 

@@ -14,7 +14,7 @@ spec:
   containers:
     - name: rollback
       {{- include "program" $ | nindent 6 }}
-      args: [rollback, --home, /data/node, --yes]
+      args: [node, rollback, --home, /data/node, --yes]
       volumeMounts: [{name: data, mountPath: /data}, {name: secret, mountPath: /secret, readOnly: true}]
   volumes:
     - {name: data, persistentVolumeClaim: {claimName: data-{{ . }}}}

@@ -41,7 +41,7 @@ spec:
       initContainers:
         - name: install
           {{- include "program" . | nindent 10 }}
-          args: [card, install, /chain, --genesis, {{ include "genesis" . }}, --join, $(POD), --keys, /secret, --passphrase-file, /secret/passphrase
+          args: [cluster, install, /chain, --genesis, {{ include "genesis" . }}, --join, $(POD), --keys, /secret, --passphrase-file, /secret/passphrase
             {{- if $own.firstStart }}, --first-start{{ end }}]
           env: &env
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}

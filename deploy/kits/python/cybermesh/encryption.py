@@ -47,7 +47,7 @@ def encrypt(reader: str, key: bytes, plaintext: bytes, event) -> None:
 
 
 class ReaderKeys:
-    """The private keys of a reader, from a file of `cybermesh keys create --role reader`."""
+    """The private keys of a reader, from a file of `cybermesh key create --role reader`."""
 
     def __init__(self, path: str, passphrase: str | None = None):
         found = KEY_FILE.fullmatch(read_private(path))

@@ -1,4 +1,4 @@
-"""Reads the private and public key files that `cybermesh keys create` creates.
+"""Reads the private and public key files that `cybermesh key create` creates.
 
 An encrypted private file starts with a header (title, version, role, kid, seal). Each key follows with its use, the
 SHA-256 of its public key and an encrypted PKCS#8 block (PBES2, scrypt) of its 32-byte seed.

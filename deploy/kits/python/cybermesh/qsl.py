@@ -66,7 +66,7 @@ def envelope(keys, record: dict, now_ms: int) -> dict:
 def sign(keys, core: dict, now_ms: int) -> str:
     """Returns the `sig_compact` of a `detailCore`. `keys` is a `KeySet` of the role `forwarder`."""
     if keys.role != "forwarder":
-        raise ValueError("qsl needs a key from `cybermesh keys create FILE --role forwarder`")
+        raise ValueError("qsl needs a key from `cybermesh key create FILE --role forwarder`")
     ensure(isinstance(core, dict), MALFORMED, "detailCore is not a JSON object")
     _check(core, DEPTH_MAX)
     sent = (EPOCH + now_ms * MILLISECOND).isoformat(timespec="milliseconds").replace("+00:00", "Z")

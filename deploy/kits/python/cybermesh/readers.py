@@ -81,7 +81,7 @@ class Reader:
         ensure(
             key is not None,
             "reader.no_key",
-            f"the reader {self.name} has no key for now; see `cybermesh reader list`",
+            f"the reader {self.name} has no key for now; see `cybermesh key list --readers`",
         )
         return partial(encrypt, self.name, key, event.payload)
 

@@ -64,7 +64,7 @@ impl Bus {
             ends_with_parent: false,
         };
         let registry = Registry::new();
-        let metrics = Arc::new(Metrics::register(&registry).unwrap());
+        let metrics = Arc::new(Metrics::new(&registry));
         Self { broker, settings, registry, metrics, members: mpsc::channel(1).0 }
     }
 
@@ -254,8 +254,9 @@ async fn offset_passes_stored_dead_letters_and_stops_at_an_undecided_bundle() {
     );
 
     let bridge = bus.bridge();
-    let stored = bus.metrics.dead_letters.with_label_values(&[TOPIC, Code::EventMalformed.name()]);
-    let is_settled = || stored.get() == 3 && bus.metrics.lag.with_label_values(&[TOPIC, "0"]).get() == 2;
+    let stored = bus.metrics.values.dead_letters.with_label_values(&[TOPIC, Code::EventMalformed.name()]);
+    let is_settled =
+        || stored.get() == 3 && bus.metrics.values.lag.with_label_values(&[TOPIC, "0"]).get() == 2;
     tokio::select! {
         ended = run(&bridge) => panic!("{ended:?}"),
         () = until("the dead letters are stored", is_settled) => {}

@@ -17,7 +17,7 @@ use super::head::Head;
 use super::mapping::{HeightRows, number};
 use super::tables::{BlockRow, Cell, Row, SnapshotRow, ValidatorRow, insert_statement};
 use crate::reason::with_causes;
-use crate::sink::{Position, SinkError};
+use crate::sink::{SinkError, SinkPosition, SinkResult, unavailable};
 
 /// The longest wait for an answer. Keepalives do not detect a server that is frozen.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(90);
@@ -75,7 +75,7 @@ impl Drop for Database {
 
 impl Database {
     /// Connects, and brings the tables to the newest version.
-    pub(crate) async fn open(config: &Config, tls: Option<rustls::ClientConfig>) -> Result<Self, SinkError> {
+    pub(crate) async fn open(config: &Config, tls: Option<rustls::ClientConfig>) -> SinkResult<Self> {
         let (client, socket) = if let Some(tls) = tls {
             let (client, connection) = answer(config.connect(MakeRustlsConnect::new(tls))).await?;
             (client, tokio::spawn(connection))
@@ -83,6 +83,7 @@ impl Database {
             let (client, connection) = answer(config.connect(NoTls)).await?;
             (client, tokio::spawn(connection))
         };
+
         let mut database = Self { client, socket, statements: Statements::new(), can_defer_flush: false };
         let client = &database.client;
         for setting in SETTINGS {
@@ -90,18 +91,19 @@ impl Database {
                 tracing::debug!(setting, error = %describe(&error), "the archive works without this setting");
             }
         }
-        let can_defer_flush = in_time(client.batch_execute("SHOW synchronous_commit")).await?.is_ok();
+        database.can_defer_flush = in_time(client.batch_execute("SHOW synchronous_commit")).await?.is_ok();
+
         migrate(client).await?;
-        database.can_defer_flush = can_defer_flush;
         Ok(database)
     }
 
     /// Reads the newest archived height.
-    pub(crate) async fn head(&mut self) -> Result<Head, SinkError> {
-        let statement = prepared(&self.client, &mut self.statements, HEAD).await?;
+    pub(crate) async fn head(&mut self) -> SinkResult<Head> {
+        let statement = prepared(&self.client, &mut self.statements, (HEAD, 0), || HEAD.into()).await?;
         let Some(row) = answer(self.client.query_opt(&statement, &[])).await? else {
             return Ok(Head::default());
         };
+
         let height: i64 = row.try_get(0).map_err(failure)?;
         let hash: &[u8] = row.try_get(1).map_err(failure)?;
         let meta: Option<&str> = row.try_get(2).map_err(failure)?;
@@ -110,15 +112,16 @@ impl Database {
                 "row {height} of the table `blocks` is not a block; restore the archive or use an empty database"
             )));
         };
+
         Ok(Head {
-            position: Some(Position { height: Height::new(unsigned), block }),
+            position: Some(SinkPosition { height: Height::new(unsigned), block }),
             meta: meta.and_then(|text| serde_json::from_str(text).ok()),
         })
     }
 
     /// Starts the transaction of one height. Without `flush` the commit does not wait for the disk. The next commit
     /// with `flush` makes it durable, and a crash before that loses whole heights together with their position.
-    pub(crate) async fn begin(&mut self, flush: bool) -> Result<HeightWriter<'_>, SinkError> {
+    pub(crate) async fn begin(&mut self, flush: bool) -> SinkResult<HeightWriter<'_>> {
         let start = self.client.build_transaction().isolation_level(IsolationLevel::Serializable).start();
         Ok(HeightWriter {
             transaction: answer(start).await?,
@@ -129,7 +132,7 @@ impl Database {
 }
 
 /// Runs only the missing migrations, so that a role without the right CREATE can use a database that is up to date.
-async fn migrate(client: &Client) -> Result<(), SinkError> {
+async fn migrate(client: &Client) -> SinkResult {
     let found = version(client).await?;
     if found > MIGRATIONS.len() {
         return Err(SinkError::Conflict(format!(
@@ -137,12 +140,13 @@ async fn migrate(client: &Client) -> Result<(), SinkError> {
             MIGRATIONS.len()
         )));
     }
+
     for (number, migration) in (1..).zip(MIGRATIONS).skip(found) {
         // The statements of one message are one transaction. Another process may have run them at the same time.
         if let Err(error) = in_time(client.batch_execute(migration)).await?
             && version(client).await? < number
         {
-            return Err(SinkError::Unavailable(format!(
+            return Err(unavailable(format!(
                 "the archive cannot be brought to version {number}: {}; run the files of \
                  ingest/forward/src/archive/migrations from {number:03} on as the schema's owner",
                 describe(&error)
@@ -152,7 +156,7 @@ async fn migrate(client: &Client) -> Result<(), SinkError> {
     Ok(())
 }
 
-async fn version(client: &Client) -> Result<usize, SinkError> {
+async fn version(client: &Client) -> SinkResult<usize> {
     let version: i64 = match in_time(client.query_one(VERSION, &[])).await? {
         Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => 0,
         row => row.and_then(|row| row.try_get(0)).map_err(failure)?,
@@ -172,32 +176,32 @@ impl HeightWriter<'_> {
     /// Inserts the rows of a height, or fails with [`SinkError::Moved`] if the archive no longer ends at `after`.
     pub(crate) async fn insert_height(
         &mut self,
-        after: Option<Position>,
+        after: Option<SinkPosition>,
         rows: &HeightRows,
         snapshot: &SnapshotRow,
-    ) -> Result<(), SinkError> {
+    ) -> SinkResult {
         let after = after.map_or(-1, |position| number(position.height.get()));
         // The block comes first, so two processes meet at its primary key before they lock any other row.
         let statement = self.insert_of::<BlockRow>(1).await?;
         let mut calls = vec![Call { statement, cells: rows.block.cells(), guards_position: true }];
         calls[0].cells.push(&after);
+
         self.add_inserts(&mut calls, &rows.transactions).await?;
         self.add_inserts(&mut calls, &rows.evidence).await?;
         self.add_inserts(&mut calls, std::slice::from_ref(snapshot)).await?;
         self.add_inserts(&mut calls, &rows.state).await?;
+
         if self.defers_flush {
-            let statement = self.prepared(DEFER_FLUSH).await?;
+            let client = self.transaction.client();
+            let statement =
+                prepared(client, self.statements, (DEFER_FLUSH, 0), || DEFER_FLUSH.into()).await?;
             calls.push(Call { statement, cells: Vec::new(), guards_position: false });
         }
         self.pipeline(&calls).await
     }
 
     /// Makes these validators the only active ones.
-    pub(crate) async fn set_validators(
-        &mut self,
-        block: &BlockRow,
-        set: &[ValidatorRow],
-    ) -> Result<(), SinkError> {
+    pub(crate) async fn set_validators(&mut self, block: &BlockRow, set: &[ValidatorRow]) -> SinkResult {
         let active = answer(self.transaction.query(ACTIVE_VALIDATORS, &[])).await?;
         for row in active {
             let id: Vec<u8> = row.try_get(0).map_err(failure)?;
@@ -211,15 +215,11 @@ impl HeightWriter<'_> {
         self.pipeline(&calls).await
     }
 
-    pub(crate) async fn commit(self) -> Result<(), SinkError> {
+    pub(crate) async fn commit(self) -> SinkResult {
         answer(self.transaction.commit()).await
     }
 
-    async fn add_inserts<'r, R: Row>(
-        &mut self,
-        calls: &mut Vec<Call<'r>>,
-        rows: &'r [R],
-    ) -> Result<(), SinkError> {
+    async fn add_inserts<'r, R: Row>(&mut self, calls: &mut Vec<Call<'r>>, rows: &'r [R]) -> SinkResult {
         for chunk in rows.chunks(INSERT_ROWS_MAX) {
             let statement = self.insert_of::<R>(chunk.len()).await?;
             let cells = chunk.iter().flat_map(R::cells).collect();
@@ -229,7 +229,7 @@ impl HeightWriter<'_> {
     }
 
     /// Sends all calls before it reads an answer. The first failure in their order is the cause of the others.
-    async fn pipeline(&self, calls: &[Call<'_>]) -> Result<(), SinkError> {
+    async fn pipeline(&self, calls: &[Call<'_>]) -> SinkResult {
         let mut pending = Vec::new();
         for call in calls {
             pending.push(self.transaction.execute(&call.statement, &call.cells));
@@ -243,40 +243,34 @@ impl HeightWriter<'_> {
         Ok(())
     }
 
-    async fn insert_of<R: Row>(&mut self, count: usize) -> Result<Statement, SinkError> {
-        if let Some(statement) = self.statements.get(&(R::TABLE, count)) {
-            return Ok(statement.clone());
-        }
-        let statement = answer(self.transaction.prepare(&insert_statement::<R>(count))).await?;
-        self.statements.insert((R::TABLE, count), statement.clone());
-        Ok(statement)
-    }
-
-    async fn prepared(&mut self, text: &'static str) -> Result<Statement, SinkError> {
-        prepared(self.transaction.client(), self.statements, text).await
+    async fn insert_of<R: Row>(&mut self, count: usize) -> SinkResult<Statement> {
+        let text = || insert_statement::<R>(count);
+        prepared(self.transaction.client(), self.statements, (R::TABLE, count), text).await
     }
 }
 
 async fn prepared(
     client: &Client,
     statements: &mut Statements,
-    text: &'static str,
-) -> Result<Statement, SinkError> {
-    if let Some(statement) = statements.get(&(text, 0)) {
+    key: (&'static str, usize),
+    text: impl FnOnce() -> String,
+) -> SinkResult<Statement> {
+    if let Some(statement) = statements.get(&key) {
         return Ok(statement.clone());
     }
-    let statement = answer(client.prepare(text)).await?;
-    statements.insert((text, 0), statement.clone());
+
+    let statement = answer(client.prepare(&text())).await?;
+    statements.insert(key, statement.clone());
     Ok(statement)
 }
 
-async fn in_time<F: Future>(request: F) -> Result<F::Output, SinkError> {
-    tokio::time::timeout(ANSWER_TIMEOUT, request).await.map_err(|_| {
-        SinkError::Unavailable(format!("PostgreSQL did not answer within {} s", ANSWER_TIMEOUT.as_secs()))
-    })
+async fn in_time<F: Future>(request: F) -> SinkResult<F::Output> {
+    tokio::time::timeout(ANSWER_TIMEOUT, request)
+        .await
+        .map_err(|_| unavailable(format!("PostgreSQL did not answer within {} s", ANSWER_TIMEOUT.as_secs())))
 }
 
-async fn answer<T, F: Future<Output = Result<T, Error>>>(request: F) -> Result<T, SinkError> {
+async fn answer<T, F: Future<Output = Result<T, Error>>>(request: F) -> SinkResult<T> {
     in_time(request).await?.map_err(failure)
 }
 
@@ -286,11 +280,7 @@ fn failure(error: Error) -> SinkError {
         *refusal.code() == SqlState::T_R_SERIALIZATION_FAILURE
             || (*refusal.code() == SqlState::UNIQUE_VIOLATION && refusal.table() == Some(BlockRow::TABLE))
     });
-    if lost_race {
-        SinkError::Moved
-    } else {
-        SinkError::Unavailable(format!("PostgreSQL: {}", describe(&error)))
-    }
+    if lost_race { SinkError::Moved } else { unavailable(format!("PostgreSQL: {}", describe(&error))) }
 }
 
 /// Describes an error without the server's details, which may quote a row.

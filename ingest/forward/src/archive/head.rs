@@ -5,7 +5,7 @@ use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
 use serde::{Deserialize, Serialize};
 
-use crate::sink::{Position, SinkError};
+use crate::sink::{SinkError, SinkPosition, SinkResult};
 
 /// The JSON in `state_snapshots.meta`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -26,17 +26,17 @@ impl Meta {
 /// The newest archived height. The default value describes an empty archive.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Head {
-    pub(crate) position: Option<Position>,
+    pub(crate) position: Option<SinkPosition>,
     pub(crate) meta: Option<Meta>,
 }
 
 impl Head {
     pub(crate) fn after(decision: &Decision, rows: bool) -> Self {
-        Self { position: Some(Position::after(decision)), meta: Some(Meta::new(decision, rows)) }
+        Self { position: Some(SinkPosition::after(decision)), meta: Some(Meta::new(decision, rows)) }
     }
 
     /// Fails unless the archive is at the position that the delivery loop expects.
-    pub(crate) fn check_position(&self, expected: Option<Position>) -> Result<(), SinkError> {
+    pub(crate) fn check_position(&self, expected: Option<SinkPosition>) -> SinkResult {
         match (self.position, expected) {
             (stored, expected) if stored == expected => Ok(()),
             (Some(stored), Some(expected)) if stored.height == expected.height => {
@@ -47,20 +47,18 @@ impl Head {
     }
 
     /// Fails if the height contradicts the archive. A gap is legal, because the operator has accepted it.
-    pub(crate) fn check_next(&self, next: &ProvenHeight) -> Result<(), SinkError> {
+    pub(crate) fn check_next(&self, next: &ProvenHeight) -> SinkResult {
         let Some(stored) = self.position else { return Ok(()) };
         let height = next.decision.height;
+        let parent = &next.header.parent;
         if self.meta.as_ref().is_some_and(|meta| meta.chain != next.decision.chain.to_string()) {
             return Err(conflict(stored, &format!("the block is not from chain {}", next.decision.chain)));
         }
         if height <= stored.height {
             return Err(conflict(stored, &format!("the next height is {height}")));
         }
-        if height == stored.height.next() && next.header.parent.0 != stored.block {
-            return Err(conflict(
-                stored,
-                &format!("the chain has block {} at this height", next.header.parent),
-            ));
+        if height == stored.height.next() && parent.0 != stored.block {
+            return Err(conflict(stored, &format!("the chain has block {parent} at this height")));
         }
         Ok(())
     }
@@ -82,7 +80,7 @@ impl Head {
     }
 }
 
-fn conflict(stored: Position, reason: &str) -> SinkError {
+fn conflict(stored: SinkPosition, reason: &str) -> SinkError {
     SinkError::Conflict(format!(
         "the archive ends with block {} at height {}, but {reason}; use this chain's database or an empty one",
         stored.block, stored.height

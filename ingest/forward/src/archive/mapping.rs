@@ -85,6 +85,7 @@ fn transaction(decision: &Decision, validators: &ValidatorSet, leaf: &TxLeaf) ->
         outcome: outcome(leaf.outcome.into()),
         ..TransactionRow::default()
     };
+
     if let Item::Event(_) = &leaf.item
         && let Some(signed) = leaf.item.event()
     {
@@ -116,12 +117,14 @@ fn transaction(decision: &Decision, validators: &ValidatorSet, leaf: &TxLeaf) ->
                 parts = Some((encode_canonical(&report.statement), report.signature.0.as_slice().to_vec()));
                 // An index identifies a validator only within its epoch.
                 if report.statement.epoch == decision.epoch {
-                    row.producer_id = validators.get(report.author).ok().map(|one| one.ed25519.to_string());
+                    row.producer_id =
+                        validators.get(report.author).ok().map(|member| member.ed25519.to_string());
                 }
             }
         }
         Item::Evidence(_) => {}
     }
+
     (row.payload, row.signature) = match parts {
         Some((signed, signature)) => (signed, Some(signature)),
         None => (item.to_vec(), None),
@@ -140,11 +143,13 @@ pub(crate) fn decrypt(rows: &mut [TransactionRow], decryptor: &Decryptor) -> Res
             Payload::Erased => (Some(Code::PayloadErased.name().to_owned()), None),
             Payload::Unreadable(refusal) => (Some(refusal.code.name().to_owned()), None),
         };
+
         if let Some(encryption) = event.encryption.as_ref().filter(|encryption| !encryption.person.is_empty())
         {
             let person = names.person(&event.tenant, &encryption.person)?;
             row.person = person.map(|person| person.name.clone().into_bytes());
         }
+
         let labels: Value = event.labels.iter().map(|label| (&label.name, label.value.as_str())).collect();
         let mut texts = json!([event.title, labels]);
         names.restore(&event.tenant, &mut texts)?;
@@ -171,6 +176,7 @@ fn evidence_row(decision: &Decision, contents: &Contents, record: EvidenceRecord
         status: outcome(record.outcome),
         ..EvidenceRow::default()
     };
+
     if let Ok(signed) = SignedEvent::read(&row.proof) {
         row.r#type = signed.event().r#type.clone();
         row.reporter_id = Some(bytes(signed.producer().0));
@@ -186,9 +192,11 @@ fn evidence_row(decision: &Decision, contents: &Contents, record: EvidenceRecord
         row.r#type = format!("equivocation.{kind}");
         row.view = view.map(|view| number(view.get()));
         row.created_at = block_time(decision);
+
         // The index in the evidence may belong to an earlier epoch, but the offender is still a member.
-        let offender = contents.validators.iter().find(|one| one.name.as_str() == record.validator);
-        row.offender_id = offender.map(|one| one.ed25519.0.to_vec());
+        let offender = contents.validators.iter().find(|member| member.name.as_str() == record.validator);
+        row.offender_id = offender.map(|member| member.ed25519.0.to_vec());
+
         let applied = Code::EvidenceApplied.number();
         let leaf =
             contents.items.iter().find(|leaf| leaf.outcome == applied && leaf.item.bytes() == row.proof);
@@ -223,6 +231,7 @@ fn state_row(decision: &Decision, leaf: &Leaf) -> Option<StateRow> {
     } else {
         return None;
     };
+
     Some(StateRow {
         namespace: namespace.to_owned(),
         key_hash: bytes(key_hash(&key)),
@@ -235,9 +244,9 @@ fn state_row(decision: &Decision, leaf: &Leaf) -> Option<StateRow> {
 
 /// Returns the rows of the validators that decide a height.
 pub(crate) fn validator_rows(decision: &Decision, validators: &ValidatorSet) -> Vec<ValidatorRow> {
-    let rows = validators.iter().map(|one| ValidatorRow {
-        validator_id: one.ed25519.0.to_vec(),
-        pubkey: encode_canonical(one),
+    let rows = validators.iter().map(|member| ValidatorRow {
+        validator_id: member.ed25519.0.to_vec(),
+        pubkey: encode_canonical(member),
         active: true,
         updated_at: block_time(decision),
     });
@@ -246,7 +255,7 @@ pub(crate) fn validator_rows(decision: &Decision, validators: &ValidatorSet) -> 
 
 /// Returns the Ed25519 key, by which the executor also identifies a validator. A name can pass to another validator.
 fn validator_id(validators: &ValidatorSet, index: ValidatorIndex) -> Option<Vec<u8>> {
-    validators.get(index).ok().map(|one| one.ed25519.0.to_vec())
+    validators.get(index).ok().map(|member| member.ed25519.0.to_vec())
 }
 
 /// Returns the name of a code, or its number if this program is older than the code.

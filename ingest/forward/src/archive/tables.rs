@@ -12,24 +12,16 @@ trait Column {
     const SQL: &'static str;
 }
 
-impl Column for i64 {
-    const SQL: &'static str = "BIGINT";
+macro_rules! columns {
+    ($($kind:ty = $sql:literal,)*) => { $(impl Column for $kind { const SQL: &'static str = $sql; })* };
 }
 
-impl Column for bool {
-    const SQL: &'static str = "BOOLEAN";
-}
-
-impl Column for String {
-    const SQL: &'static str = "TEXT";
-}
-
-impl Column for Vec<u8> {
-    const SQL: &'static str = "BYTEA";
-}
-
-impl Column for SystemTime {
-    const SQL: &'static str = "TIMESTAMP WITH TIME ZONE";
+columns! {
+    i64 = "BIGINT",
+    bool = "BOOLEAN",
+    String = "TEXT",
+    Vec<u8> = "BYTEA",
+    SystemTime = "TIMESTAMP WITH TIME ZONE",
 }
 
 impl<T: Column> Column for Option<T> {
@@ -153,9 +145,6 @@ pub(crate) fn insert_statement<R: Row>(count: usize) -> String {
         rows.push(format!("({})", cells.join(", ")));
     }
     let rows = rows.join(", ");
-    format!(
-        "INSERT INTO {} ({names}) SELECT * FROM (VALUES {rows}) AS v ({names}) {}",
-        R::TABLE,
-        R::CONDITION
-    )
+    let table = R::TABLE;
+    format!("INSERT INTO {table} ({names}) SELECT * FROM (VALUES {rows}) AS v ({names}) {}", R::CONDITION)
 }

@@ -28,7 +28,7 @@ use prost::Message as _;
 use super::head::Head;
 use super::mapping::{HeightRows, height_rows, snapshot_row};
 use super::tables::{SnapshotRow, TransactionRow, insert_statement};
-use crate::sink::{Position, SinkError};
+use crate::sink::{SinkError, SinkPosition};
 
 pub(crate) const NOW_MS: u64 = BEGIN_MS + 1000;
 
@@ -242,7 +242,9 @@ fn other_block_or_chain_conflicts_but_a_gap_does_not() {
 
     assert_eq!(head.check_position(head.position), Ok(()));
     assert_eq!(head.check_position(None), Err(SinkError::Moved));
-    assert!(conflicts(head.check_position(Some(Position { height: Height::new(1), block: Digest::ZERO }))));
+    assert!(conflicts(
+        head.check_position(Some(SinkPosition { height: Height::new(1), block: Digest::ZERO }))
+    ));
 
     assert!(conflicts(head.check_next(&second)));
     second.header.parent = first.decision.block;

@@ -19,7 +19,7 @@ use super::*;
 use crate::archive::mapping::{decrypt, height_rows};
 use crate::archive::tests::{NOW_MS, decide, new_chain, producer};
 use crate::envelope::Envelope;
-use crate::render::{render, render_again};
+use crate::render::{Undelivered, render, render_again};
 use crate::{Cause, Format, Rejection, Route, Selection, SinkError};
 
 const PAYLOAD: &str = r#"{"note":"marker"}"#;
@@ -59,7 +59,7 @@ impl Site {
     fn send(&self, decryptor: Decryptor) -> Result<Value, String> {
         let rendered = render(&route(decryptor), slice::from_ref(&self.height), &BTreeSet::new()).unwrap();
         match rendered.unfit.into_iter().next() {
-            Some((origin, to, reason)) => {
+            Some(Undelivered { origin, to, reason }) => {
                 Err(serde_json::to_string(&origin.dead_letter(to, reason)).unwrap())
             }
             None => Ok(serde_json::from_str(&rendered.records[0].body).unwrap()),

@@ -11,20 +11,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cybermesh_client::{Detail, HeightSource, Nodes, ProvenHeight, Source as _, SourceError};
+use cybermesh_client::{Detail, HeightSource, Nodes, ProvenHeight, ReadHeights as _, SourceError};
 use cybermesh_kafka::source::Record as KafkaRecord;
 use cybermesh_kafka::{Committed, Connection, KafkaError, Sender, TopicPartition};
 use cybermesh_proto::commits::{encode_value, type_of};
 use cybermesh_proto::consensus::EpochChange;
-use cybermesh_proto::merkle::BlockTree;
-use cybermesh_proto::message::outbox_leaf_hash;
-use cybermesh_proto::message::pb::control::v1::ControlRecord;
 use cybermesh_proto::{Digest, Height};
 use cybermesh_service::process::blocking;
 use cybermesh_service::traces::{self, Sampler, Stage, TRACEPARENT};
-use prost::Message as _;
 
-use crate::sink::{Batch, Position, Record, Sink, SinkError};
+use crate::render::{Origin, outbox_tree};
+use crate::sink::{Batch, Record, Sink, SinkPosition, SinkResult, unavailable};
 
 /// The sink's name in logs, metrics and commands.
 pub const CONTROL: &str = "control";
@@ -41,9 +38,9 @@ type Round = Vec<(TopicPartition, KafkaRecord)>;
 
 /// Reads the position in the metadata of a group's offset.
 #[must_use]
-pub fn position_in(place: &Committed) -> Option<Position> {
+pub fn position_in(place: &Committed) -> Option<SinkPosition> {
     let (height, block) = place.metadata.strip_prefix("height ")?.split_once(" block ")?;
-    Some(Position { height: Height::new(height.parse().ok()?), block: Digest::from_hex(block)? })
+    Some(SinkPosition { height: Height::new(height.parse().ok()?), block: Digest::from_hex(block)? })
 }
 
 /// The writer of `control.*`. Its heights need [`Detail::Commits`].
@@ -83,11 +80,7 @@ impl ControlSink {
     /// the first and the last height.
     ///
     /// The call ends only when no newer height is decided. A running bridge then continues each partition without a gap.
-    pub async fn resend(
-        mut self,
-        from: Option<Height>,
-        topics: Vec<String>,
-    ) -> Result<[Height; 2], SinkError> {
+    pub async fn resend(mut self, from: Option<Height>, topics: Vec<String>) -> SinkResult<[Height; 2]> {
         self.topics = topics;
         let mut source = HeightSource::new(CONTROL, self.nodes.cluster(), Detail::Commits);
         let mut newest = source.newest().await.map_err(unavailable)?.height;
@@ -130,12 +123,12 @@ impl ControlSink {
 }
 
 impl Sink for ControlSink {
-    async fn position(&mut self) -> Result<Option<Position>, SinkError> {
+    async fn position(&mut self) -> SinkResult<Option<SinkPosition>> {
         Ok(position_in(&self.place))
     }
 
-    async fn deliver(&mut self, batch: Batch<'_>) -> Result<(), SinkError> {
-        let Some(Position { height, block }) = batch.end() else { return Ok(()) };
+    async fn deliver(&mut self, batch: Batch<'_>) -> SinkResult {
+        let Some(SinkPosition { height, block }) = batch.end() else { return Ok(()) };
         let changes = Self::epoch_changes(&self.nodes, batch).await;
         let mut sampler = self.sampler.clone();
         let mut rounds = rounds(batch.heights, &changes, &mut sampler)?;
@@ -161,7 +154,7 @@ impl Sink for ControlSink {
         Ok(())
     }
 
-    async fn probe(&mut self, _: &[Record]) -> Result<(), SinkError> {
+    async fn probe(&mut self, _: &[Record]) -> SinkResult {
         Err(unavailable("control.* takes only whole heights"))
     }
 }
@@ -200,7 +193,7 @@ fn rounds(
     heights: &[ProvenHeight],
     mut changes: &[EpochChange],
     sampler: &mut Option<Sampler>,
-) -> Result<Vec<Round>, SinkError> {
+) -> SinkResult<Vec<Round>> {
     let announce = |changes: &[EpochChange]| {
         Round::from_iter(changes.iter().map(|change| outbound(EPOCHS, 0, Vec::new(), encode_value(change))))
     };
@@ -226,28 +219,19 @@ fn rounds(
 }
 
 /// Gives each leaf of a height its Merkle path.
-fn proven_records(height: &ProvenHeight, sampler: &mut Option<Sampler>) -> Result<Round, SinkError> {
+fn proven_records(height: &ProvenHeight, sampler: &mut Option<Sampler>) -> SinkResult<Round> {
     let ProvenHeight { decision, leaves, .. } = height;
-    let hashes: Vec<_> =
-        leaves.iter().map(outbox_leaf_hash).collect::<Result<_, _>>().map_err(unavailable)?;
-    let tree = BlockTree::of_hashes(&hashes);
+    let tree = outbox_tree(leaves).ok_or_else(|| unavailable("a leaf has no hash"))?;
     let traces =
         sampler.as_mut().map(|sampler| sampler.sample_records(decision, leaves.iter())).unwrap_or_default();
 
     let mut records = Round::new();
-    for (index, leaf) in leaves.iter().enumerate() {
-        let path = tree.path(index).ok_or_else(|| unavailable("a leaf is not in the tree of its height"))?;
-        let path = path.iter().map(|hash| hash.as_bytes().to_vec()).collect();
-        let proven = ControlRecord {
-            leaf: Some(leaf.clone()),
-            height: decision.height.get(),
-            index: index as u64,
-            path,
-        };
+    for (index, leaf) in (0_u32..).zip(leaves) {
+        let origin = Origin { decision, index, leaf, path: tree.path(index as usize) };
+        let proven = origin.proven().ok_or_else(|| unavailable("a leaf is not in the tree of its height"))?;
 
-        let (tp, mut record) =
-            outbound(&leaf.topic, leaf.partition, leaf.key.clone(), proven.encode_to_vec());
-        if let Some(Some(trace)) = traces.get(index) {
+        let (tp, mut record) = outbound(&leaf.topic, leaf.partition, leaf.key.clone(), proven);
+        if let Some(Some(trace)) = traces.get(index as usize) {
             record.headers.push((TRACEPARENT.into(), Some(trace.traceparent(Stage::Record, "").into())));
         }
         records.push((tp, record));
@@ -259,10 +243,6 @@ fn outbound(topic: &str, partition: u32, key: Vec<u8>, value: Vec<u8>) -> (Topic
     let headers = vec![("type".into(), Some(format!("cybermesh.control.v1.{}", type_of(topic)).into()))];
     let record = KafkaRecord { key: Some(key), value: Some(value), headers, ..KafkaRecord::default() };
     (TopicPartition { topic: topic.to_owned(), partition }, record)
-}
-
-fn unavailable(error: impl std::fmt::Display) -> SinkError {
-    SinkError::Unavailable(error.to_string())
 }
 
 #[cfg(test)]

@@ -17,7 +17,9 @@ use serde_json::Value;
 
 use crate::position_file::PositionFile;
 use crate::reason::with_causes;
-use crate::sink::{Batch, Cause, Failures, Position, Record, Rejection, Sink, SinkError};
+use crate::sink::{
+    Batch, Cause, Failures, Record, Rejection, Sink, SinkError, SinkPosition, SinkResult, unavailable,
+};
 
 /// `PutEvents` takes at most 10 entries.
 const CALL_ENTRIES_MAX: usize = 10;
@@ -61,26 +63,21 @@ enum EntryError {
 
 impl EventBridgeSink {
     /// Validates the settings, without connecting. `endpoint` replaces the URL of AWS.
-    pub fn new(region: &str, endpoint: Option<&str>, position: PositionFile) -> Result<Self, String> {
+    pub fn new(region: String, endpoint: Option<String>, position: PositionFile) -> Result<Self, String> {
         if region.is_empty() || !region.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-')) {
             return Err("`eventbridge` is not an AWS region; write a name such as eu-west-1".to_owned());
         }
-        if endpoint.is_some_and(|url| !is_endpoint(url)) {
+        if endpoint.as_deref().is_some_and(|url| !is_endpoint(url)) {
             return Err("`endpoint` must be an http:// or https:// URL without credentials".to_owned());
         }
-        Ok(Self {
-            region: region.to_owned(),
-            endpoint: endpoint.map(str::to_owned),
-            position,
-            connection: None,
-            buses: BTreeSet::new(),
-        })
+        Ok(Self { region, endpoint, position, connection: None, buses: BTreeSet::new() })
     }
 
     async fn connect(&mut self) -> Client {
         if let Some(client) = &self.connection {
             return client.clone();
         }
+
         let timeouts = TimeoutConfig::builder()
             .operation_attempt_timeout(ATTEMPT_TIMEOUT)
             .operation_timeout(CALL_TIMEOUT)
@@ -91,9 +88,9 @@ impl EventBridgeSink {
         if let Some(endpoint) = &self.endpoint {
             loader = loader.endpoint_url(endpoint.clone());
         }
+
         let client = Client::new(&Box::pin(loader.load()).await);
-        self.connection = Some(client.clone());
-        client
+        self.connection.insert(client).clone()
     }
 
     /// Checks that a bus exists, because `PutEvents` reports success for a missing bus and drops the events.
@@ -107,11 +104,12 @@ impl EventBridgeSink {
     }
 
     /// Sends the records that EventBridge still lacks.
-    async fn send(&mut self, records: &[Record]) -> Result<(), SinkError> {
+    async fn send(&mut self, records: &[Record]) -> SinkResult {
         let client = self.connect().await;
         let mut failures = Failures::default();
         let mut entries = Vec::new();
         let mut checked = BTreeMap::new();
+
         for (index, record) in records.iter().enumerate() {
             if self.position.is_accepted(&record.id) {
                 continue;
@@ -126,6 +124,7 @@ impl EventBridgeSink {
                 Err(error) => error.add_to(&mut failures, index, records)?,
             }
         }
+
         for round in calls(entries).chunks(CALLS_MAX) {
             let mut running = Vec::new();
             for call in round {
@@ -140,6 +139,7 @@ impl EventBridgeSink {
                 }
             }
             outage?;
+
             // A role without the permission would otherwise cost one call for each record of the batch.
             if failures.rejected.iter().any(|rejection| rejection.cause != Cause::Destination) {
                 break;
@@ -150,11 +150,11 @@ impl EventBridgeSink {
 }
 
 impl Sink for EventBridgeSink {
-    async fn position(&mut self) -> Result<Option<Position>, SinkError> {
+    async fn position(&mut self) -> SinkResult<Option<SinkPosition>> {
         self.position.read().await
     }
 
-    async fn deliver(&mut self, batch: Batch<'_>) -> Result<(), SinkError> {
+    async fn deliver(&mut self, batch: Batch<'_>) -> SinkResult {
         self.position.check(&batch).await?;
         let sent = self.send(batch.records).await;
         if matches!(sent, Err(SinkError::Unavailable(_) | SinkError::Rejected(_))) {
@@ -166,7 +166,7 @@ impl Sink for EventBridgeSink {
         self.position.advance(&batch).await
     }
 
-    async fn probe(&mut self, records: &[Record]) -> Result<(), SinkError> {
+    async fn probe(&mut self, records: &[Record]) -> SinkResult {
         let accepted = self.position.replace_accepted(BTreeSet::new());
         let result = self.send(records).await;
         self.position.replace_accepted(accepted);
@@ -176,15 +176,13 @@ impl Sink for EventBridgeSink {
 
 impl EntryError {
     /// Adds the error of the record at `index` to the failures, or returns it as an outage.
-    fn add_to(self, failures: &mut Failures, index: usize, records: &[Record]) -> Result<(), SinkError> {
+    fn add_to(self, failures: &mut Failures, index: usize, records: &[Record]) -> SinkResult {
         match self {
             Self::Refused(reason) => failures.refused.push((index, reason)),
             Self::Rejected(cause, reason) => failures.rejected.push(Rejection { index, cause, reason }),
             Self::Unavailable(reason) => {
                 let id = records.get(index).map_or("", |record| record.id.as_str());
-                return Err(SinkError::Unavailable(format!(
-                    "EventBridge did not take record {id}: {reason}"
-                )));
+                return Err(unavailable(format!("EventBridge did not take record {id}: {reason}")));
             }
         }
         Ok(())
@@ -222,6 +220,7 @@ fn request(record: &Record) -> PutEventsRequestEntry {
         }
         _ => (entry.source("cybermesh").detail_type("Record"), &body),
     };
+
     // EventBridge gives each delivery a new ID, so consumers recognise a repeated record only by this one.
     let mut detail = detail.clone();
     if detail["id"] != record.id.as_str()
@@ -236,6 +235,7 @@ fn request(record: &Record) -> PutEventsRequestEntry {
 fn calls(entries: Vec<Entry>) -> Vec<Vec<Entry>> {
     let mut calls: Vec<Vec<Entry>> = Vec::new();
     let mut bytes = 0;
+
     for entry in entries {
         let request = &entry.request;
         let texts = [request.source(), request.detail_type(), request.detail()];
@@ -277,6 +277,7 @@ async fn put(client: &Client, call: &[Entry]) -> Result<Vec<Result<(), EntryErro
         }
         Err(error) => return Err(classify(error.code(), describe(&error))),
     };
+
     if answer.entries().len() != call.len() {
         return Err(EntryError::Unavailable("the answer does not have one result for each event".to_owned()));
     }
@@ -291,12 +292,10 @@ async fn put(client: &Client, call: &[Entry]) -> Result<Vec<Result<(), EntryErro
 }
 
 fn classify(code: Option<&str>, reason: String) -> EntryError {
-    if code.is_some_and(|code| REFUSALS.contains(&code)) {
-        EntryError::Refused(reason)
-    } else if code.is_some_and(|code| REJECTIONS.contains(&code)) {
-        EntryError::Rejected(Cause::Either, reason)
-    } else {
-        EntryError::Unavailable(reason)
+    match code {
+        Some(code) if REFUSALS.contains(&code) => EntryError::Refused(reason),
+        Some(code) if REJECTIONS.contains(&code) => EntryError::Rejected(Cause::Either, reason),
+        _ => EntryError::Unavailable(reason),
     }
 }
 

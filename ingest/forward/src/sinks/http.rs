@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use cybermesh_service::credentials::{Access, read_file};
 use cybermesh_service::logs::shortened;
+use cybermesh_service::process::blocking;
 use cybermesh_service::time::now_ms;
 use cybermesh_service::traces::TRACEPARENT;
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -28,9 +29,11 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc2822;
 use tokio::time::timeout;
 
-use crate::position_file::{PositionFile, blocking};
+use crate::position_file::PositionFile;
 use crate::reason::with_causes;
-use crate::sink::{Batch, Cause, Failures, Position, Record, Rejection, Sink, SinkError};
+use crate::sink::{
+    Batch, Cause, Failures, Record, Rejection, Sink, SinkError, SinkPosition, SinkResult, unavailable,
+};
 use flood::Flood;
 pub use flood::Summary;
 
@@ -128,6 +131,7 @@ impl HttpSink {
         if scheme == "http" && (access.ca.is_some() || access.certificate.is_some() || access.key.is_some()) {
             return Err("ca, certificate and key need a URL that begins with https://".to_owned());
         }
+
         Endpoint::new(&access, authorization_file.as_deref())?;
         Ok(Self {
             url,
@@ -149,10 +153,10 @@ impl HttpSink {
     }
 
     /// Sends lines that have the same URL in one request.
-    async fn send(&mut self, lines: &[Line]) -> Result<Answer, SinkError> {
+    async fn send(&mut self, lines: &[Line]) -> SinkResult<Answer> {
         let Some(last) = lines.last() else { return Ok(Answer::Accepted) };
         if Instant::now() < self.paused_until {
-            return Err(self.unavailable(lines, "the pause of its Retry-After has not ended"));
+            return Err(self.undelivered(lines, "the pause of its Retry-After has not ended"));
         }
 
         let endpoint = match self.endpoint.take() {
@@ -160,25 +164,26 @@ impl HttpSink {
             None => {
                 let access = self.access.clone();
                 let file = self.authorization_file.clone();
-                blocking(move || Endpoint::new(&access, file.as_deref()))
-                    .await?
-                    .map_err(SinkError::Unavailable)?
+                let created = blocking(move || Endpoint::new(&access, file.as_deref())).await;
+                created.map_err(unavailable)?.map_err(unavailable)?
             }
         };
+
         let body: String = lines.iter().map(|line| line.text.as_str()).collect();
         // A request for each traced record would let a producer slow the sink down.
         let traceparent = lines.iter().find_map(|line| line.traceparent.clone());
         let answer = endpoint.send(last.url.clone(), traceparent, self.format, body).await;
         let answer = answer.map_err(|(why, pause)| {
             self.paused_until = Instant::now() + pause;
-            self.unavailable(lines, &why)
+            self.undelivered(lines, &why)
         })?;
+
         self.endpoint = Some(endpoint);
         Ok(answer)
     }
 
     /// Sends a request, or counts it for the summary.
-    async fn send_or_hold(&mut self, lines: &[Line]) -> Result<Answer, SinkError> {
+    async fn send_or_hold(&mut self, lines: &[Line]) -> SinkResult<Answer> {
         if self.flood.as_mut().is_some_and(|flood| flood.hold(Instant::now())) {
             return Ok(Answer::Accepted);
         }
@@ -191,12 +196,12 @@ impl HttpSink {
     }
 
     /// Sends the summary, and then stores the position after its records.
-    async fn send_summary(&mut self) -> Result<(), SinkError> {
+    async fn send_summary(&mut self) -> SinkResult {
         let Some(flood) = &self.flood else { return Ok(()) };
-        let text = flood.summary.render(flood.held).map_err(SinkError::Unavailable)?;
+        let text = flood.summary.render(flood.held).map_err(unavailable)?;
         let lines = [Line { index: 0, id: "summary".into(), url: self.url.clone(), text, traceparent: None }];
         if let Answer::Refused(reason) | Answer::Rejected(_, reason) = self.send(&lines).await? {
-            return Err(self.unavailable(&lines, &reason));
+            return Err(self.undelivered(&lines, &reason));
         }
 
         if let Some(flood) = &mut self.flood {
@@ -207,7 +212,7 @@ impl HttpSink {
 
     /// Sends the records in order. The first rejected record ends the call, unless the sink `passes_rejections`.
     /// A summary counts only records that move the position, and so no canary and no dead letter.
-    async fn send_all(&mut self, batch: Batch<'_>, passes_rejections: bool) -> Result<(), SinkError> {
+    async fn send_all(&mut self, batch: Batch<'_>, passes_rejections: bool) -> SinkResult {
         let started_at = Instant::now();
         let mut failures = Failures::default();
         let lines = self.lines(batch.records, &mut failures);
@@ -216,6 +221,7 @@ impl HttpSink {
             BodyFormat::Json => lines.chunks(1).collect(),
         };
         stack.reverse();
+
         let mut lines_max = self.unanswered.take().map_or(usize::MAX, |lines| lines.div_ceil(2));
         while let Some(request) = stack.pop() {
             let (first, second) = request.split_at(request.len() / 2);
@@ -224,6 +230,7 @@ impl HttpSink {
                 continue;
             }
             lines_max = usize::MAX;
+
             let answer = if batch.heights.is_empty() {
                 self.send(request).await
             } else {
@@ -243,6 +250,7 @@ impl HttpSink {
                 // The next attempt reports the outage, if it lasts.
                 (Err(_), _) => break,
             }
+
             // A slow endpoint must not let the time limit of the whole call discard the failures.
             let count = failures.refused.len() + failures.rejected.len();
             if count >= REFUSALS_MAX
@@ -276,23 +284,23 @@ impl HttpSink {
         lines
     }
 
-    fn unavailable(&self, lines: &[Line], why: &str) -> SinkError {
+    fn undelivered(&self, lines: &[Line], why: &str) -> SinkError {
         let host = self.url.authority().map_or("", |authority| authority.as_str());
         let records = match lines {
             [first, .., last] => format!("records {} to {}", first.id, last.id),
             [line] => format!("record {}", line.id),
             [] => "records".to_owned(),
         };
-        SinkError::Unavailable(format!("cannot deliver {records} to the endpoint at {host}: {why}"))
+        unavailable(format!("cannot deliver {records} to the endpoint at {host}: {why}"))
     }
 }
 
 impl Sink for HttpSink {
-    async fn position(&mut self) -> Result<Option<Position>, SinkError> {
+    async fn position(&mut self) -> SinkResult<Option<SinkPosition>> {
         self.position.read().await
     }
 
-    async fn deliver(&mut self, batch: Batch<'_>) -> Result<(), SinkError> {
+    async fn deliver(&mut self, batch: Batch<'_>) -> SinkResult {
         self.position.check(&batch).await?;
         if self.due_at().is_some_and(|due_at| Instant::now() >= due_at) {
             self.send_summary().await?;
@@ -310,6 +318,7 @@ impl Sink for HttpSink {
                 self.rejected = record.map(|record| record.id.clone());
             }
         }
+
         result?;
         self.rejected = None;
         if self.due_at().is_some() {
@@ -324,7 +333,7 @@ impl Sink for HttpSink {
         (flood.held > 0).then_some(flood.ends_at)
     }
 
-    async fn probe(&mut self, records: &[Record]) -> Result<(), SinkError> {
+    async fn probe(&mut self, records: &[Record]) -> SinkResult {
         let accepted = self.position.replace_accepted(BTreeSet::new());
         let result = self.send_all(Batch { after: None, heights: &[], records }, true).await;
         self.position.replace_accepted(accepted);
@@ -357,10 +366,12 @@ fn requests(lines: &[Line]) -> Vec<&[Line]> {
     for (index, line) in lines.iter().enumerate() {
         if index > start && (line.url != lines[start].url || bytes + line.text.len() > REQUEST_BYTES_MAX) {
             requests.push(&lines[start..index]);
-            (start, bytes) = (index, 0);
+            start = index;
+            bytes = 0;
         }
         bytes += line.text.len();
     }
+
     if start < lines.len() {
         requests.push(&lines[start..]);
     }
@@ -405,6 +416,7 @@ impl Endpoint {
         if let Some(value) = traceparent {
             request.headers_mut().insert(TRACEPARENT, value);
         }
+
         let response = timeout(REQUEST_TIMEOUT, self.client.request(request))
             .await
             .map_err(|_| (format!("no answer came within {} s", REQUEST_TIMEOUT.as_secs()), Duration::ZERO))?
@@ -412,11 +424,13 @@ impl Endpoint {
         let status = response.status();
         let pause = response.headers().get(RETRY_AFTER).and_then(|value| retry_after(value, now_ms()));
         let pause = pause.unwrap_or_default();
+
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
         let body = match timeout(BODY_TIMEOUT, body.collect()).await {
             Ok(Ok(body)) => body.to_bytes(),
             _ => Bytes::new(),
         };
+
         let reason = || format!("HTTP {status}: {}", self.excerpt(&url, &body));
         match status.as_u16() {
             200..=299 => Ok(Answer::Accepted),

@@ -9,10 +9,13 @@ use std::path::{Path, PathBuf};
 use cybermesh_kafka::source::Record as KafkaRecord;
 use cybermesh_kafka::{Connection, KafkaError, Sender};
 use cybermesh_service::credentials::read_file;
+use cybermesh_service::process::blocking;
 use cybermesh_service::traces::TRACEPARENT;
 
-use crate::position_file::{PositionFile, blocking};
-use crate::sink::{Batch, Cause, Failures, Position, Record, Rejection, Sink, SinkError};
+use crate::position_file::PositionFile;
+use crate::sink::{
+    Batch, Cause, Failures, Record, Rejection, Sink, SinkError, SinkPosition, SinkResult, unavailable,
+};
 
 /// The prefixes of the topics that nodes read and write.
 const RESERVED: [&str; 2] = ["ai.", "control."];
@@ -30,25 +33,16 @@ pub struct KafkaSink {
 }
 
 impl KafkaSink {
-    /// Validates the settings, without connecting. `properties_file` has one `name=value` of librdkafka on each line.
-    pub fn new(
-        brokers: &str,
-        properties_file: Option<&Path>,
-        position: PositionFile,
-    ) -> Result<Self, String> {
+    /// Validates the settings, without connecting. The file `properties` has a `name=value` of librdkafka per line.
+    pub fn new(brokers: String, properties: Option<PathBuf>, position: PositionFile) -> Result<Self, String> {
         if brokers.split(',').any(|broker| broker.trim().is_empty()) {
             return Err("kafka must list brokers as host:port, separated by commas".to_owned());
         }
-        connection(brokers, properties_file)?;
-        Ok(Self {
-            brokers: brokers.to_owned(),
-            properties_file: properties_file.map(Path::to_owned),
-            position,
-            sender: None,
-        })
+        connection(&brokers, properties.as_deref())?;
+        Ok(Self { brokers, properties_file: properties, position, sender: None })
     }
 
-    async fn take_sender(&mut self) -> Result<Sender, SinkError> {
+    async fn take_sender(&mut self) -> SinkResult<Sender> {
         if let Some(sender) = self.sender.take() {
             return Ok(sender);
         }
@@ -57,11 +51,11 @@ impl KafkaSink {
         let connect = move || -> Result<Sender, String> {
             Sender::connect(&connection(&brokers, file.as_deref())?).map_err(|error| error.to_string())
         };
-        blocking(connect).await?.map_err(SinkError::Unavailable)
+        blocking(connect).await.map_err(unavailable)?.map_err(unavailable)
     }
 
     /// Writes the records that the brokers still lack. A chunk with a rejected record is the last, to keep the order.
-    async fn send(&mut self, records: &[Record]) -> Result<(), SinkError> {
+    async fn send(&mut self, records: &[Record]) -> SinkResult {
         let mut failures = Failures::default();
         let mut pending = Vec::new();
         for (index, record) in records.iter().enumerate() {
@@ -71,6 +65,7 @@ impl KafkaSink {
                 pending.push((index, record));
             }
         }
+
         for chunk in pending.chunks(IN_FLIGHT_MAX) {
             self.write(chunk, &mut failures).await?;
             if !failures.rejected.is_empty() {
@@ -81,32 +76,26 @@ impl KafkaSink {
     }
 
     /// Writes the records, each with its index in the batch.
-    async fn write(
-        &mut self,
-        records: &[(usize, &Record)],
-        failures: &mut Failures,
-    ) -> Result<(), SinkError> {
+    async fn write(&mut self, records: &[(usize, &Record)], failures: &mut Failures) -> SinkResult {
         let sender = self.take_sender().await?;
         let messages: Vec<_> = records.iter().map(|(_, record)| message(record)).collect();
-        let (sender, results) = blocking(move || produce(sender, &messages)).await?;
+        let (sender, results) = blocking(move || produce(sender, &messages)).await.map_err(unavailable)?;
         self.sender = sender;
+
         let mut outage = None;
-        for (&(index, record), result) in records.iter().zip(results) {
+        for (&(index, Record { id, to, .. }), result) in records.iter().zip(results) {
             let Err(error) = result else {
-                self.position.accept([record.id.clone()]);
+                self.position.accept([id.clone()]);
                 continue;
             };
             if error.refuses_record() {
                 failures.refused.push((index, error.to_string()));
             } else if error.rejects_topic() {
-                let reason =
-                    format!("cannot write to the topic {}: {error}; check the topic and its ACLs", record.to);
+                let reason = format!("cannot write to the topic {to}: {error}; check the topic and its ACLs");
                 failures.rejected.push(Rejection { index, cause: Cause::Destination, reason });
             } else if outage.is_none() {
-                outage = Some(format!(
-                    "cannot write record {} to the topic {}: {error}; check the brokers",
-                    record.id, record.to
-                ));
+                outage =
+                    Some(format!("cannot write record {id} to the topic {to}: {error}; check the brokers"));
             }
         }
         outage.map_or(Ok(()), |error| Err(SinkError::Unavailable(error)))
@@ -114,17 +103,17 @@ impl KafkaSink {
 }
 
 impl Sink for KafkaSink {
-    async fn position(&mut self) -> Result<Option<Position>, SinkError> {
+    async fn position(&mut self) -> SinkResult<Option<SinkPosition>> {
         self.position.read().await
     }
 
-    async fn deliver(&mut self, batch: Batch<'_>) -> Result<(), SinkError> {
+    async fn deliver(&mut self, batch: Batch<'_>) -> SinkResult {
         self.position.check(&batch).await?;
         self.send(batch.records).await?;
         self.position.advance(&batch).await
     }
 
-    async fn probe(&mut self, records: &[Record]) -> Result<(), SinkError> {
+    async fn probe(&mut self, records: &[Record]) -> SinkResult {
         let accepted = self.position.replace_accepted(BTreeSet::new());
         let result = self.send(records).await;
         self.position.replace_accepted(accepted);
@@ -183,6 +172,7 @@ fn produce(
     };
     let mut results = sender.deliver(messages);
     let mut usable = !results.iter().any(is_outage);
+
     // A broker refuses a whole producer batch for its size, so only a refusal of the message alone counts.
     for (result, message) in results.iter_mut().zip(messages) {
         if usable
@@ -193,6 +183,7 @@ fn produce(
             *result = alone;
         }
     }
+
     // A sender remembers a missing topic for minutes.
     usable &= !results.iter().any(|result| result.as_ref().is_err_and(KafkaError::rejects_topic));
     (usable.then_some(sender), results)
@@ -213,7 +204,7 @@ mod tests {
         broker.create(&[topic]).unwrap();
         let folder = tempfile::tempdir().unwrap();
         let position = PositionFile::new(folder.path().join("a.position"));
-        let mut sink = KafkaSink::new(&broker.address(), None, position).unwrap();
+        let mut sink = KafkaSink::new(broker.address(), None, position).unwrap();
         let (heights, large) = (one_height(), "x".repeat(2_000_000));
         let records = records(&[
             ("siem", "a"),
@@ -245,7 +236,7 @@ mod tests {
     async fn batch_from_an_outdated_position_is_not_sent() {
         let folder = tempfile::tempdir().unwrap();
         let position = PositionFile::new(folder.path().join("a.position"));
-        let mut sink = KafkaSink::new("127.0.0.1:1", None, position).unwrap();
+        let mut sink = KafkaSink::new("127.0.0.1:1".into(), None, position).unwrap();
         let heights = one_height();
         let batch = Batch { after: None, heights: &heights, records: &[] };
         sink.deliver(batch).await.unwrap();

@@ -14,7 +14,7 @@ use std::time::Instant;
 use cybermesh_service::credentials::Access;
 
 use crate::position_file::PositionFile;
-use crate::sink::{Batch, Position, Record, Sink, SinkError};
+use crate::sink::{Batch, Record, Sink, SinkPosition, SinkResult};
 
 /// A receiving system with its settings. The type has no `Debug`, because a URL may contain a password.
 #[derive(Clone)]
@@ -115,7 +115,7 @@ impl AnySink {
                 Self::Postgres(Box::new(postgres::PostgresSink::new(&url, access)?))
             }
             System::Kafka { brokers, properties_file } => {
-                Self::Kafka(Box::new(kafka::KafkaSink::new(&brokers, properties_file.as_deref(), position)?))
+                Self::Kafka(Box::new(kafka::KafkaSink::new(brokers, properties_file, position)?))
             }
             System::Http { url, access, authorization_file, format, summary } => {
                 let sink = http::HttpSink::new(&url, access, authorization_file, position)?;
@@ -123,8 +123,7 @@ impl AnySink {
             }
             #[cfg(feature = "aws")]
             System::EventBridge { region, endpoint } => {
-                let sink = eventbridge::EventBridgeSink::new(&region, endpoint.as_deref(), position)?;
-                Self::EventBridge(Box::new(sink))
+                Self::EventBridge(Box::new(eventbridge::EventBridgeSink::new(region, endpoint, position)?))
             }
             #[cfg(not(feature = "aws"))]
             System::EventBridge { .. } => {
@@ -138,27 +137,27 @@ impl AnySink {
     }
 }
 
-impl Sink for AnySink {
-    async fn position(&mut self) -> Result<Option<Position>, SinkError> {
-        match self {
-            Self::Redis(sink) => sink.position().await,
-            Self::Postgres(sink) => sink.position().await,
-            Self::Kafka(sink) => sink.position().await,
-            Self::Http(sink) => sink.position().await,
+/// Awaits the same call for each kind of sink.
+macro_rules! dispatch {
+    ($any:ident.$method:ident($($argument:expr)?)) => {
+        match $any {
+            AnySink::Redis(sink) => sink.$method($($argument)?).await,
+            AnySink::Postgres(sink) => sink.$method($($argument)?).await,
+            AnySink::Kafka(sink) => sink.$method($($argument)?).await,
+            AnySink::Http(sink) => sink.$method($($argument)?).await,
             #[cfg(feature = "aws")]
-            Self::EventBridge(sink) => sink.position().await,
+            AnySink::EventBridge(sink) => sink.$method($($argument)?).await,
         }
+    };
+}
+
+impl Sink for AnySink {
+    async fn position(&mut self) -> SinkResult<Option<SinkPosition>> {
+        dispatch!(self.position())
     }
 
-    async fn deliver(&mut self, batch: Batch<'_>) -> Result<(), SinkError> {
-        match self {
-            Self::Redis(sink) => sink.deliver(batch).await,
-            Self::Postgres(sink) => sink.deliver(batch).await,
-            Self::Kafka(sink) => sink.deliver(batch).await,
-            Self::Http(sink) => sink.deliver(batch).await,
-            #[cfg(feature = "aws")]
-            Self::EventBridge(sink) => sink.deliver(batch).await,
-        }
+    async fn deliver(&mut self, batch: Batch<'_>) -> SinkResult {
+        dispatch!(self.deliver(batch))
     }
 
     fn due_at(&self) -> Option<Instant> {
@@ -166,14 +165,7 @@ impl Sink for AnySink {
         sink.due_at()
     }
 
-    async fn probe(&mut self, records: &[Record]) -> Result<(), SinkError> {
-        match self {
-            Self::Redis(sink) => sink.probe(records).await,
-            Self::Postgres(sink) => sink.probe(records).await,
-            Self::Kafka(sink) => sink.probe(records).await,
-            Self::Http(sink) => sink.probe(records).await,
-            #[cfg(feature = "aws")]
-            Self::EventBridge(sink) => sink.probe(records).await,
-        }
+    async fn probe(&mut self, records: &[Record]) -> SinkResult {
+        dispatch!(self.probe(records))
     }
 }

@@ -14,7 +14,7 @@ use crate::archive::database::Database;
 use crate::archive::head::Head;
 use crate::archive::mapping::{decrypt, height_rows, snapshot_row, validator_rows};
 use crate::decrypt::Decryptor;
-use crate::sink::{Batch, Position, Record, Sink, SinkError};
+use crate::sink::{Batch, Record, Sink, SinkError, SinkPosition, SinkResult, unavailable};
 
 /// The longest wait for a TCP connection, unless the URL has `connect_timeout`.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,18 +36,20 @@ impl PostgresSink {
     }
 
     /// Takes the connection out of the sink, so that a failed or cancelled call closes it.
-    async fn connection(&mut self) -> Result<Database, SinkError> {
+    async fn connection(&mut self) -> SinkResult<Database> {
         if let Some(database) = self.database.take() {
             return Ok(database);
         }
+
         let access = self.access.clone();
         let encrypts = self.config.get_ssl_mode() == SslMode::Require;
         let secrets = tokio::task::spawn_blocking(move || {
             let tls = if encrypts { Some(access.tls()?) } else { None };
             Ok::<_, String>((access.password()?, tls))
         });
-        let secrets = secrets.await.map_err(|error| SinkError::Unavailable(error.to_string()))?;
-        let (password, tls) = secrets.map_err(SinkError::Unavailable)?;
+        let secrets = secrets.await.map_err(unavailable)?;
+        let (password, tls) = secrets.map_err(unavailable)?;
+
         let mut config = self.config.clone();
         if let Some(password) = password {
             config.password(password);
@@ -56,19 +58,17 @@ impl PostgresSink {
     }
 }
 
-async fn archive(database: &mut Database, batch: Batch<'_>, decryptor: &Decryptor) -> Result<(), SinkError> {
+async fn archive(database: &mut Database, batch: Batch<'_>, decryptor: &Decryptor) -> SinkResult {
     let mut head = database.head().await?;
     head.check_position(batch.after)?;
     for (index, proven) in batch.heights.iter().enumerate() {
         head.check_next(proven)?;
         let decision = &proven.decision;
         let Some(contents) = &proven.contents else {
-            let height = decision.height;
-            return Err(SinkError::Unavailable(format!("height {height} arrived without its items")));
+            return Err(unavailable(format!("height {} arrived without its items", decision.height)));
         };
         let mut rows = height_rows(proven, contents);
-        decrypt(&mut rows.transactions, decryptor)
-            .map_err(|failure| SinkError::Unavailable(failure.to_string()))?;
+        decrypt(&mut rows.transactions, decryptor).map_err(unavailable)?;
         let has_rules = head.has_rules_before(decision, contents);
 
         let mut writer = database.begin(index + 1 == batch.heights.len()).await?;
@@ -83,14 +83,14 @@ async fn archive(database: &mut Database, batch: Batch<'_>, decryptor: &Decrypto
 }
 
 impl Sink for PostgresSink {
-    async fn position(&mut self) -> Result<Option<Position>, SinkError> {
+    async fn position(&mut self) -> SinkResult<Option<SinkPosition>> {
         let mut database = self.connection().await?;
         let head = database.head().await?;
         self.database = Some(database);
         Ok(head.position)
     }
 
-    async fn deliver(&mut self, batch: Batch<'_>) -> Result<(), SinkError> {
+    async fn deliver(&mut self, batch: Batch<'_>) -> SinkResult {
         if batch.heights.is_empty() {
             return Ok(());
         }
@@ -102,8 +102,8 @@ impl Sink for PostgresSink {
         result
     }
 
-    async fn probe(&mut self, _records: &[Record]) -> Result<(), SinkError> {
-        Err(SinkError::Unavailable("the archive takes only whole heights".to_owned()))
+    async fn probe(&mut self, _records: &[Record]) -> SinkResult {
+        Err(unavailable("the archive takes only whole heights"))
     }
 }
 
@@ -116,12 +116,14 @@ fn parse(url: &str, access: &Access) -> Result<Config, String> {
             "`postgres` is invalid; write postgresql://USER@HOST:PORT/DATABASE[?sslmode=require]".to_owned()
         );
     };
+
     if access.ca.is_some() || access.certificate.is_some() {
         if config.get_ssl_mode() == SslMode::Disable {
             return Err("`ca` and `certificate` need TLS; remove sslmode=disable from `postgres`".to_owned());
         }
         config.ssl_mode(SslMode::Require);
     }
+
     if config.get_connect_timeout().is_none() {
         config.connect_timeout(CONNECT_TIMEOUT);
     }

@@ -16,7 +16,9 @@ use cybermesh_service::redis::{client, connect};
 use redis::aio::MultiplexedConnection;
 use redis::{Pipeline, Value};
 
-use crate::sink::{Batch, Cause, Failures, Position, Record, Rejection, Sink, SinkError};
+use crate::sink::{
+    Batch, Cause, Failures, Record, Rejection, Sink, SinkError, SinkPosition, SinkResult, unavailable,
+};
 
 /// The prefix of the sinks' position keys.
 const POSITION_PREFIX: &str = "cybermesh:forward:";
@@ -42,10 +44,10 @@ impl RedisSink {
         Ok(Self { url: url.to_owned(), access, position_key, connection: None, written: BTreeSet::new() })
     }
 
-    async fn take_connection(&mut self) -> Result<MultiplexedConnection, SinkError> {
+    async fn take_connection(&mut self) -> SinkResult<MultiplexedConnection> {
         match self.connection.take() {
             Some(connection) => Ok(connection),
-            None => connect(&self.url, &self.access).await.map_err(SinkError::Unavailable),
+            None => connect(&self.url, &self.access).await.map_err(unavailable),
         }
     }
 
@@ -64,16 +66,18 @@ impl RedisSink {
     }
 
     /// Decides from the replies to [`Self::opening`] whether the batch may be written.
-    fn check(&self, batch: &Batch<'_>, replies: &[Value]) -> Result<(), SinkError> {
+    fn check(&self, batch: &Batch<'_>, replies: &[Value]) -> SinkResult {
         let position_replies = if batch.end().is_some() { 2 } else { 0 };
         let (position, replies) = replies.split_at_checked(position_replies).ok_or_else(unexpected_reply)?;
         first_error(position)?;
         if batch.end().is_some() && self.parse_position(position.get(1))? != batch.after {
             return Err(SinkError::Moved);
         }
+
         let (multi, replies) = replies.split_last().ok_or_else(unexpected_reply)?;
         first_error([multi])?;
         first_error(replies.iter().filter(|reply| denial(reply).is_none()))?;
+
         let types: BTreeMap<&str, &Value> = streams(batch.records).into_iter().zip(replies).collect();
         let mut failures = Failures::default();
         for (index, record) in batch.records.iter().enumerate() {
@@ -108,7 +112,7 @@ impl RedisSink {
     }
 
     /// Evaluates the replies to [`Self::closing`].
-    fn conclude(&mut self, batch: &Batch<'_>, replies: &[Value]) -> Result<(), SinkError> {
+    fn conclude(&mut self, batch: &Batch<'_>, replies: &[Value]) -> SinkResult {
         // An error while commands are queued, such as OOM or READONLY, discards the whole transaction.
         let queued =
             batch.records.iter().enumerate().filter(|(_, record)| !self.written.contains(&record.id));
@@ -123,6 +127,7 @@ impl RedisSink {
             self.written.clear();
             return Ok(());
         }
+
         let mut results = results.iter();
         let mut written = BTreeSet::new();
         let mut refused = Vec::new();
@@ -143,17 +148,19 @@ impl RedisSink {
                 written.insert(record.id.clone());
             }
         }
+
         self.written = written;
         // If SET failed, the position has not moved, and the batch comes again.
         first_error(results.as_slice())?;
         Err(SinkError::Refused(refused))
     }
 
-    fn parse_position(&self, reply: Option<&Value>) -> Result<Option<Position>, SinkError> {
+    fn parse_position(&self, reply: Option<&Value>) -> SinkResult<Option<SinkPosition>> {
         let parse = |bytes: &[u8]| {
             let (height, block) = std::str::from_utf8(bytes).ok()?.split_once(' ')?;
-            Some(Position { height: Height::new(height.parse().ok()?), block: Digest::from_hex(block)? })
+            Some(SinkPosition { height: Height::new(height.parse().ok()?), block: Digest::from_hex(block)? })
         };
+
         match reply {
             Some(Value::Nil) => Ok(None),
             Some(Value::BulkString(bytes)) => parse(bytes).map(Some).ok_or_else(|| {
@@ -168,7 +175,7 @@ impl RedisSink {
 }
 
 impl Sink for RedisSink {
-    async fn position(&mut self) -> Result<Option<Position>, SinkError> {
+    async fn position(&mut self) -> SinkResult<Option<SinkPosition>> {
         let mut connection = self.take_connection().await?;
         let mut commands = redis::pipe();
         commands.cmd("GET").arg(&self.position_key);
@@ -178,7 +185,7 @@ impl Sink for RedisSink {
         self.parse_position(replies.first())
     }
 
-    async fn deliver(&mut self, batch: Batch<'_>) -> Result<(), SinkError> {
+    async fn deliver(&mut self, batch: Batch<'_>) -> SinkResult {
         let mut connection = self.take_connection().await?;
         let replies = query(&mut connection, self.opening(&batch)).await?;
         self.check(&batch, &replies)?;
@@ -190,7 +197,7 @@ impl Sink for RedisSink {
 
     /// Redis checks the permissions when it queues a command. The probe then closes its connection, which discards the
     /// transaction.
-    async fn probe(&mut self, records: &[Record]) -> Result<(), SinkError> {
+    async fn probe(&mut self, records: &[Record]) -> SinkResult {
         let batch = Batch { after: None, heights: &[], records };
         let mut connection = self.take_connection().await?;
         let replies = query(&mut connection, self.opening(&batch)).await?;
@@ -211,7 +218,7 @@ fn additions<'a>(records: impl IntoIterator<Item = &'a Record>) -> Pipeline {
 }
 
 /// Rejects the records, given by their indexes, for whose XADD the user lacks the permission.
-fn check_permissions(indexes: impl Iterator<Item = usize>, replies: &[Value]) -> Result<(), SinkError> {
+fn check_permissions(indexes: impl Iterator<Item = usize>, replies: &[Value]) -> SinkResult {
     let mut failures = Failures::default();
     for (index, reply) in indexes.zip(replies) {
         if let Some(reason) = denial(reply) {
@@ -238,30 +245,23 @@ fn streams(records: &[Record]) -> BTreeSet<&str> {
 }
 
 /// Returns one reply for each command. A reply may be an error.
-async fn query(
-    connection: &mut MultiplexedConnection,
-    mut commands: Pipeline,
-) -> Result<Vec<Value>, SinkError> {
+async fn query(connection: &mut MultiplexedConnection, mut commands: Pipeline) -> SinkResult<Vec<Value>> {
     commands.ignore_errors();
     let replies = commands.query_async::<Vec<Value>>(connection).await;
-    replies.map_err(|error| {
-        SinkError::Unavailable(format!("the connection to Redis failed: {}", shortened(&error)))
-    })
+    replies.map_err(|error| unavailable(format!("the connection to Redis failed: {}", shortened(&error))))
 }
 
-fn first_error<'a>(replies: impl IntoIterator<Item = &'a Value>) -> Result<(), SinkError> {
+fn first_error<'a>(replies: impl IntoIterator<Item = &'a Value>) -> SinkResult {
     for reply in replies {
         if let Value::ServerError(error) = reply {
-            return Err(SinkError::Unavailable(format!("Redis refuses a command: {}", shortened(error))));
+            return Err(unavailable(format!("Redis refuses a command: {}", shortened(error))));
         }
     }
     Ok(())
 }
 
 fn unexpected_reply() -> SinkError {
-    SinkError::Unavailable(
-        "Redis sent an unexpected reply; check that the server is no proxy or cluster".to_owned(),
-    )
+    unavailable("Redis sent an unexpected reply; check that the server is no proxy or cluster")
 }
 
 #[cfg(test)]
@@ -316,7 +316,7 @@ mod tests {
         let batch = Batch { after: None, heights: &heights, records: &[] };
         let stored = replies(&["+OK", &format!("$66|1 {}", heights[0].decision.block.0), "+OK"]);
         assert_eq!(sink().check(&batch, &stored), Err(SinkError::Moved));
-        let after = Some(Position { height: Height::new(1), block: heights[0].decision.block.0 });
+        let after = Some(SinkPosition { height: Height::new(1), block: heights[0].decision.block.0 });
         assert_eq!(sink().check(&Batch { after, ..batch }, &stored), Ok(()));
         assert_eq!(sink().conclude(&batch, &replies(&["+QUEUED", "*-1"])), Err(SinkError::Moved));
         assert!(matches!(

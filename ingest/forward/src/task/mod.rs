@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use cybermesh_client::Source;
+use cybermesh_client::ReadHeights;
 use cybermesh_service::dead_file::{Appended, DEAD_BYTES_MAX, DeadFile, DeadLetter};
 use cybermesh_service::time::now_us;
 use cybermesh_service::traces::{self, Sampler};
@@ -26,10 +26,10 @@ use crate::files::SinkFiles;
 use crate::metrics::SinkMetrics;
 use crate::position_file::PositionFile;
 use crate::reader::Reader;
-use crate::render::{Refusal, Rendered, render};
+use crate::render::{Rendered, Undelivered, render};
 use crate::route::Route;
 use crate::settings::Begin;
-use crate::sink::{Batch, Position, RecordId, Sink, SinkError};
+use crate::sink::{Batch, RecordId, Sink, SinkError, SinkPosition, SinkResult, unavailable};
 use crate::skip::skipped_records;
 use crate::traces::begin_spans;
 use trial::Trial;
@@ -69,8 +69,8 @@ pub struct Task<S, K> {
     /// The sampler as of the position, if tracing is on.
     sampler: Option<Sampler>,
     /// The content of `NAME.begin`, which stands in for a missing position.
-    begin: Option<Position>,
-    position: Option<Position>,
+    begin: Option<SinkPosition>,
+    position: Option<SinkPosition>,
     /// The last delivery succeeded. After an error, a part of the batch may have been delivered.
     knows_position: bool,
     /// The number of failures in a row.
@@ -83,7 +83,7 @@ pub struct Task<S, K> {
     logged_at: Option<Instant>,
 }
 
-impl<S: Source, K: Sink> Task<S, K> {
+impl<S: ReadHeights, K: Sink> Task<S, K> {
     /// Creates the task, without any I/O.
     pub fn new(source: S, sink: K, options: TaskOptions) -> Self {
         let TaskOptions { files, metrics, .. } = &options;
@@ -114,6 +114,7 @@ impl<S: Source, K: Sink> Task<S, K> {
                 () = &mut shutdown => return,
                 result = self.prepare(wait) => result,
             };
+
             if result.is_ok() {
                 let mut delivery = pin!(self.deliver());
                 result = tokio::select! {
@@ -124,8 +125,9 @@ impl<S: Source, K: Sink> Task<S, K> {
                     }
                 };
             }
+
             self.knows_position = result.is_ok();
-            self.options.metrics.ready.set(result.is_ok().into());
+            self.options.metrics.values.ready.set(result.is_ok().into());
             wait = match result {
                 Ok(()) => {
                     self.end_outage();
@@ -139,19 +141,19 @@ impl<S: Source, K: Sink> Task<S, K> {
                 Err(SinkError::Conflict(error)) => {
                     tracing::error!(event = "sink_stopped", sink = self.name(), error = error.as_str());
                     self.options.metrics.delay.start();
-                    self.options.metrics.stopped.set(1);
+                    self.options.metrics.values.stopped.set(1);
                     return;
                 }
             };
         }
     }
 
-    fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         &self.options.files.name
     }
 
     /// Waits until the position and the heights that follow it are known, or until the sink is due.
-    async fn prepare(&mut self, wait: Duration) -> Result<(), SinkError> {
+    async fn prepare(&mut self, wait: Duration) -> SinkResult {
         if self.failures > 0
             && let Some(route) = &self.options.route
         {
@@ -162,6 +164,7 @@ impl<S: Source, K: Sink> Task<S, K> {
         } else if !wait.is_zero() {
             pause(wait).await;
         }
+
         self.started_at = Instant::now();
         self.refused.store_unsaved(&self.options)?;
         // The starting point is fixed first, because the system may be away for a long time.
@@ -171,22 +174,23 @@ impl<S: Source, K: Sink> Task<S, K> {
         if !self.knows_position {
             self.position = self.options.timing.limit(self.sink.position()).await?;
         }
+
         let after = self.position.or(self.begin);
         let height = after.map_or(0, |after| after.height.get());
-        self.options.metrics.height.set(i64::try_from(height).unwrap_or(i64::MAX));
+        self.options.metrics.values.height.set(i64::try_from(height).unwrap_or(i64::MAX));
 
         let fill = self.reader.fill(after, self.options.timing.silence_max);
         let Some(due_at) = self.sink.due_at() else { return fill.await };
         tokio::time::timeout_at(due_at.into(), fill).await.unwrap_or(Ok(()))
     }
 
-    async fn load_begin(&mut self) -> Result<Option<Position>, SinkError> {
+    async fn load_begin(&mut self) -> SinkResult<Option<SinkPosition>> {
         let file = PositionFile::new(self.options.files.path("begin"));
         if file.read().await?.is_none() {
             let newest = self.reader.newest().await?;
             let _lock = self.options.files.lock_for_writing().map_err(|error| {
                 let path = self.options.files.path("write.lock");
-                SinkError::Unavailable(format!("cannot lock {}: {error}", path.display()))
+                unavailable(format!("cannot lock {}: {error}", path.display()))
             })?;
             // Another process may have written the file in the meantime.
             if file.read().await?.is_none() {
@@ -197,7 +201,7 @@ impl<S: Source, K: Sink> Task<S, K> {
     }
 
     /// Makes one attempt. The envelopes are rendered anew, because `qsl` signs the time of sending.
-    async fn deliver(&mut self) -> Result<(), SinkError> {
+    async fn deliver(&mut self) -> SinkResult {
         let heights = self.reader.batch();
         let timing = self.options.timing;
         let mut rendered = match &self.options.route {
@@ -205,14 +209,17 @@ impl<S: Source, K: Sink> Task<S, K> {
             None => Rendered::default(),
         };
         self.refused.store_unfit(std::mem::take(&mut rendered.unfit), &self.options);
+
         let mut sampler = self.sampler.clone();
         let routed = self.options.route.is_some().then_some(&mut rendered);
         let spans = sampler.as_mut().map(|sampler| begin_spans(self.name(), sampler, heights, routed));
+
         let batch = Batch { after: self.position, heights, records: &rendered.records };
         let mut result = timing.limit(self.sink.deliver(batch)).await;
         if let Some(route) = &self.options.route {
             result = result.map_err(|error| route.public_error(error));
         }
+
         let failing_for = self.failing_since.unwrap_or(self.started_at).elapsed();
         let mut refused = match &result {
             Err(SinkError::Refused(reasons)) => reasons.clone(),
@@ -226,12 +233,13 @@ impl<S: Source, K: Sink> Task<S, K> {
             && refused.is_empty()
             && failing_for >= timing.trial_after
         {
-            let system = (&mut self.sink, route, timing);
-            refused = self.trial.run(system, &rendered, end.height.next(), rejections).await;
+            self.trial.begin(route, &rendered, end.height.next(), rejections);
+            refused = self.trial.run(&mut self.sink, route, timing, &rendered, rejections).await;
         } else if !refused.is_empty() || !matches!(result, Err(SinkError::Unavailable(_))) {
             // An outage in between, such as a rate limit, does not restart the search for a canary.
             self.trial.end();
         }
+
         let refusals: Vec<_> =
             refused.iter().filter_map(|(index, reason)| rendered.refusal(*index, reason)).collect();
         if !refusals.is_empty() {
@@ -240,23 +248,25 @@ impl<S: Source, K: Sink> Task<S, K> {
             self.refused.store_unsaved(&self.options)?;
             result = Err(SinkError::Refused(refused));
         } else if matches!(result, Err(SinkError::Refused(_))) {
-            return Err(SinkError::Unavailable("the system refused a batch, but named no record".into()));
+            return Err(unavailable("the system refused a batch, but named no record"));
         }
+
         if result.is_ok() {
             let count = match self.options.route {
                 Some(_) => rendered.records.len(),
                 None => heights.iter().map(|height| height.leaves.len()).sum(),
             };
-            self.options.metrics.records.inc_by(count as u64);
-            (self.position, self.sampler) = (batch.end().or(batch.after), sampler);
+            self.options.metrics.values.records.inc_by(count as u64);
+            self.position = batch.end().or(batch.after);
+            self.sampler = sampler;
             spans.into_iter().flatten().for_each(|span| traces::end(span, now_us()));
         }
+
         if let Err(SinkError::Rejected(rejections)) = &result
             && let Some(first) = rejections.first()
             && let Some(record) = rendered.records.get(first.index)
         {
-            result =
-                Err(SinkError::Unavailable(format!("record {} is rejected: {}", record.id, first.reason)));
+            result = Err(unavailable(format!("record {} is rejected: {}", record.id, first.reason)));
         }
         if let Some(first) = heights.first() {
             self.refused.ids.retain(|id| id.height >= first.decision.height);
@@ -267,7 +277,7 @@ impl<S: Source, K: Sink> Task<S, K> {
     /// Counts and logs a failure, and returns the pause before the next attempt.
     fn count_failure(&mut self, error: &str) -> Duration {
         self.failing_since.get_or_insert(self.started_at);
-        self.options.metrics.failures.inc();
+        self.options.metrics.values.failures.inc();
         self.options.metrics.delay.start();
         if self.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             self.logged_at = Some(Instant::now());
@@ -279,8 +289,9 @@ impl<S: Source, K: Sink> Task<S, K> {
     }
 
     fn end_outage(&mut self) {
-        self.options.metrics.stopped.set(0);
-        (self.failures, self.failing_since) = (0, None);
+        self.options.metrics.values.stopped.set(0);
+        self.failures = 0;
+        self.failing_since = None;
         if self.logged_at.take().is_some() {
             tracing::info!(event = "sink_recovered", sink = self.name());
         }
@@ -288,10 +299,10 @@ impl<S: Source, K: Sink> Task<S, K> {
 }
 
 /// Returns the records of a failed attempt that the operator has named with `forward skip`.
-fn skipped(files: &SinkFiles, rendered: &Rendered<'_>) -> Result<Vec<(usize, String)>, SinkError> {
+fn skipped(files: &SinkFiles, rendered: &Rendered<'_>) -> SinkResult<Vec<(usize, String)>> {
     let ids = skipped_records(files).map_err(|error| {
         let path = files.path("skip");
-        SinkError::Unavailable(format!("cannot read {}: {error}; correct or delete the file", path.display()))
+        unavailable(format!("cannot read {}: {error}; correct or delete the file", path.display()))
     })?;
     let ids = BTreeSet::from_iter(ids);
     let named = rendered.origins.iter().enumerate().filter(|(_, origin)| ids.contains(&origin.id()));
@@ -314,9 +325,9 @@ struct RefusedRecords {
 
 impl RefusedRecords {
     /// Leaves the records out of further attempts, and returns their dead letters.
-    fn leave_out(&mut self, refusals: Vec<Refusal<'_>>, options: &TaskOptions) -> Vec<DeadLetter> {
+    fn leave_out(&mut self, refusals: Vec<Undelivered<'_>>, options: &TaskOptions) -> Vec<DeadLetter> {
         let mut dead_letters = Vec::new();
-        for (origin, to, reason) in refusals {
+        for Undelivered { origin, to, reason } in refusals {
             self.ids.insert(origin.id());
             let to = options.route.as_ref().map(|route| route.public_destination(to)).unwrap_or_default();
             dead_letters.push(origin.dead_letter(to, reason));
@@ -324,34 +335,33 @@ impl RefusedRecords {
         dead_letters
     }
 
-    fn store_unsaved(&mut self, options: &TaskOptions) -> Result<(), SinkError> {
+    fn store_unsaved(&mut self, options: &TaskOptions) -> SinkResult {
         if self.unsaved.is_empty() {
             return Ok(());
         }
+
         let appended = self.file.append(&self.unsaved, DEAD_BYTES_MAX);
-        let Appended { stored, added } =
-            appended.map_err(|error| SinkError::Unavailable(error.to_string()))?;
-        options.metrics.dead_letters.inc_by(added);
+        let Appended { stored, added } = appended.map_err(unavailable)?;
+        options.metrics.values.dead_letters.inc_by(added);
         for dead_letter in self.unsaved.drain(..stored) {
             log_refusal(options, &dead_letter, true);
         }
+
         if self.unsaved.is_empty() {
             return Ok(());
         }
-        Err(SinkError::Unavailable(format!(
-            "{} is full; run `cybermesh dlq retry`, or move the file away",
-            options.files.path("dead").display()
-        )))
+        let path = self.file.path().display();
+        Err(unavailable(format!("{path} is full; run `cybermesh dlq retry`, or move the file away")))
     }
 
     /// Logs and counts the records that do not fit the envelope, and stores them while the file is under half full.
-    fn store_unfit(&mut self, unfit: Vec<Refusal<'_>>, options: &TaskOptions) {
+    fn store_unfit(&mut self, unfit: Vec<Undelivered<'_>>, options: &TaskOptions) {
         if unfit.is_empty() {
             return;
         }
         let dead_letters = self.leave_out(unfit, options);
         let Appended { stored, added } = self.file.append(&dead_letters, UNFIT_BYTES_MAX).unwrap_or_default();
-        options.metrics.dead_letters.inc_by(added + (dead_letters.len() - stored) as u64);
+        options.metrics.values.dead_letters.inc_by(added + (dead_letters.len() - stored) as u64);
         for (index, dead_letter) in dead_letters.iter().enumerate() {
             log_refusal(options, dead_letter, index < stored);
         }
@@ -360,8 +370,7 @@ impl RefusedRecords {
 
 fn log_refusal(options: &TaskOptions, dead_letter: &DeadLetter, stored: bool) {
     let sink = options.files.name.as_str();
-    let id = dead_letter.id.as_str();
-    let reason = dead_letter.reason.as_str();
+    let DeadLetter { id, reason, .. } = dead_letter;
     let note = (!stored).then(|| {
         let path = options.files.path("dead");
         format!("{} is half full or cannot be written; move the file away, or free the disk", path.display())

@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use super::*;
 use crate::envelope::Envelope;
 use crate::render::Origin;
-use crate::retry::{ResendError, resend_record, retry_dead_letters};
+use crate::retry::{resend_record, retry_dead_letters};
 use crate::route::{Format, Selection};
 use crate::sink::Record;
 
@@ -45,8 +45,8 @@ pub(crate) static HEIGHTS: LazyLock<Vec<ProvenHeight>> = LazyLock::new(|| {
     (0..6).map(decide).collect()
 });
 
-fn at(height: u64) -> Position {
-    Position::after(&HEIGHTS[height as usize - 1].decision)
+fn at(height: u64) -> SinkPosition {
+    SinkPosition::after(&HEIGHTS[height as usize - 1].decision)
 }
 
 /// Nodes that send two heights at a time. The scenario ends when the task waits for a new height.
@@ -61,7 +61,7 @@ struct Nodes<'a> {
     end: &'a Notify,
 }
 
-impl Source for &mut Nodes<'_> {
+impl ReadHeights for &mut Nodes<'_> {
     async fn read(&mut self, from: Height) -> Result<Vec<ProvenHeight>, SourceError> {
         self.reads.push(from.get());
         let oldest = self.oldest[0];
@@ -101,7 +101,7 @@ enum Fault {
 
 #[derive(Default)]
 struct System<'a> {
-    position: Option<Position>,
+    position: Option<SinkPosition>,
     records: Vec<Record>,
     faults: VecDeque<Fault>,
     refuses: Vec<&'static str>,
@@ -114,7 +114,7 @@ struct System<'a> {
 }
 
 impl Sink for &mut System<'_> {
-    async fn position(&mut self) -> Result<Option<Position>, SinkError> {
+    async fn position(&mut self) -> Result<Option<SinkPosition>, SinkError> {
         let Some(end) = self.away else { return Ok(self.position) };
         end.notify_one();
         Err(SinkError::Unavailable("away".into()))
@@ -137,7 +137,7 @@ impl Sink for &mut System<'_> {
             Some(Fault::Silent) => std::future::pending().await,
             Some(Fault::AfterFirstHeight(error)) => {
                 self.records.push(batch.records[0].clone());
-                self.position = Some(Position::after(&batch.heights[0].decision));
+                self.position = Some(SinkPosition::after(&batch.heights[0].decision));
                 Err(error)
             }
             None => {
@@ -210,7 +210,7 @@ impl<'a> Scenario<'a> {
             begin: self.begin,
             accept_gap: self.accept_gap,
             timing: self.timing,
-            metrics: SinkMetrics::register(&Registry::new(), "a").unwrap(),
+            metrics: SinkMetrics::new(&Registry::new(), "a"),
         }
     }
 
@@ -232,7 +232,10 @@ async fn partial_deliveries_repeat_no_record_and_no_read() {
     let metrics = scenario.run().await;
     assert_eq!(scenario.delivered(), "1-0 2-0 3-0 4-0 5-0 6-0");
     assert_eq!(scenario.nodes.reads, [1, 3, 5, 7]);
-    assert_eq!((metrics.height.get(), metrics.failures.get(), metrics.stopped.get()), (6, 1, 0));
+    assert_eq!(
+        (metrics.values.height.get(), metrics.values.failures.get(), metrics.values.stopped.get()),
+        (6, 1, 0)
+    );
     assert!(!metrics.delay.is_counting(), "the chain is idle and the sink is up to date");
 }
 
@@ -243,7 +246,7 @@ async fn silent_system_is_tried_again() {
     scenario.timing.call_max = Duration::from_millis(10);
     scenario.system.faults = [Fault::Silent].into();
     let metrics = scenario.run().await;
-    assert_eq!((metrics.records.get(), metrics.failures.get()), (6, 1));
+    assert_eq!((metrics.values.records.get(), metrics.values.failures.get()), (6, 1));
 }
 
 #[tokio::test]
@@ -255,7 +258,7 @@ async fn delay_counts_when_the_nodes_leave_a_sink_that_is_up_to_date() {
         scenario.nodes.is_away = !will_hang;
         scenario.nodes.will_hang = will_hang;
         let metrics = scenario.run().await;
-        assert!(metrics.height.get() == 6 && metrics.delay.is_counting(), "{will_hang}");
+        assert!(metrics.values.height.get() == 6 && metrics.delay.is_counting(), "{will_hang}");
     }
 }
 
@@ -264,9 +267,9 @@ async fn position_of_another_chain_stops_the_sink_or_keeps_its_delay_counting() 
     for (height, stopped) in [(3, 1), (6, 1), (1000, 0)] {
         let end = Notify::new();
         let mut scenario = Scenario::new(&end);
-        scenario.system.position = Some(Position { height: Height::new(height), block: Digest::ZERO });
+        scenario.system.position = Some(SinkPosition { height: Height::new(height), block: Digest::ZERO });
         let metrics = scenario.run().await;
-        assert_eq!((metrics.stopped.get(), scenario.delivered().as_str()), (stopped, ""), "{height}");
+        assert_eq!((metrics.values.stopped.get(), scenario.delivered().as_str()), (stopped, ""), "{height}");
         assert!(metrics.delay.is_counting(), "{height}");
     }
 }
@@ -286,11 +289,11 @@ async fn gap_stops_the_sink_and_the_option_accepts_one_gap_even_if_it_widens() {
     let mut scenario = Scenario::new(&end);
     scenario.system.position = Some(at(1));
     scenario.nodes.oldest = [3].into();
-    assert_eq!((scenario.run().await.stopped.get(), scenario.delivered().as_str()), (1, ""));
+    assert_eq!((scenario.run().await.values.stopped.get(), scenario.delivered().as_str()), (1, ""));
 
     scenario.accept_gap = true;
     scenario.nodes.oldest = [3, 4, 4, 7].into();
-    assert_eq!((scenario.run().await.stopped.get(), scenario.delivered().as_str()), (1, "4-0 5-0"));
+    assert_eq!((scenario.run().await.values.stopped.get(), scenario.delivered().as_str()), (1, "4-0 5-0"));
 }
 
 #[tokio::test]
@@ -312,11 +315,17 @@ async fn newest_stays_the_height_of_the_first_start_through_an_outage_and_a_rest
 async fn refused_record_is_not_passed_while_the_file_of_dead_letters_is_full() {
     let end = Notify::new();
     let mut scenario = Scenario::new(&end);
-    scenario.files().open("dead").unwrap().set_len(DEAD_BYTES_MAX).unwrap();
+    cybermesh_service::files::open_to_append(&scenario.files().path("dead"))
+        .unwrap()
+        .set_len(DEAD_BYTES_MAX)
+        .unwrap();
     scenario.system.refuses = vec!["3-0"];
     scenario.system.ends_at_refusal = Some(&end);
     let metrics = scenario.run().await;
-    assert_eq!((metrics.height.get(), metrics.failures.get(), metrics.dead_letters.get()), (2, 1, 0));
+    assert_eq!(
+        (metrics.values.height.get(), metrics.values.failures.get(), metrics.values.dead_letters.get()),
+        (2, 1, 0)
+    );
 }
 
 #[tokio::test]
@@ -324,7 +333,7 @@ async fn refusal_that_the_position_has_passed_is_stored_before_the_next_attempt(
     let end = Notify::new();
     let mut scenario = Scenario::new(&end);
     let (files, options) = (scenario.files(), scenario.options());
-    files.open("dead").unwrap().set_len(DEAD_BYTES_MAX).unwrap();
+    cybermesh_service::files::open_to_append(&files.path("dead")).unwrap().set_len(DEAD_BYTES_MAX).unwrap();
     scenario.system.faults = [Fault::AfterFirstHeight(SinkError::Refused(vec![(0, "failed".into())]))].into();
     let mut task = Task::new(&mut scenario.nodes, &mut scenario.system, options);
     task.prepare(Duration::ZERO).await.unwrap();
@@ -342,17 +351,17 @@ fn half_full_file_takes_refusals_but_unfit_records_are_only_counted() {
     let end = Notify::new();
     let scenario = Scenario::new(&end);
     let (files, options) = (scenario.files(), scenario.options());
-    files.open("dead").unwrap().set_len(UNFIT_BYTES_MAX).unwrap();
+    cybermesh_service::files::open_to_append(&files.path("dead")).unwrap().set_len(UNFIT_BYTES_MAX).unwrap();
     let refusal = |index| {
         let origin =
             Origin { decision: &HEIGHTS[0].decision, index, leaf: &HEIGHTS[0].leaves[0], path: None };
-        vec![(origin, String::new(), String::new())]
+        vec![Undelivered { origin, to: String::new(), reason: String::new() }]
     };
     let mut refused = RefusedRecords { file: files.dead(), ids: BTreeSet::new(), unsaved: Vec::new() };
     refused.store_unfit(refusal(0), &options);
     refused.unsaved = refused.leave_out(refusal(1), &options);
     refused.store_unsaved(&options).unwrap();
-    assert_eq!((options.metrics.dead_letters.get(), refused.ids.len()), (2, 2));
+    assert_eq!((options.metrics.values.dead_letters.get(), refused.ids.len()), (2, 2));
     assert_eq!(Vec::from_iter(scenario.dead_letters().into_iter().map(|letter| letter.id)), ["1-1"]);
 }
 
@@ -361,7 +370,7 @@ async fn retry_removes_delivered_dead_letters_and_keeps_refused_and_new_ones() {
     let end = Notify::new();
     let mut scenario = Scenario::new(&end);
     scenario.system.refuses = vec!["3-0", "4-0"];
-    assert_eq!(scenario.run().await.dead_letters.get(), 2);
+    assert_eq!(scenario.run().await.values.dead_letters.get(), 2);
     assert_eq!(scenario.delivered(), "1-0 2-0 5-0 6-0");
     let stored = scenario.dead_letters();
     assert_eq!(stored[0].reason, "too large");
@@ -387,9 +396,10 @@ async fn resend_delivers_one_kept_record_again_and_leaves_the_position() {
         resend_record(id.parse().unwrap(), &mut &mut nodes, &route(), &mut &mut system, TIMING).await
     };
     assert_eq!(resend("3-0").await, Ok(()));
-    assert_eq!(resend("4-0").await, Err(ResendError::Failed("too large".into())));
+    let refused = resend("4-0").await.unwrap_err();
+    assert_eq!((refused.exit, refused.what.as_str()), (cybermesh_service::Exit::Unhealthy, "too large"));
     for id in ["1-0", "3-1", "7-0"] {
-        assert!(matches!(resend(id).await, Err(ResendError::NotFound(_))), "{id}");
+        assert_eq!(resend(id).await.unwrap_err().exit, cybermesh_service::Exit::NotFound, "{id}");
     }
     assert_eq!(
         (system.records.len(), system.records[0].id.as_str(), system.position),

@@ -12,7 +12,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::slice;
 
-use cybermesh_client::Source;
+use cybermesh_client::ReadHeights;
 use cybermesh_proto::Height;
 use cybermesh_service::dead_file::DeadLetter;
 
@@ -53,16 +53,17 @@ fn is_evidence(route: &Route, canary_to: &str, to: &str, cause: Cause) -> bool {
 }
 
 impl Trial {
-    /// Returns the rejections that a canary confirms. `next_height` follows the batch.
+    /// Returns the rejections that a canary confirms. The caller has called [`Self::begin`].
     pub(super) async fn run(
         &mut self,
-        (sink, route, timing): (&mut impl Sink, &Route, Timing),
+        sink: &mut impl Sink,
+        route: &Route,
+        timing: Timing,
         batch: &Rendered<'_>,
-        next_height: Height,
         rejections: &[Rejection],
     ) -> Vec<(usize, String)> {
-        self.begin(route, batch, next_height, rejections);
         let Some(canary) = self.find_canary(sink, route, timing).await else { return Vec::new() };
+
         let mut verdict = Vec::new();
         let mut suspects = Vec::new();
         let mut is_certain = true;
@@ -75,6 +76,7 @@ impl Trial {
                 is_certain &= *cause == Cause::Destination;
             }
         }
+
         // The system may have recovered just before the canary, so each record must fail after it.
         let is_confirmed = if is_certain {
             rejects_all(sink, timing, &suspects).await
@@ -90,7 +92,7 @@ impl Trial {
     }
 
     /// Reads beyond the batch until it finds new candidates. The caller limits the time.
-    pub(super) async fn look_ahead(&mut self, route: &Route, reader: &mut Reader<impl Source>) {
+    pub(super) async fn look_ahead(&mut self, route: &Route, reader: &mut Reader<impl ReadHeights>) {
         while let Some(suspect) = &mut self.suspect {
             let heights = reader.look_ahead(suspect.next_height).await;
             let Some(last) = heights.last() else { return };
@@ -102,13 +104,19 @@ impl Trial {
         }
     }
 
-    /// Starts a search if the first rejected record is new.
-    fn begin(&mut self, route: &Route, batch: &Rendered<'_>, next_height: Height, rejections: &[Rejection]) {
-        let Some(Rejection { index, cause, .. }) = rejections.first() else { return };
-        let Some((origin, record)) = batch.origins.get(*index).zip(batch.records.get(*index)) else { return };
+    /// Starts a search if the first rejected record is new. `next_height` follows the batch.
+    pub(super) fn begin(
+        &mut self,
+        route: &Route,
+        batch: &Rendered<'_>,
+        next_height: Height,
+        rejections: &[Rejection],
+    ) {
+        let Some(&Rejection { index, cause, .. }) = rejections.first() else { return };
+        let Some((origin, record)) = batch.origins.get(index).zip(batch.records.get(index)) else { return };
         let id = origin.id();
         let to = record.to.clone();
-        let cause = *cause;
+
         if self.suspect.as_ref().is_some_and(|suspect| (suspect.id, suspect.cause) == (id, cause)) {
             return;
         }
@@ -137,6 +145,7 @@ impl Trial {
                 suitable.push((origin, record));
             }
         }
+
         let sample = suitable.iter().rev().step_by(suitable.len().div_ceil(SAMPLE_MAX).max(1));
         let count = sample.len();
         for (origin, record) in sample {
@@ -156,6 +165,7 @@ impl Trial {
                 self.end();
                 return Some(record);
             }
+
             self.candidates.rotate_left(1);
             if matches!(result, Err(SinkError::Unavailable(_))) {
                 break;

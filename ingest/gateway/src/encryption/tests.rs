@@ -19,7 +19,7 @@ use crate::{Mapping, Settings, Survey};
 const SSHD: &str = "preset = 'sshd'\nperson = true";
 const EVENT: &str = "[source.event]\ntype = 'A.B.v1'\nentity_kind = 'user'\nentity_value = '${record.user}'
     severity_id = 1\nconfidence_bp = 1\ncreated_at = '${record.time}'\n";
-const PLACE: (Kid, u32, u64) = (Kid(Digest::ZERO), 64, 1);
+const PRODUCER_KID: Kid = Kid(Digest::ZERO);
 
 fn parse(source: &str) -> Result<Mapping, Refusal> {
     let top = "network = 'n'\ntenant = 't'\nencrypt_for = 'soc'\n[[source]]\nfile = 'log'\nnumber = 1";
@@ -52,7 +52,7 @@ fn encryptor(folder: &Path, persons_max: u64) -> Encryptor {
         source: "log".into(),
         reader: Some("soc".into()),
         signer: Arc::new(KeySigner { keys, cluster, readers: Vec::new() }),
-        shared: Arc::new(Shared::new("t", Some(store), &Registry::new()).unwrap()),
+        shared: Arc::new(Shared::new("t", Some(store), &Registry::new())),
     }
 }
 
@@ -76,7 +76,10 @@ impl Process {
     fn events(&self, mapping: &Mapping, record: &Record) -> Vec<UnsignedEvent> {
         let events = mapping.events(record).unwrap();
         let keys = self.encryptor.keys(&self.readers, &names(events.iter())).unwrap();
-        events.into_iter().map(|fields| keys.number(fields, PLACE, |_| Ok(())).unwrap()).collect()
+        events
+            .into_iter()
+            .map(|fields| keys.number(fields, PRODUCER_KID, 64, 1, |_| Ok(())).unwrap())
+            .collect()
     }
 
     fn event(&self, mapping: &Mapping, record: &Record) -> Event {
@@ -94,7 +97,7 @@ impl Process {
     }
 
     fn waiting(&self, needs: &str) -> i64 {
-        self.encryptor.shared.waiting.with_label_values(&["log", needs]).get()
+        self.encryptor.shared.metrics.waiting.with_label_values(&["log", needs]).get()
     }
 }
 
@@ -145,7 +148,7 @@ fn full_store_sends_new_names_without_payload_and_keeps_them_apart() {
     let [ann, bob, eve] = ["ann", "bob", "eve"].map(|name| process.event(&mapping, &record(login(name))));
     assert_eq!([&ann, &bob].map(|event| process.decrypt(event)), [Ok(login("ann")), Ok(String::new())]);
     assert!(bob.title != eve.title && process.store().by_name("t", "bob").unwrap().is_none());
-    assert_eq!(process.encryptor.shared.unstored.with_label_values(&["log"]).get(), 2);
+    assert_eq!(process.encryptor.shared.metrics.unstored.with_label_values(&["log"]).get(), 2);
     let on = |process: &Process, day| process.encryptor.unstored("bob", day * DAY_MS).unwrap().pseudonym();
     assert_eq!(on(&process, 1), on(&process, 1));
     assert_ne!(on(&process, 1), on(&process, 2));
@@ -180,7 +183,7 @@ fn secret_event_gets_no_number_without_keys() {
     for source in [SSHD, "preset = 'sshd'"] {
         let fields = parse(source).unwrap().events(&record(login("ann"))).unwrap().remove(0);
         assert_eq!(
-            BatchKeys::default().number(fields, PLACE, |_| Ok(())).unwrap_err().code,
+            BatchKeys::default().number(fields, PRODUCER_KID, 64, 1, |_| Ok(())).unwrap_err().code,
             Code::ReaderNoKey
         );
     }
@@ -318,7 +321,9 @@ fn refusal_names_the_pseudonym_and_quotes_nothing() {
     let (process, mapping) = (Process::new(9), parse(SSHD).unwrap());
     let fields = mapping.events(&record(login("ann"))).unwrap().remove(0);
     let keys = process.encryptor.keys(&process.readers, &["ann".into()]).unwrap();
-    let refusal = keys.number(fields, PLACE, |_| Err(Refusal::new(Code::PolicyDenied, "no"))).unwrap_err();
+    let refusal = keys
+        .number(fields, PRODUCER_KID, 64, 1, |_| Err(Refusal::new(Code::PolicyDenied, "no")))
+        .unwrap_err();
     assert_eq!(refusal.note, format!("no (person {})", process.pseudonym("ann")));
     let mapping = parse(&format!("schema = 2\n{}", EVENT.replace("A.B.v1", "${record.user}"))).unwrap();
     for value in [r#"{"user":"marker"}"#, r#"{"user":"a","time":"marker"}"#, "marker", r#"{"marker":marker}"#]

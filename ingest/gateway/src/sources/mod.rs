@@ -1,8 +1,8 @@
 //! The inputs of a gateway. Each source reads records, and keeps its position across a crash.
 
 pub(crate) mod direct;
-pub(crate) mod http;
+mod http;
 pub(crate) mod kafka;
 pub(crate) mod log;
-pub(crate) mod redis;
-pub(crate) mod socket;
+mod redis;
+mod socket;

@@ -67,6 +67,7 @@ impl StreamSigner {
         for (name, default) in &self.defaults {
             fields.entry(*name).or_insert_with(|| default.as_str().into());
         }
+
         if let Some(event_type) = fields.get("type").and_then(Value::as_str)
             && !is_covered(self.source.types.iter().map(String::as_str), event_type)
         {
@@ -97,6 +98,7 @@ impl StreamSigner {
             drafts.push(self.complete(fields.map_err(|error| self.unquoted(invalid(error)))?, next_seq)?);
             next_seq = next_seq.saturating_add(1);
         }
+
         // A socket also works without a node. The chain applies the rules in any case.
         let rules = self.key.deny_clauses().unwrap_or_default();
         let keys = self.encryptor.keys(&self.key.readers(), &[])?;
@@ -107,6 +109,7 @@ impl StreamSigner {
                 "send fewer events in one request",
             ));
         }
+
         self.counter.advance_to(next_seq)?;
         for signed in bundle.events() {
             log_signed(signed, start_us);
@@ -126,6 +129,7 @@ fn log_signed(signed: &SignedEvent, start_us: u64) {
         "stream": event.stream,
         "seq": event.seq,
     });
+
     // The log drops lines under load, and this line must not be lost.
     eprintln!("{line}");
     if let Some(span) = traces::gateway_span(signed.event_bytes(), "socket", start_us) {
@@ -146,11 +150,13 @@ pub(crate) async fn serve(
     signer.source.tally.finish_until(u64::MAX);
     let Counter { stream, next_seq, .. } = signer.counter;
     tracing::info!(event = "gateway_signing", socket = %path.display(), stream, next_seq);
+
     let router = Router::new().route("/v1/sign", post(sign)).with_state(Arc::new(Mutex::new(signer)));
     let connections = stream::unfold(listener, |listener| async {
         let (socket, _) = accept(|| listener.accept()).await;
         Some((Accepted::new(socket, router.clone()), listener))
     });
+
     let socket_file = SocketFile(path);
     let stop = async move {
         stop.await;
@@ -180,6 +186,7 @@ async fn bind(path: &Path, group_access: bool) -> std::io::Result<UnixListener> 
     {
         std::fs::remove_file(path)?;
     }
+
     // A change of the mode after the bind would leave a moment in which any user can connect.
     let before = umask(Mode::from_raw_mode(if group_access { 0o117 } else { 0o177 }));
     let listener = UnixListener::bind(path);
@@ -189,56 +196,46 @@ async fn bind(path: &Path, group_access: bool) -> std::io::Result<UnixListener> 
 
 async fn sign(State(signer): State<Arc<Mutex<StreamSigner>>>, body: Body) -> Response {
     let Ok(read) = timeout(READ_TIMEOUT, to_bytes(body, DRAFT_BYTES_MAX)).await else {
-        return error(
-            StatusCode::REQUEST_TIMEOUT,
-            Code::ApiArgument,
-            "the body did not arrive in time",
-            None,
-        );
+        let what = "the body did not arrive in time";
+        return error(StatusCode::REQUEST_TIMEOUT, Code::ApiArgument, what, None);
     };
     let Ok(json) = read else {
         let what = format!("the body is incomplete, or larger than {DRAFT_BYTES_MAX} bytes");
         return error(StatusCode::PAYLOAD_TOO_LARGE, Code::WireTooLarge, &what, None);
     };
+
     let signing = spawn_blocking(move || {
         let mut signer = signer.lock().unwrap_or_else(PoisonError::into_inner);
         let signed = signer.sign(&json);
         signer.source.tally.count(signed.as_ref().ok().map(|bundle| bundle.events().len()));
         signed
     });
-    match signing.await {
-        Ok(Ok(bundle)) => {
-            let signed = bundle.first();
-            let headers = [
-                ("content-type", "application/x-protobuf".to_owned()),
-                ("cybermesh-event-id", signed.id().to_string()),
-                ("cybermesh-seq", signed.event().seq.to_string()),
-            ];
-            (headers, bundle.received().to_vec()).into_response()
-        }
-        Ok(Err(failure))
-            if matches!(
-                failure.refusal_code(),
-                Some(Code::ReaderNoKey | Code::KeyToken | Code::WireVersion)
-            ) =>
-        {
-            let code = failure.refusal_code().unwrap_or(Code::KeyToken);
-            error(StatusCode::SERVICE_UNAVAILABLE, code, &failure.to_string(), None)
-        }
-        Ok(Err(failure)) if matches!(failure.exit, Exit::Usage | Exit::VerificationFailed) => {
-            let code = failure.refusal_code().unwrap_or(Code::ApiArgument);
-            error(StatusCode::BAD_REQUEST, code, &failure.to_string(), failure.remedy.as_deref())
-        }
-        Ok(Err(failure)) => {
-            tracing::error!(event = "gateway_signing_failed", %failure);
-            error(
-                StatusCode::INTERNAL_SERVER_ERROR,
-                Code::ConfigHome,
-                &failure.to_string(),
-                failure.remedy.as_deref(),
-            )
-        }
-        Err(_) => error(StatusCode::SERVICE_UNAVAILABLE, Code::NodeStopping, "the gateway is stopping", None),
+    let Ok(signed) = signing.await else {
+        return error(StatusCode::SERVICE_UNAVAILABLE, Code::NodeStopping, "the gateway is stopping", None);
+    };
+    signed.map_or_else(failure_response, bundle_response)
+}
+
+fn bundle_response(bundle: Bundle) -> Response {
+    let signed = bundle.first();
+    let headers = [
+        ("content-type", "application/x-protobuf".to_owned()),
+        ("cybermesh-event-id", signed.id().to_string()),
+        ("cybermesh-seq", signed.event().seq.to_string()),
+    ];
+    (headers, bundle.received().to_vec()).into_response()
+}
+
+fn failure_response(failure: Failure) -> Response {
+    let code = failure.refusal_code().unwrap_or(Code::ApiArgument);
+    let what = failure.to_string();
+    if matches!(code, Code::ReaderNoKey | Code::KeyToken | Code::WireVersion) {
+        error(StatusCode::SERVICE_UNAVAILABLE, code, &what, None)
+    } else if matches!(failure.exit, Exit::Usage | Exit::VerificationFailed) {
+        error(StatusCode::BAD_REQUEST, code, &what, failure.remedy.as_deref())
+    } else {
+        tracing::error!(event = "gateway_signing_failed", %failure);
+        error(StatusCode::INTERNAL_SERVER_ERROR, Code::ConfigHome, &what, failure.remedy.as_deref())
     }
 }
 

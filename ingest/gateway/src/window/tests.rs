@@ -15,7 +15,7 @@ const SETTINGS: &str = "network = 'n'\ntenant = 't'\n[[source]]\nfile = 'log'\nn
 
 fn record(number: u64, types: &[&str]) -> Item {
     let value = Some(json!({ "types": types }).to_string().into_bytes());
-    Item::new(Position(number, 0), Record { value, time_ms: 1, ..Record::default() })
+    Item::new(Location(number, 0), Record { value, time_ms: 1, ..Record::default() })
 }
 
 fn records(numbers: impl IntoIterator<Item = u64>) -> Vec<Item> {
@@ -32,7 +32,7 @@ struct Process {
 impl Process {
     fn start(items: Vec<Item>) -> Self {
         Self::at(
-            Cursor::new(Position::default(), Origin { producer: Kid(Digest::ZERO), mapping: "m".into() }),
+            Cursor::new(Location::default(), Origin { producer: Kid(Digest::ZERO), mapping: "m".into() }),
             items,
         )
     }
@@ -80,7 +80,7 @@ impl Process {
 
     /// Decides the batch that begins with this record.
     fn decide(&mut self, first: u64) -> Option<Finished> {
-        assert!(self.window.on_fates((Position(first, 0), 0), vec![DECIDED; 256]));
+        assert!(self.window.on_fates((Location(first, 0), 0), vec![DECIDED; 256]));
         self.window.take_finished()
     }
 }
@@ -96,7 +96,7 @@ fn later_batch_that_ends_first_neither_moves_the_cursor_nor_frees_the_window() {
 
 #[test]
 fn filtered_and_refused_records_use_no_number() {
-    let malformed = Item::new(Position(2, 0), Record { value: Some(b"{".to_vec()), ..Record::default() });
+    let malformed = Item::new(Location(2, 0), Record { value: Some(b"{".to_vec()), ..Record::default() });
     let mut process = Process::start(vec![
         record(1, &["A.B.v1"]),
         malformed,
@@ -163,7 +163,7 @@ fn reserved_event_is_sent_again_after_its_type_is_withdrawn() {
 fn only_the_record_whose_number_was_taken_gets_a_new_one() {
     let mut process = Process::start(records(1..=3));
     assert_eq!([2, 2].map(|room| process.send(room)), [vec![1, 2], vec![3]]);
-    assert!(!process.window.on_fates((Position(1, 0), 0), vec![Fate::NumberTaken, DECIDED]));
+    assert!(!process.window.on_fates((Location(1, 0), 0), vec![Fate::NumberTaken, DECIDED]));
     assert!(process.window.take_finished().is_none());
     assert_eq!(process.send(256), [4, 2, 3]);
 }
@@ -187,7 +187,7 @@ fn real_alert_waits_behind_at_most_one_quota_of_a_forged_flood() {
     let mut process = Process::start(records([1]).into_iter().chain(flood).chain(records([7002])).collect());
     process.window.may_drop = true;
     assert!((0..30).flat_map(|_| process.send(256)).eq(1..=101));
-    assert_eq!(process.window.cursor.open_until(), Some(Position(7002, 0)));
+    assert_eq!(process.window.cursor.open_until(), Some(Location(7002, 0)));
     assert_eq!(process.mapping.tally().counts().dropped, 6901);
 }
 

@@ -139,6 +139,7 @@ fn after_index(message: &[u8]) -> &[u8] {
     if message.trim_ascii_start().starts_with(b"{") || count > INDEX_MAX {
         return message;
     }
+
     for _ in 0..count {
         let Some((_, after)) = varint(rest) else { return message };
         rest = after;
@@ -183,7 +184,7 @@ fn from_json(json: &[u8]) -> Result<Vec<u8>, Refusal> {
         _ => Refusal::new(Code::EventMalformed, "invalid JSON"),
     })?;
     let unmapped = envelope.unmapped.or_else(|| envelope.data.and_then(|data| data.unmapped));
-    let text = envelope.data_base64.or_else(|| unmapped.and_then(|one| one.cybermesh_bundle));
+    let text = envelope.data_base64.or_else(|| unmapped.and_then(|unmapped| unmapped.cybermesh_bundle));
     let text = text.ok_or_else(|| unsigned("the JSON object contains no bundle"))?;
     STANDARD.decode(text).map_err(|_| Refusal::new(Code::EventMalformed, "invalid base64"))
 }

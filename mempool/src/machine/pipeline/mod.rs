@@ -102,6 +102,7 @@ impl BatchMachine {
         if self.is_in_progress(&id) {
             return;
         }
+
         if !self.is_needed(&id) {
             if !self.pool.accepts_push(&batch) || !self.unordered.has_quota(header) {
                 if let Some(evidence) = self.pool.record_header(&batch) {
@@ -113,6 +114,7 @@ impl BatchMachine {
                 return;
             }
         }
+
         self.end_wait(&id);
         self.pending.entry(id).or_default().stored = stored;
         self.check(id, batch);
@@ -171,10 +173,12 @@ impl BatchMachine {
         if header.reg <= self.pool.applied_height() {
             return self.check(id, batch);
         }
+
         if !self.is_stored(&id) {
             // The registry height may never be applied. A resumed check counts the batch again.
             self.unordered.remove(&id);
         }
+
         let author = header.author;
         self.set_stage(id, Stage::Deferred(batch));
         self.limit_deferred(DEFERRED_PER_AUTHOR_MAX, Some(author));
@@ -221,6 +225,7 @@ impl BatchMachine {
         if self.is_needed(&id) {
             self.effects.push(Effect::Flush(id));
         }
+
         self.effects.extend(self.pushes.take_requests(id).map(|peer| Effect::Serve(id, peer)));
         let header = &data.batch().header;
         let is_own = self.is_own(header.epoch, header.author);
@@ -228,6 +233,7 @@ impl BatchMachine {
             // A peer may return a batch that this node has lost in a crash.
             self.last_number = self.last_number.max(header.batch_seq);
         }
+
         let BatchData::Checked(batch) = data else { return };
         let evidence = if is_own {
             self.effects.push(Effect::Broadcast(Arc::clone(&batch)));
@@ -281,10 +287,8 @@ impl BatchMachine {
     /// Counts a batch against its author's quota and schedules its deletion. A stored batch is exempt: either it is
     /// counted already, or a block has ordered it and it must stay.
     fn track_disk_usage(&mut self, id: &BatchId, header: &BatchHeader) {
-        if planted(Fault::AbandonedBatchesKept) && self.is_needed(id) {
-            return;
-        }
-        if !self.is_stored(id) && !self.pool.is_ordered(id) {
+        let is_exempt = self.is_stored(id) || (planted(Fault::AbandonedBatchesKept) && self.is_needed(id));
+        if !is_exempt && !self.pool.is_ordered(id) {
             self.unordered.insert(header);
         }
     }

@@ -12,7 +12,7 @@ use cybermesh_proto::{BatchId, BlockId, TimeUs};
 use super::{Need, Pending, Stage};
 use crate::block::{Availability, BlockParams};
 use crate::machine::BatchMachine;
-use crate::machine::io::{BlockSummary, Effect, Source};
+use crate::machine::io::{BlockSummary, Effect, Provider};
 use crate::own::later;
 
 /// The machine waits 200 ms for the push of a leader's own batch, which the proposal overtakes. With one tick added,
@@ -59,7 +59,7 @@ impl BatchMachine {
                         && known.is_none()
                         && let Some(peer) = peer
                     {
-                        self.effects.push(Effect::Request(batch.id, Source::Peer(peer)));
+                        self.effects.push(Effect::Request(batch.id, Provider::Peer(peer)));
                     }
                 }
             }
@@ -79,6 +79,7 @@ impl BatchMachine {
         if matches!(pending.stage, Stage::Writing(_)) {
             self.effects.push(Effect::Flush(batch.id));
         }
+
         pending.need.get_or_insert_with(|| Need {
             blocks: BTreeMap::new(),
             by_executor: false,
@@ -118,6 +119,7 @@ impl BatchMachine {
         if !is_young || self.pushes.unlinked.contains(author) {
             return self.request(id);
         }
+
         // A leader that holds back its own batch delays only its own view.
         if need.blocks.values().any(|(block, _)| block.header.proposer == author) {
             return;
@@ -125,6 +127,7 @@ impl BatchMachine {
         if !self.pushes.is_worth_a_wait(self.now, author) {
             return self.request(id);
         }
+
         need.waiting_since = Some(self.now);
         need.retry_at = later(self.now, PUSH_WAIT_US);
     }
@@ -146,7 +149,8 @@ impl BatchMachine {
             return;
         }
         for need in self.pending.values_mut().filter_map(|pending| pending.need.as_mut()) {
-            (need.retry_at, need.retry_us) = (self.now, RETRY_US);
+            need.retry_at = self.now;
+            need.retry_us = RETRY_US;
         }
     }
 
@@ -167,13 +171,13 @@ impl BatchMachine {
     }
 
     fn request(&mut self, id: BatchId) {
-        let now = self.now;
         self.end_wait(&id);
         let Some(Pending { need: Some(need), .. }) = self.pending.get_mut(&id) else { return };
-        need.retry_at = later(now, need.retry_us);
+        need.retry_at = later(self.now, need.retry_us);
         if let Some(peer) = need.first_peer.take() {
-            return self.effects.push(Effect::Request(id, Source::Peer(peer)));
+            return self.effects.push(Effect::Request(id, Provider::Peer(peer)));
         }
+
         let author = need.batch.author.as_usize();
         // A vote cannot wait for the turns of validators without a link.
         let is_linked = |attempts: &usize| {
@@ -181,12 +185,13 @@ impl BatchMachine {
             need.blocks.is_empty()
                 || validator.is_some_and(|validator| !self.pushes.unlinked.contains(validator))
         };
+
         let attempts = (need.attempts..).take(VALIDATORS_MAX).find(is_linked).unwrap_or(need.attempts);
         let rotation = author.saturating_add(attempts);
         need.attempts = attempts.saturating_add(1);
         need.retry_us = need.retry_us.saturating_mul(2).min(RETRY_MAX_US);
         if let Some(index) = self.pool.other_validator(rotation) {
-            self.effects.push(Effect::Request(id, Source::Validator { index, rotation }));
+            self.effects.push(Effect::Request(id, Provider::Validator { index, rotation }));
         }
     }
 
@@ -201,6 +206,7 @@ impl BatchMachine {
                 waiting = need.blocks.remove(&id).or(waiting);
             }
         }
+
         let Some((_, peer)) = waiting else { return };
         let mut needed = self.pending.values().filter(|pending| pending.need.is_some()).count();
         for batch in block.batches.iter() {

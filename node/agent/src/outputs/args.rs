@@ -21,7 +21,7 @@ pub struct OutputArgs {
     #[arg(long)]
     pub(super) nftables: bool,
     /// Print the scripts for nft instead of running them.
-    #[arg(long, requires = "nftables")]
+    #[arg(long, requires = "nftables", hide_short_help = true)]
     pub(super) dry_run: bool,
     #[command(flatten)]
     pub(super) files: Files,
@@ -29,13 +29,13 @@ pub struct OutputArgs {
     #[arg(long, value_name = "ADDR")]
     pub(super) listen: Option<SocketAddr>,
     /// Serve HTTPS with tls.crt and tls.key from this directory.
-    #[arg(long, value_name = "DIR", requires = "listen")]
+    #[arg(long, value_name = "DIR", requires = "listen", hide_short_help = true)]
     pub(super) listen_tls: Option<PathBuf>,
     /// The file with the password of the lists, which they need beyond loopback.
-    #[arg(long, value_name = "FILE", requires = "listen")]
+    #[arg(long, value_name = "FILE", requires = "listen", hide_short_help = true)]
     pub(super) list_password_file: Option<PathBuf>,
     /// The file with a line `NAME KEY` for each of CrowdSec's bouncers.
-    #[arg(long, value_name = "FILE", requires = "listen")]
+    #[arg(long, value_name = "FILE", requires = "listen", hide_short_help = true)]
     pub(super) bouncer_keys: Option<PathBuf>,
 }
 
@@ -95,11 +95,13 @@ struct FileOptions {
     /// Keep the blocked subjects in this file; repeatable.
     #[arg(long, value_name = "PATH")]
     file: Vec<PathBuf>,
-    /// The format of the preceding --file.
+    /// Format of --file.
+    ///
+    /// It applies to the preceding --file.
     #[arg(long, value_name = "FORMAT", requires = "file")]
     format: Vec<Format>,
     /// The shell command to run after the preceding --file has changed.
-    #[arg(long, value_name = "CMD", requires = "file")]
+    #[arg(long, value_name = "CMD", requires = "file", hide_short_help = true)]
     reload: Vec<String>,
 }
 

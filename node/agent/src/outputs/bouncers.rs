@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use axum::body::to_bytes;
 use axum::extract::{Query, Request, State};
@@ -18,6 +18,7 @@ use axum::{Extension, Router};
 use cybermesh_model::subject::Net;
 use cybermesh_service::credentials::{Secret, read_text};
 use cybermesh_service::limiter::LoggedIn;
+use cybermesh_service::process::lock;
 use cybermesh_service::time::now_ms;
 use cybermesh_service::{Failure, files, process};
 use serde::Serialize;
@@ -68,10 +69,6 @@ impl Bouncer {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn parse_keys(text: &str) -> Result<Vec<Bouncer>, String> {
     let mut bouncers: Vec<Bouncer> = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
@@ -84,6 +81,7 @@ fn parse_keys(text: &str) -> Result<Vec<Bouncer>, String> {
         if bouncers.iter().any(|other| other.name == name || other.key.equals(&key)) {
             return Err(format!("line {number} repeats a name or a key"));
         }
+
         bouncers.push(Bouncer {
             name,
             key,
@@ -92,6 +90,7 @@ fn parse_keys(text: &str) -> Result<Vec<Bouncer>, String> {
             unread: Unread::default(),
         });
     }
+
     if !(1..=BOUNCERS_MAX).contains(&bouncers.len()) {
         return Err(format!("the file must have 1 to {BOUNCERS_MAX} keys"));
     }
@@ -110,17 +109,10 @@ impl Bouncers {
         let recent_file = home.join("bouncer-deletions");
         // Without the file, a lost deletion only ends with its own duration.
         let stored = files::read(&recent_file, RECENT_BYTES_MAX).unwrap_or_default();
-        let recent = String::from_utf8_lossy(&stored).lines().filter_map(parse_net).collect();
+        let recent = Mutex::new(String::from_utf8_lossy(&stored).lines().filter_map(parse_net).collect());
         let expanding_file = home.join("bouncer-without-ranges");
         let is_expanding = AtomicBool::new(expanding_file.exists());
-        Ok(Self {
-            bouncers,
-            effective,
-            recent: Mutex::new(recent),
-            recent_file,
-            is_expanding,
-            expanding_file,
-        })
+        Ok(Self { bouncers, effective, recent, recent_file, is_expanding, expanding_file })
     }
 
     pub fn routes(self: Arc<Self>) -> Router {
@@ -160,25 +152,27 @@ impl Bouncers {
 
         let mut cursor = lock(&bouncer.cursor);
         let effective = Arc::clone(&self.effective.borrow());
-        let (update, whole_ms) = match cursor.take() {
-            Some((sent, whole_ms)) if !is_startup => {
-                let repeat = now_ms.abs_diff(whole_ms) >= REPEAT_MS;
-                if !repeat && Arc::ptr_eq(&sent, &effective) {
-                    (Update::default(), whole_ms)
+        let recent = || Vec::from(lock(&self.recent).clone());
+
+        let mut whole_ms = now_ms;
+        let update = match cursor.take() {
+            Some((sent, last_ms)) if !is_startup && now_ms.abs_diff(last_ms) < REPEAT_MS => {
+                whole_ms = last_ms;
+                if Arc::ptr_eq(&sent, &effective) {
+                    Update::default()
                 } else {
-                    let recent = repeat.then(|| Vec::from(lock(&self.recent).clone()));
-                    (
-                        Update::since(&sent, &effective, recent.as_deref(), client, now_ms),
-                        if repeat { now_ms } else { whole_ms },
-                    )
+                    Update::since(&sent, &effective, None, client, now_ms)
                 }
+            }
+            Some((sent, _)) if !is_startup => {
+                Update::since(&sent, &effective, Some(&recent()), client, now_ms)
             }
             _ => {
                 tracing::info!(event = "agent_bouncer_started", bouncer = bouncer.name, ?client);
-                let recent = lock(&self.recent).clone();
-                (Update::whole(recent.into_iter(), &effective, client, now_ms), now_ms)
+                Update::whole(recent().into_iter(), &effective, client, now_ms)
             }
         };
+
         *cursor = Some((effective, whole_ms));
         update
     }
@@ -212,6 +206,7 @@ async fn answer(
     let client = Client::of(text("user-agent"));
     // A client that is still sending would see a closed connection instead of the answer.
     drop(to_bytes(body, BODY_BYTES_MAX).await);
+
     let query = Query::<BTreeMap<String, String>>::try_from_uri(&request.uri).unwrap_or_default().0;
     // A visitor of a website waits for the lookup of its address, which has at most one decision.
     let is_lookup =

@@ -94,6 +94,7 @@ impl FileWriter {
             let file = files::open_no_link(path, fs::File::options().read(true))?;
             file.take(FILE_BYTES_MAX).read_to_end(old.insert(Vec::new()))?;
         }
+
         let Some(text) = format.revise(effective, old.as_deref(), now_ms()) else { return Ok(()) };
         if reload.is_some() {
             files::open_to_append(&self.marker)?;

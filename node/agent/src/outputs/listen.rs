@@ -54,6 +54,7 @@ impl Port {
         if password == Some("") {
             return Err(Failure::usage("the password of the lists is empty", "write a long random password"));
         }
+
         let bouncers = match &args.bouncer_keys {
             Some(keys) => Some(Arc::new(Bouncers::open(keys, effective.subscribe(), home)?)),
             None => None,
@@ -92,11 +93,10 @@ fn acceptor(folder: &Path) -> Result<TlsAcceptor, Failure> {
             .with_no_client_auth()
             .with_single_cert(chain, key)?)
     };
+
     let config = configure(TlsSettings::in_directory(folder)).map_err(|cause| {
-        Failure::usage(
-            format!("{}: {cause}", folder.display()),
-            "put tls.crt and tls.key there, in PEM format",
-        )
+        let what = format!("{}: {cause}", folder.display());
+        Failure::usage(what, "put tls.crt and tls.key there, in PEM format")
     })?;
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
@@ -106,6 +106,7 @@ async fn serve(listener: TcpListener, router: Router, tls: Option<TlsAcceptor>) 
     let admit = move |_, logged_in: &LoggedIn| Some(router.clone().layer(Extension(Arc::clone(logged_in))));
     let mut connections = Box::pin(http::plain(listener, admit));
     let Some(tls) = tls else { return http::serve(connections, limits, std::future::pending()).await };
+
     let (secured_tx, mut secured) = mpsc::channel(1);
     let handshakes = async {
         let mut pending = ConnectionTasks::new(CONNECTIONS_MAX);
@@ -114,9 +115,8 @@ async fn serve(listener: TcpListener, router: Router, tls: Option<TlsAcceptor>) 
             let secured_tx = secured_tx.clone();
             pending.spawn(from, async move {
                 if let Ok(Ok(socket)) = timeout(HANDSHAKE_TIMEOUT, handshake).await {
-                    drop(
-                        secured_tx.send(Accepted { socket: Box::new(socket), router, from, logged_in }).await,
-                    );
+                    let accepted = Accepted { socket: Box::new(socket), router, from, logged_in };
+                    drop(secured_tx.send(accepted).await);
                 }
             });
         }

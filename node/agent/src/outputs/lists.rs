@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use axum::body::Bytes;
 use axum::extract::State;
@@ -35,7 +35,7 @@ struct Lists {
     secrets: Option<(Secret, Secret)>,
     /// The first line of the last zone, which keeps the serial rising across restarts.
     soa_file: PathBuf,
-    rendered: [(Format, Mutex<Rendered>); 5],
+    rendered: [(Format, Mutex<Rendered>); Format::ALL.len()],
 }
 
 #[derive(Clone, Default)]
@@ -85,6 +85,7 @@ async fn list(
         None if check_host(&headers).is_err() => return StatusCode::FORBIDDEN.into_response(),
         None => {}
     }
+
     let content_type = if name == Format::Json.name() { "application/json" } else { "text/plain" };
     let name = name.to_owned();
     let Rendered { body, etag, .. } = match process::blocking(move || lists.render(&name)).await {
@@ -92,6 +93,7 @@ async fn list(
         Ok(None) => return StatusCode::NOT_FOUND.into_response(),
         Err(_stopping) => return StatusCode::SERVICE_UNAVAILABLE.into_response(),
     };
+
     let mut known = headers.get_all(header::IF_NONE_MATCH).iter().filter_map(|tags| tags.to_str().ok());
     let is_known = known.any(|tags| tags.contains(&etag));
     let caching = [(header::ETAG, etag), (header::CACHE_CONTROL, "private, no-cache".into())];
@@ -111,7 +113,7 @@ fn basic_password(headers: &HeaderMap) -> Option<Secret> {
 impl Lists {
     fn render(&self, name: &str) -> Option<Rendered> {
         let (format, rendered) = self.rendered.iter().find(|(format, _)| format.name() == name)?;
-        let mut rendered = rendered.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rendered = process::lock(rendered);
         let effective = Arc::clone(&self.effective.borrow());
         if !rendered.source.ptr_eq(&Arc::downgrade(&effective)) {
             if let Some(body) = format.revise(&effective, Some(&rendered.body), now_ms()) {

@@ -26,7 +26,7 @@ use cybermesh_model::rows::RuleRow;
 use cybermesh_model::subject::Subject;
 use cybermesh_service::{Failure, process};
 use futures::future::join_all;
-use prometheus::{IntCounter, IntGauge, Registry};
+use prometheus::{IntGauge, Registry};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -40,6 +40,7 @@ use self::render::Format;
 pub use self::report::Applied;
 pub(crate) use self::report::FailureLog;
 use crate::effective::{Effective, Flattened, NeverBlock, flatten};
+use crate::metrics::OutputMetrics;
 
 /// Updates for the passing of time are at least 200 ms apart, because each reads all rules. The kernel needs none.
 const CHANGE_GAP_MS: u64 = 200;
@@ -67,15 +68,6 @@ pub struct Outputs {
     tasks: JoinSet<()>,
 }
 
-fn register(registry: &Registry) -> prometheus::Result<(IntGauge, IntCounter)> {
-    let prefixes = IntGauge::new("cybermesh_agent_prefixes", "The disjoint prefixes of the effective set.")?;
-    let repairs =
-        IntCounter::new("cybermesh_agent_table_repairs_total", "The foreign changes of the table.")?;
-    registry.register(Box::new(prefixes.clone()))?;
-    registry.register(Box::new(repairs.clone()))?;
-    Ok((prefixes, repairs))
-}
-
 impl Outputs {
     /// Checks the options, and finds the protected addresses. `node_addresses` are URLs or have the form `HOST:PORT`.
     pub async fn start(
@@ -85,8 +77,7 @@ impl Outputs {
         registry: &Registry,
     ) -> Result<Self, Failure> {
         args.check()?;
-        let (prefixes, repairs) = register(registry)
-            .map_err(|cause| Failure::usage(cause.to_string(), "give each agent its own registry"))?;
+        let OutputMetrics { prefixes, repairs } = OutputMetrics::new(registry);
         let kernel = match (args.nftables, args.dry_run) {
             (false, _) => None,
             (true, true) => Some(Nft::DryRun),
@@ -95,6 +86,7 @@ impl Outputs {
                 Failure::usage(format!("cannot use --nftables: {cause}"), remedy)
             })?),
         };
+
         let effective = watch::Sender::new(Arc::default());
         let port = args.listen.map(|address| Port::new(address, args, &effective, home)).transpose()?;
         let mut unstarted = Vec::new();
@@ -104,10 +96,12 @@ impl Outputs {
             unstarted.push((FileWriter::new(settings.clone(), home), status_tx));
             files.push((settings.format, status));
         }
+
         let mut protector = Protector::new(&args.never_block, node_addresses, home);
         let (never_tx, never) = watch::channel(protector.find().await?);
         let mut tasks = JoinSet::new();
         tasks.spawn(protector.refresh(never_tx));
+
         Ok(Self {
             effective,
             never,
@@ -123,6 +117,11 @@ impl Outputs {
             prefixes,
             tasks,
         })
+    }
+
+    /// Prepares for a process that ends after one change: no port opens, and [`Self::apply`] waits for every file.
+    pub(crate) fn for_one_change(self) -> Self {
+        Self { port: None, first_write_wait: Duration::MAX, ..self }
     }
 
     /// Enforces the rules of the agent with `path`, and changes only what differs.
@@ -143,18 +142,17 @@ impl Outputs {
         let effective = Arc::clone(&self.effective.borrow());
         let mut applied = Applied::default();
         if is_truncated {
-            applied.add_failure(
-                "agent",
-                None,
-                "the rules split into too many prefixes; lift some allow rules",
-            );
+            let reason = "the rules split into too many prefixes; lift some allow rules";
+            applied.add_failure("agent", None, reason);
         }
+
         self.update_port(&effective, &mut applied);
         self.update_table(&effective, now_ms, &mut applied).await;
         self.update_files(&effective, &mut applied).await;
         for (subject, reason) in cut {
             applied.add_failure("never-block", Some(subject), &reason);
         }
+
         if let Some(bouncers) = unsaved
             && let Err(cause) = process::blocking(move || bouncers.save()).await.flatten()
         {
@@ -166,22 +164,9 @@ impl Outputs {
         applied
     }
 
-    /// Works like [`Self::apply`] for a process that ends afterwards: the port stays closed, and the call waits for
-    /// each reload.
-    pub async fn apply_once(
-        mut self,
-        rules: &[Arc<RuleRow>],
-        path: &str,
-        paused_until_ms: u64,
-        now_ms: u64,
-    ) -> Applied {
-        (self.port, self.first_write_wait) = (None, Duration::MAX);
-        self.apply(rules, path, paused_until_ms, now_ms).await
-    }
-
     /// Returns whether [`Self::apply`] would change an output or have another result, although the rules are the same.
     /// The check is cheap. It is false before the first update.
-    pub async fn needs_repair(&mut self) -> bool {
+    pub fn needs_repair(&mut self) -> bool {
         let is_expanding = self.bouncers().is_some_and(|bouncers| bouncers.is_expanding());
         self.has_applied
             && (self.table.as_mut().is_some_and(Table::needs_repair)
@@ -211,12 +196,10 @@ impl Outputs {
         if *old == effective {
             return None;
         }
-        let mut unsaved = None;
-        if let Some(bouncers) = self.bouncers()
-            && bouncers.remember(&old, &effective)
-        {
-            unsaved = Some(Arc::clone(bouncers));
-        }
+        let unsaved = match self.bouncers() {
+            Some(bouncers) if bouncers.remember(&old, &effective) => Some(Arc::clone(bouncers)),
+            _ => None,
+        };
         self.prefixes.set(i64::try_from(effective.blocks.len()).unwrap_or(i64::MAX));
         self.changed_at = Instant::now();
         self.effective.send_replace(Arc::new(effective));
@@ -240,16 +223,14 @@ impl Outputs {
     fn update_port(&mut self, effective: &Effective, applied: &mut Applied) {
         let Some(port) = &mut self.port else { return };
         if let Err(cause) = port.open(&mut self.tasks) {
-            return applied.add_failure(
-                "listen",
-                None,
-                &format!("cannot listen on {}: {cause}", port.address),
-            );
+            let reason = format!("cannot listen on {}: {cause}", port.address);
+            return applied.add_failure("listen", None, &reason);
         }
         if port.has_lists {
             applied.add_output("lists", Format::Json.kinds());
             add_refusals("lists", &Format::ALL, effective, applied);
         }
+
         let Some(bouncers) = &port.bouncers else { return };
         applied.add_output("bouncers", ADDRESS_KINDS);
         self.was_expanding = bouncers.is_expanding();
@@ -269,6 +250,7 @@ impl Outputs {
             let written = self.files.iter_mut().map(|(_, status)| status.changed());
             drop(timeout(self.first_write_wait, join_all(written)).await);
         }
+
         for (format, status) in &mut self.files {
             let name = format!("file-{}", format.name());
             match &*status.borrow_and_update() {

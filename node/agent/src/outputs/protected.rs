@@ -53,6 +53,7 @@ impl Protector {
                 None => fixed.hosts.extend([node]),
             }
         }
+
         let answers_file = home.join("node-addresses.json");
         // Without the file, the names are only resolved again.
         let stored = files::read(&answers_file, ANSWERS_BYTES_MAX).unwrap_or_default();
@@ -68,6 +69,7 @@ impl Protector {
         for (name, addresses) in join_all(names.map(resolve)).await.into_iter().flatten() {
             is_changed |= self.answers.insert(name, addresses.clone()) != Some(addresses);
         }
+
         let file = self.answers_file.clone();
         let answers = serde_json::json!(self.answers).to_string();
         let mut never = self.fixed.clone();
@@ -77,6 +79,7 @@ impl Protector {
             }
             local_addresses(Path::new("/"))
         });
+
         let nodes = self.answers.values().flatten().map(|address| (net(*address), "a node"));
         for (net, what) in nodes.chain(local.await?) {
             never.nets.entry(net).or_insert(what);
@@ -132,6 +135,7 @@ fn local_addresses(root: &Path) -> BTreeMap<Net, &'static str> {
     let hex_field = |line: &str, field: usize| {
         u128::from_str_radix(line.split_whitespace().nth(field)?, 16).ok().filter(|bits| *bits != 0)
     };
+
     let mut found = BTreeMap::new();
     for line in RESOLVER_FILES.into_iter().flat_map(lines) {
         let mut words = line.split([' ', '\t', '\r', '%', '#', ';']).filter(|word| !word.is_empty());
@@ -139,6 +143,7 @@ fn local_addresses(root: &Path) -> BTreeMap<Net, &'static str> {
             found.extend(words.nth(1).and_then(parse_net).map(|net| (net, "a resolver")));
         }
     }
+
     for bits in lines("proc/net/route").filter_map(|line| u32::try_from(hex_field(&line, 2)?).ok()) {
         found.insert(net(Ipv4Addr::from(bits.to_ne_bytes()).into()), "a gateway");
     }
@@ -148,6 +153,7 @@ fn local_addresses(root: &Path) -> BTreeMap<Net, &'static str> {
     for bits in lines("proc/net/if_inet6").filter_map(|line| hex_field(&line, 0)) {
         found.insert(Net::new(bits, 128), "an address of this host");
     }
+
     let mut leaf = None;
     for line in lines("proc/net/fib_trie") {
         if let Some(address) = line.trim().strip_prefix("|-- ") {

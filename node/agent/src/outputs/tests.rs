@@ -95,7 +95,7 @@ impl Host {
 #[tokio::test]
 async fn nothing_is_served_or_written_before_the_first_rules() {
     let mut host = Host::new("--listen 127.0.0.1:0 --file HOME/list --format plain").await;
-    assert!(!host.outputs.needs_repair().await);
+    assert!(!host.outputs.needs_repair());
     assert!(host.address().port() == 0 && !host.home.path().join("list").exists());
     host.deny(&["198.18.7.1"]).await;
     assert_eq!(host.ask("GET /lists/plain", "").await.body, "198.18.7.1\n");
@@ -104,13 +104,14 @@ async fn nothing_is_served_or_written_before_the_first_rules() {
     let applied = host.deny(&["198.18.7.1"]).await;
     assert!(applied.outputs.iter().map(|name| name.as_str()).eq(["file-plain", "lists"]));
     assert_eq!((applied.kinds.len(), applied.next_change_ms), (8, Some(host.expires_ms)));
-    assert!(!host.outputs.needs_repair().await);
+    assert!(!host.outputs.needs_repair());
 }
 
 #[tokio::test]
 async fn single_update_with_a_pause_waits_for_its_file_and_opens_no_port() {
     let host = Host::new("--listen 127.0.0.1:0 --file HOME/list --format plain --reload true").await;
-    let applied = host.outputs.apply_once(&[Arc::new(deny("198.18.7.1", 9000))], PATH, 5000, 1).await;
+    let applied =
+        host.outputs.for_one_change().apply(&[Arc::new(deny("198.18.7.1", 9000))], PATH, 5000, 1).await;
     assert!(applied.outputs.iter().map(|name| name.as_str()).eq(["file-plain"]));
     assert_eq!(std::fs::read_to_string(host.home.path().join("list")).unwrap(), "");
 }
@@ -138,7 +139,7 @@ async fn failed_file_and_taken_port_are_named_and_the_port_is_tried_again() {
     host.outputs.files[0].1.wait_for(Option::is_some).await.unwrap();
     let applied = host.deny(&[]).await;
     assert!(applied.failures.iter().map(|failure| failure.output.as_str()).eq(["file-nginx", "listen"]));
-    assert!(applied.outputs.is_empty() && host.outputs.needs_repair().await);
+    assert!(applied.outputs.is_empty() && host.outputs.needs_repair());
     drop(taken);
     host.deny(&[]).await;
     assert_eq!(host.ask("GET /lists/plain", "").await.status, 200);
@@ -159,7 +160,7 @@ async fn blocked_reload_does_not_delay_other_outputs() {
     std::fs::write(&script, "").unwrap();
     process::blocking(move || std::fs::write(pipe, "")).await.unwrap().unwrap();
     host.outputs.files[0].1.clone().wait_for(Option::is_some).await.unwrap();
-    assert!(host.outputs.needs_repair().await);
+    assert!(host.outputs.needs_repair());
 }
 
 #[tokio::test]
@@ -261,7 +262,7 @@ async fn wide_prefix_is_a_failure_once_a_bouncer_without_ranges_asks_for_the_str
         host.ask("GET /v1/decisions?ip=2001:db8:7::1", bouncer).await;
         assert!(host.deny(&["2001:db8:7::/64"]).await.failures.is_empty());
         host.stream("startup=true", bouncer).await;
-        assert!(host.outputs.needs_repair().await);
+        assert!(host.outputs.needs_repair());
         let named = failures(&host.deny(&["2001:db8:7::/64"]).await).concat();
         assert!(named.starts_with("bouncers 2001:db8:7::/64: too wide") && named.contains("use --nftables"));
     }

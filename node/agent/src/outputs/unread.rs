@@ -3,9 +3,10 @@
 //! A new answer cuts off the oldest one. It does not wait, because a dead connection would then lock out its bouncer.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use axum::body::Body;
+use cybermesh_service::process::lock;
 use futures::stream;
 
 /// A connection takes 64 KiB of an answer at a time. An answer of one piece is not counted.
@@ -24,17 +25,19 @@ impl Unread {
         if length <= PIECE_BYTES {
             return bytes.into();
         }
+
         let answer = Arc::new(Mutex::new(bytes));
-        let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut answers = lock(&self.0);
         answers.retain(|answer| answer.strong_count() > 0);
         if answers.len() >= ANSWERS_MAX
             && let Some(oldest) = answers.pop_front().as_ref().and_then(Weak::upgrade)
         {
-            *oldest.lock().unwrap_or_else(PoisonError::into_inner) = Vec::new();
+            *lock(&oldest) = Vec::new();
         }
+
         answers.push_back(Arc::downgrade(&answer));
         Body::from_stream(stream::iter((0..length).step_by(PIECE_BYTES).map(move |start| {
-            let bytes = answer.lock().unwrap_or_else(PoisonError::into_inner);
+            let bytes = lock(&answer);
             let piece = bytes.get(start..length.min(start + PIECE_BYTES));
             piece.map(<[u8]>::to_vec).ok_or("newer answers have replaced this one")
         })))

@@ -32,7 +32,9 @@ use cybermesh_state::store::Version;
 use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 use tokio::sync::Semaphore;
 
-use super::table::{AGENT_PREFIX, AgentKey, Credential, Identity};
+use super::table::{AgentKey, Credential, Identity};
+use crate::principals::AGENT_PREFIX;
+use crate::runtime::{blocking, stopping};
 
 /// The first characters of every agent's token.
 pub(crate) const AGENT_TOKEN_PREFIX: &str = "cma_";
@@ -113,6 +115,7 @@ impl AgentLogins {
         let Some(login) = bytes.and_then(|bytes| agent_login(&bytes).ok()) else {
             return Err(Refusal::new(Code::AuthnDenyToken, "the token is not the login of an agent"));
         };
+
         let node = self.node.clone();
         let handle = engine.clone();
         let rates = Arc::clone(&self.rates);
@@ -154,19 +157,15 @@ impl AgentLogins {
         engine: &EngineHandle,
         check: impl FnOnce(&Version) -> Result<T, Refusal> + Send + 'static,
     ) -> Result<T, Refusal> {
-        let stopping = || Refusal::new(Code::NodeStopping, "the node is stopping");
         let permit = Arc::clone(&self.running).acquire_owned().await.map_err(|_| stopping())?;
         if let Some(refusal) = engine.status.borrow().refusal() {
             // The reason of a halt is not for clients without a principal.
             return Err(Refusal::new(refusal.code, "use another node"));
         }
+
         let height = engine.certified.borrow().height;
         let version = engine.state.at(height).map_err(|_| not_ready())?;
-        let done = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            check(&version)
-        });
-        done.await.map_err(|_| stopping())?
+        blocking(permit, move || check(&version)).await?
     }
 }
 
@@ -185,21 +184,21 @@ fn verify_login(
             return Err(Refusal::new(Code::AuthnDenyToken, note));
         }
     }
+
     let now_ms = now_ms();
     if login.at_ms.abs_diff(now_ms) > CLOCK_MS {
-        let note = format!(
-            "the token is dated {}, but the node has {}",
-            utc_from_ms(login.at_ms),
-            utc_from_ms(now_ms)
-        );
+        let dated = utc_from_ms(login.at_ms);
+        let note = format!("the token is dated {dated}, but the node has {}", utc_from_ms(now_ms));
         return Err(Refusal::new(Code::AgentClock, note));
     }
+
     let kid = login.signatures.first().and_then(|half| Digest::from_slice(&half.kid));
     let kid = Kid(kid.ok_or_else(unknown_agent)?);
     let (key, key_list) = registered(version, &kid)?.ok_or_else(unknown_agent)?;
     spend(kid)?;
     let message = login_signing_bytes(engine.genesis.chain(), &login);
     check_by_keys(&key_list, login.signatures, &message, &Fast).map_err(|_| unknown_agent())?;
+
     let agent = read::<AgentRow>(version, &keys::agent(&login.path)).map_err(unreadable)?;
     if agent.is_none_or(|agent| agent.peer.kid != kid) || key.at(version.height()).is_none() {
         return Err(unknown_agent());

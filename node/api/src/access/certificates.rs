@@ -16,6 +16,7 @@ pub(crate) fn identity_of_certificate(der: &[u8]) -> Result<Identity, Refusal> {
         parse_x509_certificate(der).map_err(|_| refused("the certificate is malformed"))?;
     let alternatives =
         certificate.subject_alternative_name().map_err(|_| refused("its names are malformed"))?;
+
     let mut names = Vec::new();
     for name in alternatives.iter().flat_map(|names| &names.value.general_names) {
         if let GeneralName::URI(uri) = name
@@ -28,8 +29,9 @@ pub(crate) fn identity_of_certificate(der: &[u8]) -> Result<Identity, Refusal> {
         let common_names = certificate.subject().iter_common_name();
         names.extend(common_names.map(|name| format!("cert:{}", name.as_str().unwrap_or_default())));
     }
+
     let principal = match names.as_slice() {
-        [one] if is_principal(one) => one.clone(),
+        [name] if is_principal(name) => name.clone(),
         _ => return Err(refused("the certificate needs one spiffe:// URI, or one common name in ASCII")),
     };
     let ms = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or_default().saturating_mul(1000);

@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use cybermesh_proto::refusal::ensure;
 use cybermesh_proto::{Code, Refusal};
 use jsonwebtoken::DecodingKey;
 use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
@@ -20,6 +21,8 @@ use tokio::sync::watch;
 use ureq::Agent;
 use ureq::http::Uri;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
+
+use crate::runtime::lock;
 
 /// Forged tokens cause at most one fetch in 10 s.
 const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(10);
@@ -93,6 +96,7 @@ impl Issuer {
             let note = format!("access.issuers: {url} is neither https nor on loopback");
             return Err(Refusal::new(Code::ConfigUnsafe, note));
         }
+
         let roots = if url.starts_with("https:") { read_authorities(authorities)? } else { Vec::new() };
         let tls = TlsConfig::builder()
             .root_certs(RootCerts::new_with_certs(&roots))
@@ -106,7 +110,7 @@ impl Issuer {
     /// Returns the key with this `kid`.
     pub(super) async fn key(self: &Arc<Self>, kid: &str) -> Result<DecodingKey, Refusal> {
         let waits = {
-            let mut cache = self.lock();
+            let mut cache = lock(&self.cache);
             if cache.begin_fetch(kid, Instant::now()) {
                 self.fetching.send_replace(true);
                 let issuer = Arc::clone(self);
@@ -114,30 +118,25 @@ impl Issuer {
             }
             cache.awaits_fetch(kid, Instant::now())
         };
-        if waits && self.fetching.receiver_count() >= WAITING_MAX {
-            return Err(Refusal::new(
-                Code::NodeIssuerKeys,
-                "too many requests wait for the keys of the issuer",
-            ));
-        }
+
         if waits {
+            let has_room = self.fetching.receiver_count() < WAITING_MAX;
+            ensure(has_room, Code::NodeIssuerKeys, "too many requests wait for the keys of the issuer")?;
             drop(self.fetching.subscribe().wait_for(|fetching| !fetching).await);
         }
-        self.lock().key(kid, Instant::now())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, KeyCache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.cache).key(kid, Instant::now())
     }
 
     fn refresh(&self) {
         match self.fetch() {
             Ok(keys) => {
-                let mut cache = self.lock();
-                (cache.keys, cache.fetched, cache.is_failing) = (keys, Some(Instant::now()), false);
+                let mut cache = lock(&self.cache);
+                cache.keys = keys;
+                cache.fetched = Some(Instant::now());
+                cache.is_failing = false;
             }
             Err(cause) => {
-                self.lock().is_failing = true;
+                lock(&self.cache).is_failing = true;
                 let remedy = "check access.issuers and access.issuer_ca; known keys serve for 24 h";
                 tracing::warn!(event = "issuer_unreachable", issuer = self.url, cause, remedy);
             }

@@ -25,7 +25,6 @@ mod tokens;
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use cybermesh_proto::access::ADMINISTRATOR;
@@ -36,13 +35,13 @@ use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 use jsonwebtoken::Algorithm;
 
 use crate::audit::Recorder;
+pub use crate::principals::LOCAL;
 use agents::AgentLogins;
 pub use agents::NodeName;
 pub(crate) use agents::{AGENT_TOKEN_PREFIX, unknown_agent};
 pub(crate) use certificates::identity_of_certificate;
 pub(crate) use rights::{Caller, Checked, Needs, Rights, TableCache};
-pub(crate) use table::AGENT_PREFIX;
-pub use table::{ActiveGrant, AgentKey, Credential, Grants, Identity, LOCAL, Table, api_key};
+pub use table::{ActiveGrant, AgentKey, Credential, Grants, Identity, Table, api_key};
 use tokens::Tokens;
 
 /// The rate limiter forgets idle principals after every 65,536 requests, which bounds its memory.
@@ -93,14 +92,11 @@ impl Default for AccessSettings {
 }
 
 /// The part of access control that the gRPC and HTTP servers of a node share.
-#[derive(Clone)]
-pub struct Access(Arc<Shared>);
-
-struct Shared {
-    settings: AccessSettings,
+pub(crate) struct Access {
+    pub(crate) settings: AccessSettings,
     tokens: Tokens,
-    recorder: Recorder,
-    agents: AgentLogins,
+    pub(crate) recorder: Recorder,
+    pub(crate) agents: AgentLogins,
     rates: DefaultKeyedRateLimiter<String>,
     agent_rates: DefaultKeyedRateLimiter<String>,
     requests: AtomicU64,
@@ -108,57 +104,38 @@ struct Shared {
 
 impl Access {
     /// Checks the settings. The node contacts an issuer only when the first token of that issuer arrives.
-    pub fn new(settings: AccessSettings, recorder: Recorder) -> Result<Self, Refusal> {
+    pub(crate) fn new(settings: AccessSettings, recorder: Recorder) -> Result<Self, Refusal> {
         let tokens = Tokens::new(&settings)?;
         let rates = RateLimiter::keyed(Quota::per_second(settings.requests_per_second));
         let agent_rates = RateLimiter::keyed(Quota::per_second(AGENT_REQUESTS_PER_SECOND));
         let agents = AgentLogins::new(settings.node.clone(), settings.agent_checks_per_minute);
-        let requests = AtomicU64::new(0);
-        Ok(Self(Arc::new(Shared { settings, tokens, recorder, agents, rates, agent_rates, requests })))
-    }
-
-    pub(crate) fn agents(&self) -> &AgentLogins {
-        &self.0.agents
-    }
-
-    pub(crate) fn settings(&self) -> &AccessSettings {
-        &self.0.settings
-    }
-
-    pub(crate) fn recorder(&self) -> &Recorder {
-        &self.0.recorder
-    }
-
-    /// Returns the identity of an API key or a JWT. Only the table can tell whether the identity is still valid.
-    pub(crate) async fn identity_of_token(&self, token: &str) -> Result<Identity, Refusal> {
-        match Identity::of_api_key(token) {
-            Some(identity) => Ok(identity),
-            None => self.0.tokens.verify(token, &self.0.settings).await,
-        }
+        Ok(Self { settings, tokens, recorder, agents, rates, agent_rates, requests: AtomicU64::new(0) })
     }
 
     /// Returns the user that a JWT of a known issuer names, without verifying the token. The name is only for the log.
     pub(crate) fn claimed_user(&self, token: &str) -> Option<String> {
-        self.0.tokens.claimed_user(token)
+        self.tokens.claimed_user(token)
     }
 
     /// Returns the identity of a loopback client without a credential.
     pub(crate) fn local_identity(&self) -> Result<Identity, Refusal> {
         let refused = || Refusal::new(Code::AuthnDenyNoCredential, "this node gives `local` no role");
-        let role = self.0.settings.local_role.clone().ok_or_else(refused)?;
+        let role = self.settings.local_role.clone().ok_or_else(refused)?;
         Ok(Identity { principal: LOCAL.into(), groups: Vec::new(), credential: Credential::Local(role) })
     }
 
     /// Counts a request of an authenticated principal, and refuses a request above the limit.
     fn limit_rate(&self, identity: &Identity) -> Result<(), Refusal> {
-        let Shared { settings, rates, agent_rates, requests, .. } = &*self.0;
+        let Self { settings, rates, agent_rates, requests, .. } = self;
         if identity.principal == LOCAL {
             return Ok(());
         }
+
         if requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(REQUESTS_PER_CLEANUP) {
             rates.retain_recent();
             agent_rates.retain_recent();
         }
+
         let (rates, limit) = match identity.agent() {
             Some(_) => (agent_rates, AGENT_REQUESTS_PER_SECOND),
             None => (rates, settings.requests_per_second),

@@ -24,6 +24,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at};
 use super::table::{Credential, Grants, Identity, Table};
 use super::{AGENT_TOKEN_PREFIX, Access};
 use crate::audit::{Entry, EntryKind, Recorder};
+use crate::runtime::{blocking, lock, stopping};
 
 /// A silent stream notices within 1 s that its right has ended.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -73,11 +74,11 @@ impl TableCache {
         if let Some(loaded) = self.cached().filter(|loaded| loaded.height >= wanted) {
             return Ok(loaded);
         }
+
         let height = self.engine.certified.borrow().height;
         let state = self.engine.state.clone();
         let before = self.cached();
-        let loaded = tokio::task::spawn_blocking(move || load(&state, height, before)).await;
-        match loaded.map_err(|_| stopping())? {
+        match blocking((), move || load(&state, height, before)).await? {
             Ok(loaded) => {
                 *self.newest.write().unwrap_or_else(PoisonError::into_inner) = Some(loaded.clone());
                 Ok(loaded)
@@ -108,10 +109,6 @@ impl TableCache {
     }
 }
 
-fn stopping() -> Refusal {
-    Refusal::new(Code::NodeStopping, "the node is stopping")
-}
-
 fn load(state: &StateReader, height: Height, before: Option<Loaded>) -> Result<Loaded, StateError> {
     let view = state.at(height)?;
     let revision = read(&view, &keys::single(Space::RightsRevision))?.unwrap_or_default();
@@ -133,7 +130,7 @@ fn named_rows<R: Row>(view: &impl TreeView, space: Space) -> Result<BTreeMap<Str
 
 /// The origin and the target of a request, as the audit log names them.
 pub(crate) struct Caller {
-    pub(crate) access: Access,
+    pub(crate) access: Arc<Access>,
     pub(crate) table: Arc<TableCache>,
     /// The name of the listener's address setting.
     pub(crate) listener: &'static str,
@@ -171,7 +168,7 @@ impl Caller {
     fn grants(&self, table: &Table, identity: &Identity) -> Result<Grants, Refusal> {
         let now_ms = now_ms();
         if let Some(certificate) = &self.certificate
-            && !self.access.settings().token_replaces_certificate
+            && !self.access.settings.token_replaces_certificate
         {
             table.check_credential(certificate, now_ms)?;
         }
@@ -181,12 +178,15 @@ impl Caller {
         table.grants(identity, now_ms)
     }
 
-    /// Returns the identity of an API key, a JWT or an agent's token.
+    /// Returns the identity of an API key, a JWT or an agent's token. Only the table can tell whether it is still valid.
     pub(crate) async fn identity_of_token(&self, token: &str) -> Result<Identity, Refusal> {
         if token.starts_with(AGENT_TOKEN_PREFIX) {
-            return self.access.agents().log_in(&self.table.engine, self.from, token).await;
+            return self.access.agents.log_in(&self.table.engine, self.from, token).await;
         }
-        self.access.identity_of_token(token).await
+        match Identity::of_api_key(token) {
+            Some(identity) => Ok(identity),
+            None => self.access.tokens.verify(token, &self.access.settings).await,
+        }
     }
 
     fn entry(
@@ -207,40 +207,34 @@ impl Caller {
     pub(crate) fn refuse_login(&self, principal: &str, refusal: Refusal) -> Refusal {
         let height = self.table.engine.certified.borrow().height;
         let entry = self.entry(EntryKind::Login, principal, height, Err(refusal.clone()));
-        self.access.recorder().record(entry).err().unwrap_or(refusal)
+        self.access.recorder.record(entry).err().unwrap_or(refusal)
     }
 
     /// Checks the identity, the rate and the method's needs. `is_login` says that the connection has not shown this
     /// credential before.
     pub(crate) async fn authorize(
         self,
-        (identity, is_login): (Arc<Identity>, bool),
+        identity: Arc<Identity>,
+        is_login: bool,
         client: Submitter,
         needs: Needs,
         object: String,
     ) -> Result<(Rights, Checked), Refusal> {
-        self.access.recorder().check_writable()?;
+        self.access.recorder.check_writable()?;
         let Loaded { height, table, .. } = self.table.current().await?;
         let principal = &identity.principal;
         let grants =
             self.grants(&table, &identity).map_err(|refusal| self.refuse_login(principal, refusal))?;
+
+        let recorder = &self.access.recorder;
         if let Err(refusal) = self.access.limit_rate(&identity) {
-            self.access.recorder().record(self.entry(
-                EntryKind::Decision,
-                principal,
-                height,
-                Err(refusal.clone()),
-            ))?;
+            recorder.record(self.entry(EntryKind::Decision, principal, height, Err(refusal.clone())))?;
             return Err(refusal);
         }
         if is_login && let Some(credential) = credential_name(&identity) {
-            self.access.recorder().record(self.entry(
-                EntryKind::Login,
-                principal,
-                height,
-                Ok(credential.into()),
-            ))?;
+            recorder.record(self.entry(EntryKind::Login, principal, height, Ok(credential.into())))?;
         }
+
         // A client without any right must not fill the log with objects of its choice.
         let object = if grants.0.is_empty() { String::new() } else { object };
         let object = Mutex::new(object);
@@ -278,12 +272,12 @@ impl Rights {
     }
 
     pub(crate) fn recorder(&self) -> &Recorder {
-        self.access().recorder()
+        &self.access().recorder
     }
 
     /// Names the object of the request for the audit log.
     pub(crate) fn set_object(&self, object: String) {
-        *self.request.object.lock().unwrap_or_else(PoisonError::into_inner) = object;
+        *lock(&self.request.object) = object;
     }
 
     /// Returns the rights of the same request with other needs, which depend on an argument.
@@ -295,14 +289,10 @@ impl Rights {
     pub(crate) async fn check(&self) -> Result<Checked, Refusal> {
         let Request { caller, identity, .. } = &*self.request;
         let Loaded { height, table, .. } = caller.table.current().await?;
-        match caller.grants(&table, identity) {
-            Ok(grants) => {
-                let checked = Checked { height, grants };
-                self.check_needs(&checked)?;
-                Ok(checked)
-            }
-            Err(refusal) => Err(self.refuse(height, refusal)),
-        }
+        let grants = caller.grants(&table, identity).map_err(|refusal| self.refuse(height, refusal))?;
+        let checked = Checked { height, grants };
+        self.check_needs(&checked)?;
+        Ok(checked)
     }
 
     /// Records a refusal that no grant has decided, and returns the refusal to answer with.
@@ -374,7 +364,7 @@ impl Rights {
     fn record(&self, height: Height, tenant: &str, result: Result<String, Refusal>) -> Result<(), Refusal> {
         let Request { caller, identity, object, is_recorded, .. } = &*self.request;
         is_recorded.store(true, Ordering::Relaxed);
-        let object = object.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let object = lock(object).clone();
         let entry = caller.entry(EntryKind::Decision, &identity.principal, height, result);
         self.recorder().record(Entry { object, tenant: tenant.to_owned(), ..entry })
     }

@@ -11,10 +11,8 @@ use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Code, Digest, Height, Kid, Refusal};
 use cybermesh_service::time::utc_from_ms;
 
-/// The principal of a request without a credential, on loopback.
-pub const LOCAL: &str = "local";
-/// The first characters of an agent's principal, which its path follows.
-pub(crate) const AGENT_PREFIX: &str = "agent:";
+use crate::principals::LOCAL;
+
 /// The first characters of every API key, which let secret scanners recognize it.
 const API_KEY_PREFIX: &str = "cmk_";
 
@@ -94,7 +92,7 @@ impl Identity {
     pub(crate) fn of_agent(path: &str) -> Self {
         let key = AgentKey { path: path.into(), kid: Kid(Digest::ZERO), row: Digest::ZERO, end: None };
         Self {
-            principal: format!("{AGENT_PREFIX}{path}"),
+            principal: format!("{}{path}", crate::principals::AGENT_PREFIX),
             groups: Vec::new(),
             credential: Credential::Agent(key),
         }
@@ -149,7 +147,7 @@ impl Table {
             Credential::Issued { .. } => Code::AuthnDenyPrincipalRevoked,
         };
         match own {
-            Some(row) if row.suspended => Err(Refusal::new(code, format!("{principal} is suspended"))),
+            Some(row) if row.suspended => Err(Refusal::new(code, format!("{principal} is {}", row.state()))),
             Some(row) if credential.is_revoked_by(row) => Err(Refusal::new(
                 code,
                 format!("{principal} was revoked at {}", utc_from_ms(row.issued_after_ms)),
@@ -168,6 +166,7 @@ impl Table {
         if identity.agent().is_some() {
             return Ok(Grants::default());
         }
+
         let mut grants = Vec::new();
         for name in std::iter::once(&identity.principal).chain(&identity.groups) {
             if let Some(row) = self.principals.get(name)
@@ -194,7 +193,7 @@ impl Grants {
     /// Returns the first grant that has the permission and covers the label. Limits of several grants never combine.
     #[must_use]
     pub fn find(&self, permission: Permission, label: Label<'_>) -> Option<&ActiveGrant> {
-        self.0.iter().find(|one| one.permissions.contains(permission) && one.grant.covers(label))
+        self.0.iter().find(|active| active.permissions.contains(permission) && active.grant.covers(label))
     }
 
     /// Returns whether any grant has the permission and covers the label.

@@ -40,6 +40,7 @@ impl Tokens {
             let note = "access.algorithms: with HMAC, everybody who can check a token could also sign one";
             return Err(Refusal::new(Code::ConfigUnsafe, note));
         }
+
         let mut issuers = BTreeMap::new();
         for (name, url) in &settings.issuers {
             let issuer = Arc::new(Issuer::new(url, &settings.issuer_ca)?);
@@ -72,6 +73,7 @@ impl Tokens {
         if !settings.algorithms.contains(&algorithm) {
             return Err(invalid("its algorithm is not accepted"));
         }
+
         let key = issuer.key(&kid).await?;
         let mut validation = Validation::new(algorithm);
         validation.set_required_spec_claims(&["exp", "aud"]);
@@ -104,6 +106,7 @@ fn identity(issuer: &str, claims: &Claims, groups_claim: &str) -> Result<Identit
     if claims.iat > now_ms() / 1000 + CLOCK_AHEAD_S {
         return Err(invalid("it is dated ahead"));
     }
+
     let names = match claims.others.get(groups_claim) {
         Some(Value::Array(names)) if names.len() > GROUPS_MAX => {
             return Err(invalid("it names too many groups"));
@@ -116,6 +119,7 @@ fn identity(issuer: &str, claims: &Claims, groups_claim: &str) -> Result<Identit
     let group = |name: &str| format!("group:{issuer}/{}", name.strip_prefix('/').unwrap_or(name));
     let groups =
         names.iter().filter_map(Value::as_str).map(group).filter(|name| is_principal(name)).collect();
+
     let [at_ms, expires_ms] = [claims.iat, claims.exp].map(|seconds| seconds.saturating_mul(1000));
     Ok(Identity { principal, groups, credential: Credential::Issued { at_ms, expires_ms } })
 }

@@ -1,7 +1,7 @@
 //! Follows the certified heights for all readers of a node, and wakes the readers whose rows have changed.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use cybermesh_api::pb;
@@ -19,6 +19,7 @@ use super::parts::{Encoded, Pages};
 use super::pins::Pins;
 use crate::chain::{CertifiedView, ReadError};
 use crate::reads::rows::unknown_tenant;
+use crate::runtime::lock;
 
 /// The feed follows for 10 minutes after its last reader, so that a restarted agent still gets only changes.
 const LINGER: Duration = Duration::from_secs(600);
@@ -75,7 +76,7 @@ impl AgentFeed {
 
     /// Registers a reader of these subtrees and agents, and starts to follow the chain if necessary.
     pub(super) fn subscribe(self: &Arc<Self>, keys: Vec<Key>) -> Subscription {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let wake = Arc::new(Notify::new());
         state.next_reader += 1;
         let number = state.next_reader;
@@ -88,17 +89,17 @@ impl AgentFeed {
 
     /// Returns the head, and the changes of each subtree from `since` up to the head.
     pub(super) fn changes(&self, subtrees: &[Key], since: Height) -> Option<(Arc<Head>, Vec<Changed>)> {
-        let state = self.lock();
+        let state = lock(&self.state);
         Some((state.head.clone()?, subtrees.iter().map(|id| state.history.since(id, since)).collect()))
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.lock().is_closed
+        lock(&self.state).is_closed
     }
 
     /// Keeps a version for a reader of many pages, unless its principal or the agent's tenant has pinned too many.
     pub(super) fn pin(&self, principal: &str, tenant: &str, version: &Version) -> Option<Arc<Version>> {
-        self.lock().pins.hold(principal, tenant, version.height(), version)
+        lock(&self.state).pins.hold(principal, tenant, version.height(), version)
     }
 
     /// Returns the proven decision of a head, as an `AgentUpdate`.
@@ -126,7 +127,7 @@ impl AgentFeed {
         part: &str,
         build: impl FnOnce() -> Result<Arc<Encoded>, ReadError>,
     ) -> Result<Arc<Encoded>, ReadError> {
-        let mut proofs = head.proofs.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut proofs = lock(&head.proofs);
         if let Some(proof) = proofs.get(key) {
             return Ok(Arc::clone(proof));
         }
@@ -144,14 +145,16 @@ impl AgentFeed {
     /// Moves the head to the newest certified height. The call blocks on the disk.
     fn advance(&self) {
         let height = self.engine.certified.borrow().height;
-        let before = self.lock().head.clone();
+        let before = lock(&self.state).head.clone();
         if height <= before.as_ref().map_or(Height::ZERO, |head| head.version.height()) {
             return;
         }
+
         // A version can be gone only because a newer height is certified, which causes another step.
         let Ok(version) = self.engine.state.at(height) else { return };
         let changes = before.as_ref().and_then(|before| self.read_changes(&before.version, &version));
-        let mut state = self.lock();
+
+        let mut state = lock(&self.state);
         state.head = Some(Arc::new(Head { version, proofs: Mutex::default() }));
         match changes {
             Some(Changes { pages, affected, .. }) => {
@@ -180,6 +183,7 @@ impl AgentFeed {
         if now.height().get() - before.height().get() > LEAP_MAX {
             return None;
         }
+
         let mut changes = match Changes::read(&self.engine.state, before.height(), now.height()) {
             Ok(changes) => changes?,
             Err(error) => {
@@ -187,6 +191,7 @@ impl AgentFeed {
                 return None;
             }
         };
+
         let parameters = keys::single(Space::Parameters);
         if before.tree().entry(&parameters) != now.tree().entry(&parameters) {
             changes.affected.insert(parameters);
@@ -196,7 +201,7 @@ impl AgentFeed {
 
     /// Frees all memory if the feed has had no reader for long, and returns whether it has done so.
     fn stop_if_idle(&self) -> bool {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let is_idle = state.readers.is_empty() && state.used.is_none_or(|used| used.elapsed() > LINGER);
         if is_idle {
             *state = State::default();
@@ -207,13 +212,9 @@ impl AgentFeed {
     }
 
     fn close(&self) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.is_closed = true;
         state.readers.values().for_each(|wake| wake.notify_one());
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -232,7 +233,7 @@ async fn follow(weak: Weak<AgentFeed>) {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        let mut state = self.feed.lock();
+        let mut state = lock(&self.feed.state);
         for key in self.keys.drain(..) {
             state.readers.remove(&(key, self.number));
         }

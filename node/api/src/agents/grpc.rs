@@ -5,7 +5,7 @@
 //! place.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
 use axum::body::{Body, Bytes, HttpBody};
@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use tonic::Status;
 
 use super::reader::{Format, Page, Piece, Reader};
+use crate::runtime::lock;
 
 /// The key of the field `subtree` of an `AgentUpdate`: number 2, with a length.
 const SUBTREE_KEY: u8 = 2 << 3 | 2;
@@ -40,7 +41,7 @@ pub(crate) fn grpc_response(reader: Reader, shutdown: watch::Receiver<bool>) -> 
 /// The layer that replaces the body of a response by its [`Framed`] body.
 pub(crate) async fn send_framed(response: Response) -> Response {
     let framed = response.extensions().get::<Framed>();
-    match framed.and_then(|Framed(body)| body.lock().unwrap_or_else(PoisonError::into_inner).take()) {
+    match framed.and_then(|Framed(body)| lock(body).take()) {
         Some(body) => response.map(|_| body),
         None => response,
     }

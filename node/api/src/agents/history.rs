@@ -52,6 +52,7 @@ impl Changes {
             if !is_rule && stored.row.topic != Topic::Agents as u16 {
                 continue;
             }
+
             let leaf = Leaf::decode(bytes.as_slice()).map_err(invalid)?;
             let (key, value) = if is_rule {
                 let rule = RuleRecord::decode(leaf.value.as_slice()).map_err(invalid)?;
@@ -61,6 +62,7 @@ impl Changes {
                 self.affected.insert(keys::agent(&record.agent));
                 (record.row_key, record.row_value)
             };
+
             // A change of reachability changes no row that agents read.
             let Some(subtree) = subtree_of(&key).map(<[u8]>::to_vec) else { continue };
             let page = open.entry(subtree.clone()).or_default();
@@ -109,7 +111,8 @@ impl History {
             && let Some(pages) = self.subtrees.get_mut(&subtree)
             && let Some((height, page)) = pages.pop_front()
         {
-            (self.floor, self.bytes) = (height, self.bytes - cost(&page));
+            self.floor = height;
+            self.bytes -= cost(&page);
             if pages.is_empty() {
                 self.subtrees.remove(&subtree);
             }

@@ -1,7 +1,7 @@
 //! The encoded parts of rounds, and the cache of the pages of whole subtrees.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use cybermesh_api::pb;
 use cybermesh_executor::tree::TreeView as _;
@@ -12,6 +12,8 @@ use cybermesh_proto::state_proof::{key_hash, value_hash};
 use cybermesh_state::store::Version;
 use prost::Message;
 use tokio::sync::OnceCell;
+
+use crate::runtime::lock;
 
 /// A page ends with the row that reaches 64 KiB, so that the buffers of 2,048 agents fit their budget.
 pub(crate) const PAGE_BYTES: usize = 64 * 1024;
@@ -87,7 +89,7 @@ struct CachedPages {
 impl Pages {
     /// Returns the cell of a page. The first reader fills it, and the others wait for that reader.
     pub(super) fn cell(&self, id: PageId) -> Arc<OnceCell<FullPage>> {
-        let mut pages = self.lock();
+        let mut pages = lock(&self.0);
         if let Some(cell) = pages.cells.get(&id) {
             return Arc::clone(cell);
         }
@@ -101,10 +103,6 @@ impl Pages {
     }
 
     pub(super) fn clear(&self) {
-        *self.lock() = CachedPages::default();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, CachedPages> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.0) = CachedPages::default();
     }
 }

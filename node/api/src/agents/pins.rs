@@ -40,6 +40,7 @@ impl<V: Clone> Pins<V> {
         if let Some(held) = self.0.get(principal) {
             return held.version.upgrade().filter(|_| held.height == height);
         }
+
         let all: BTreeSet<_> = self.0.values().map(|held| held.height).collect();
         let own: BTreeSet<_> =
             self.0.values().filter(|held| held.tenant == tenant).map(|held| held.height).collect();
@@ -48,6 +49,7 @@ impl<V: Clone> Pins<V> {
         if !is_shared && own.len() >= PINS_MAX.saturating_sub(all.len()) {
             return None;
         }
+
         let pin = Arc::new(version.clone());
         self.0
             .insert(principal.into(), Held { tenant: tenant.into(), height, version: Arc::downgrade(&pin) });

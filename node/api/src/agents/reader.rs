@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Bytes;
-use cybermesh_api::{pb, status};
+use cybermesh_answers::argument;
+use cybermesh_api::pb;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{AgentRow, Key, Space, TicketRow, keys, read};
@@ -14,7 +15,7 @@ use cybermesh_proto::{Code, Digest, Height, Kid, Refusal};
 use cybermesh_state::store::Version;
 use futures::stream::{BoxStream, StreamExt as _};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
@@ -23,6 +24,7 @@ use super::parts::{Encoded, FullPage, PAGE_BYTES, read_page};
 use crate::access::{Rights, unknown_agent};
 use crate::chain::ReadError;
 use crate::reads::{ClientView, Cost, ReadPool};
+use crate::runtime::{refused, stopping, ticker};
 use crate::transport::budget::{Account, Charge};
 
 /// A stream begins a round 14 s after the last one, so that a fresh proof arrives every 15 s.
@@ -127,10 +129,6 @@ struct Output<F> {
     status: Option<pb::AgentStatus>,
 }
 
-fn refused(refusal: Refusal) -> Status {
-    status::from_refusal(&refusal)
-}
-
 fn not_ready(note: String) -> Status {
     refused(Refusal::new(Code::NodeNotReady, note))
 }
@@ -156,14 +154,11 @@ fn find(view: &ClientView, path: String) -> Result<(Followed, Height), ReadError
         Some(own) if own.path == path => {}
         Some(_) => return Err(view.rights.refuse(view.checked.height, unknown_agent()).into()),
         None if !is_agent_path(&path) => {
-            return Err(Refusal::new(
-                Code::ApiArgument,
-                "expected the path of an agent, such as acme/edge/fra-7",
-            )
-            .into());
+            return Err(argument("expected the path of an agent, such as acme/edge/fra-7").into());
         }
         None => view.rights.decide(&view.checked, Permission::Rules, Label::Tenant(tenant_of(&path)))?,
     }
+
     let version = view.version(0)?;
     let agent = agent_row(view, &version, &path, own.map(|own| own.kid))?;
     let ticket = read::<TicketRow>(&version, &keys::ticket(tenant_of(&path), &agent.ticket))?;
@@ -177,7 +172,8 @@ impl Reader {
     pub(crate) async fn open(
         feed: &Arc<AgentFeed>,
         reads: &Arc<ReadPool>,
-        (rights, account): (Rights, Arc<Account>),
+        rights: Rights,
+        account: Arc<Account>,
         pb::AgentRequest { agent: path, since_height }: pb::AgentRequest,
         mode: Mode,
     ) -> Result<Self, Status> {
@@ -185,12 +181,14 @@ impl Reader {
         let (agent, certified) = reads.run(&rights, Cost::Rows, move |view| find(view, path)).await?;
         let others = [keys::agent(&agent.path), keys::single(Space::Parameters)];
         let subscription = feed.subscribe(agent.subtrees.iter().cloned().chain(others).collect());
+
         let since = Height::new(since_height);
         let wanted = certified.max(since);
         let mut height = feed.height.subscribe();
         if timeout(CATCH_UP_TIMEOUT, height.wait_for(|height| *height >= wanted)).await.is_err() {
             return Err(not_ready(format!("the node has not reached height {wanted}")));
         }
+
         let reads = Arc::clone(reads);
         let agent = Arc::new(agent);
         let mut reader = Self { reads, rights, account, subscription, agent, mode, round: None };
@@ -212,9 +210,7 @@ impl Reader {
                 ended = self.run(&mut output) => ended,
                 () = connection.closed() => Ok(()),
                 refusal = rights.ended() => Err(refused(refusal)),
-                _ = shutdown.wait_for(|shutdown| *shutdown) => {
-                    Err(refused(Refusal::new(Code::NodeStopping, "the node is stopping")))
-                }
+                _ = shutdown.wait_for(|shutdown| *shutdown) => Err(refused(stopping())),
             };
             drop(output);
             if let Err(status) = ended {
@@ -227,8 +223,7 @@ impl Reader {
 
     async fn run(mut self, output: &mut Output<impl Format>) -> Result<(), Status> {
         // After an idle time the next tick is overdue, so a change goes at once.
-        let mut ticks = interval(ROUND_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = ticker(ROUND_INTERVAL);
         while let Some(round) = self.round.take() {
             let began = Instant::now();
             let height = round.height;
@@ -237,6 +232,7 @@ impl Reader {
             if self.mode == Mode::Once || self.subscription.feed.is_closed() {
                 break;
             }
+
             if timeout_at(began + FRESH_INTERVAL, self.subscription.wake.notified()).await.is_ok() {
                 ticks.tick().await;
             }
@@ -251,6 +247,7 @@ impl Reader {
         let agent = Arc::clone(&self.agent);
         let found = feed.changes(&agent.subtrees, since);
         let (head, changes) = found.ok_or_else(|| not_ready("no decision is certified yet".into()))?;
+
         let prepare = move |view: &ClientView| {
             let version = &head.version;
             let row = agent_row(view, version, &agent.path, Some(agent.kid))?;
@@ -261,11 +258,12 @@ impl Reader {
                 ack_min_ms: parameters.agent_ack_min_ms,
                 ack_quiet_ms: parameters.agent_ack_quiet_ms,
             };
+
             let mut updates = Vec::new();
             let mut pin = None;
             for (subtree, changed) in agent.subtrees.iter().cloned().zip(changes) {
                 let (root, rows) =
-                    version.tree().entry(&subtree).map_or((None, 0), |one| (Some(one.root), one.rows));
+                    version.tree().entry(&subtree).map_or((None, 0), |entry| (Some(entry.root), entry.rows));
                 let most = SURPLUS_ROWS_MAX + rows as usize;
                 let changed =
                     changed.filter(|pages| pages.iter().map(|page| page.rows).sum::<usize>() <= most);
@@ -274,13 +272,9 @@ impl Reader {
                 }
                 updates.push(Update { entry: feed.entry(&head, &subtree)?, subtree, root, changed });
             }
-            Ok(Round {
-                height: version.height(),
-                status,
-                decision: feed.decision(&head, view)?,
-                updates,
-                pin,
-            })
+
+            let decision = feed.decision(&head, view)?;
+            Ok(Round { height: version.height(), status, decision, updates, pin })
         };
         self.reads.run(&self.rights, Cost::Rows, prepare).await
     }
@@ -317,6 +311,7 @@ impl Reader {
             }
             return Ok(());
         }
+
         let mut rest = changed.as_deref().unwrap_or_default();
         loop {
             // The changes of several heights share a page.
@@ -366,15 +361,13 @@ impl Reader {
         if output.buffer.is_empty() || (output.buffer.len() < PAGE_BYTES && !is_last) {
             return Ok(());
         }
+
         self.check_rights().await.map_err(refused)?;
         let charge = self.account.charge(output.buffer.len());
         let (report, written) = oneshot::channel();
         let bytes = Bytes::from_owner(Unwritten(std::mem::take(&mut output.buffer), report));
-        output
-            .connection
-            .send(Ok((bytes, charge)))
-            .await
-            .map_err(|_| Status::cancelled("the client has left"))?;
+        let sent = output.connection.send(Ok((bytes, charge))).await;
+        sent.map_err(|_| Status::cancelled("the client has left"))?;
         drop(written.await);
         Ok(())
     }

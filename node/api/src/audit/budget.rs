@@ -18,8 +18,10 @@ const RESERVE_DIVISOR: u64 = 4;
 const ACCOUNTS_MAX: usize = 1 << 16;
 /// A summary has at most 1 KiB, even with the longest principal.
 const SUMMARY_BYTES_MAX: u64 = 1024;
-/// At most 32,768 summaries wait, which take less than 32 MiB. Even the smallest log lets 256 wait.
-const SUMMARIES: (usize, usize) = (256, 1 << 15);
+/// At most 32,768 summaries wait, which take less than 32 MiB.
+const SUMMARIES_MAX: u64 = 1 << 15;
+/// Even the smallest log lets 256 summaries wait.
+const SUMMARIES_MIN: u64 = 256;
 
 /// The bytes of the present hour.
 #[derive(Debug, Default)]
@@ -41,15 +43,18 @@ impl Budget {
     /// Charges a principal for a detailed line, or returns false if the line exceeds its share.
     pub(super) fn spend(&mut self, principal: &str, is_refused: bool, bytes: u64, now: Instant) -> bool {
         if self.hour_began.is_none_or(|began| now.saturating_duration_since(began) >= HOUR) {
-            (self.hour_began, self.left) = (Some(now), self.half);
+            self.hour_began = Some(now);
+            self.left = self.half;
             self.accounts.clear();
         }
+
         let account = (principal.to_owned(), is_refused);
         let used = match self.accounts.get(&account) {
             Some(used) => used + bytes,
             None if self.accounts.len() < ACCOUNTS_MAX => bytes,
             None => return false,
         };
+
         let reserved = if is_refused { 0 } else { self.half / RESERVE_DIVISOR };
         if used > self.left.saturating_sub(reserved) / SHARE_DIVISOR {
             return false;
@@ -61,8 +66,7 @@ impl Budget {
 
     /// Returns the number of summaries that may wait. One write of them takes at most an hour's bytes.
     pub(super) fn summaries_max(&self) -> usize {
-        let (least, most) = SUMMARIES;
-        usize::try_from(self.half / SUMMARY_BYTES_MAX).unwrap_or(most).clamp(least, most)
+        (self.half / SUMMARY_BYTES_MAX).clamp(SUMMARIES_MIN, SUMMARIES_MAX) as usize
     }
 
     /// Returns the time that the next summaries must wait after a write of so many bytes of them.

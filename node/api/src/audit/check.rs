@@ -120,6 +120,7 @@ impl Checker {
             None => self.begin(line)?,
             Some(previous) => self.check_link(line, previous)?,
         }
+
         // A broken link names one line and a report only a range, so the link comes first.
         self.check_reports()?;
         let earliest_ms = self.kept_after_ms.saturating_sub(BACKDATING_MS_MAX);
@@ -130,6 +131,7 @@ impl Checker {
                 "line {index} is backdated: the reports show that it was written after {after}"
             ));
         }
+
         if let Some(file) = &line.file {
             self.oldest = file.oldest;
         }
@@ -187,6 +189,7 @@ impl Checker {
                     "{name} has {size} lines after a report of {before}, so the log had shrunk"
                 ));
             }
+
             self.reported = size;
             let is_equal = report.log.root == summary.tree.root();
             // The peaks in the oldest kept line can match a report although all its lines are gone.
@@ -195,15 +198,13 @@ impl Checker {
                 self.kept_after_ms = summary.deleted_until_ms.replace(report.at_ms).unwrap_or(0);
             } else if is_equal {
                 summary.matched += 1;
-                (summary.unprotected, summary.unprotected_since) = (0, None);
+                summary.unprotected = 0;
+                summary.unprotected_since = None;
             } else {
                 // Only an earlier report clears the older lines, even if they are deleted by now.
                 let from = if summary.matched == 0 { 0 } else { size - summary.unprotected };
-                return Err(format!(
-                    "{} differs from the {} lines from line {from}",
-                    report.name(),
-                    size - from
-                ));
+                let count = size - from;
+                return Err(format!("{} differs from the {count} lines from line {from}", report.name()));
             }
         }
         Ok(())
@@ -217,13 +218,11 @@ impl Checker {
             let size = self.summary.tree.size();
             return Err(format!("the log was cut off before line {size}: {name} has {reported} lines"));
         }
+
         let first = self.summary.first;
         if first > self.oldest && !self.is_loss_explained {
-            return Err(format!(
-                "lines {} to {} were deleted, and not by a rotation",
-                self.oldest,
-                first - 1
-            ));
+            let last = first - 1;
+            return Err(format!("lines {} to {last} were deleted, and not by a rotation", self.oldest));
         }
         Ok(())
     }

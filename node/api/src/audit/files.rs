@@ -90,6 +90,7 @@ impl FileLines {
             if is_before || index.is_some_and(|index| index >= wanted.end) {
                 continue;
             }
+
             if let Some(index) = index {
                 page.next = wanted.start.max(index) + 1;
             }
@@ -160,6 +161,7 @@ impl Reader {
         if wanted.is_empty() {
             return Ok(end);
         }
+
         // A rotation between these two calls makes a file appear twice, whereas the other order would miss it.
         let current = FileLines::open(path)?;
         let rotated = rotated_files(path)?;
@@ -167,6 +169,7 @@ impl Reader {
             first_line(file).is_ok_and(|line| line.is_some_and(|line| line.record.index <= from))
         };
         let first = rotated.partition_point(begins_in_time).saturating_sub(1);
+
         for file in rotated.iter().skip(first).map(|(_, file)| FileLines::open(file)).chain([Ok(current)]) {
             let Some(file) = file? else { continue };
             let page = file.page(&wanted)?;

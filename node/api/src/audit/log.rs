@@ -80,8 +80,8 @@ impl Head {
 
 /// An audit log that is ready for appending.
 pub struct Log {
-    path: PathBuf,
-    rotation: Rotation,
+    pub(super) path: PathBuf,
+    pub(super) rotation: Rotation,
     /// The head after the last synced line.
     head: Head,
     /// The length of the current file before a failed write, whose remains the next write removes.
@@ -106,14 +106,6 @@ impl Log {
         Ok(Self { path: path.to_owned(), rotation, head, failed_at: None, expired: Vec::new() })
     }
 
-    pub(super) fn path(&self) -> &Path {
-        &self.path
-    }
-
-    pub(super) const fn rotation(&self) -> Rotation {
-        self.rotation
-    }
-
     /// Returns the size and the root of the tree over all synced lines.
     pub(super) fn state(&self) -> LogState {
         LogState { size: Count::new(self.head.tree.size()), root: self.head.tree.root() }
@@ -131,10 +123,12 @@ impl Log {
             sync_folder(&self.path)?;
             (expired, head.oldest) = self.surplus()?;
         }
+
         let text = head.append_all(records, length == 0)?;
         self.failed_at = Some(length);
         file.write_all(&text)?;
         file.sync_data()?;
+
         self.failed_at = None;
         self.head = head;
         self.expired.extend(expired);
@@ -161,6 +155,7 @@ impl Log {
         if length < self.rotation.file_bytes {
             return Ok(file);
         }
+
         let rotated = rotated_files(&self.path)?;
         let second = rotated.get(1).map_or(&self.path, |(_, file)| file);
         if rotated.len() as u64 >= self.rotation.files_kept && self.is_young(first_line(second)?.as_ref()) {
@@ -169,6 +164,7 @@ impl Log {
                 "all files have lines of the last {hours} h; raise audit.files_kept, or lower audit.keep_hours"
             )));
         }
+
         // Truncation releases the space beyond the end, so that the next file can take it.
         file.set_len(length)?;
         let next = rotated.last().map_or(1, |(number, _)| number.saturating_add(1));
@@ -191,6 +187,7 @@ impl Log {
         let pairs = rotated.iter().zip(rotated.iter().skip(1));
         let mut surplus = Vec::new();
         let mut oldest = self.head.oldest;
+
         for ((_, file), (_, next)) in pairs.take(rotated.len().saturating_sub(files_kept)) {
             let first = first_line(next)?;
             if self.is_young(first.as_ref()) {
@@ -228,10 +225,12 @@ fn recover(path: &Path) -> io::Result<(Head, u64)> {
         if let Some(line) = first_line(file)?
             && let (Some(tree), Some(start)) = (line.tree_before(), &line.file)
         {
-            (head.tree, head.oldest) = (tree, start.oldest);
+            head.tree = tree;
+            head.oldest = start.oldest;
             break;
         }
     }
+
     let mut length = 0;
     for file in newest_first.into_iter().rev() {
         let mut lines = FileLines::open(file)?.ok_or(io::ErrorKind::NotFound)?;

@@ -5,21 +5,22 @@ use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use cybermesh_proto::consensus::LogState;
 use cybermesh_proto::merkle::empty_root;
+use cybermesh_proto::refusal::ensure;
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::{Code, Count, Height, Refusal};
 use cybermesh_service::time::{now_ms, utc_from_ms};
 use tokio::sync::{Semaphore, watch};
-use tokio::task::spawn_blocking;
 
 use super::budget::Budget;
 use super::files::Reader;
 use super::line::{Record, line_bytes, printable};
-use crate::access::{AGENT_PREFIX, LOCAL};
+use crate::principals::{AGENT_PREFIX, LOCAL};
+use crate::runtime::{blocking, lock, stopping};
 
 /// At most 65,536 detailed lines are unwritten, which take less than 128 MiB.
 const LINES_MAX: usize = 1 << 16;
@@ -115,6 +116,7 @@ impl Unwritten {
         if !is_detailed {
             return self.add_to_summary(line.0, height);
         }
+
         let tally = self.next_tally(height);
         let known = self.entries.entry(line).or_default();
         *known = Tally { count: known.count + 1, ..tally };
@@ -225,6 +227,7 @@ impl Recorder {
         if self.0.path.get().is_none() {
             return Ok(());
         }
+
         let Entry { kind, listener, from, principal, method, object, tenant, height, result } = entry;
         let is_login = kind == EntryKind::Login;
         let action = Action {
@@ -237,6 +240,7 @@ impl Recorder {
             tenant: printable(tenant),
             refused: result.as_ref().err().map(|refusal| refusal.code),
         };
+
         let mut unwritten = self.unwritten();
         // The check follows the lock, so no entry slips in behind the writer's last write.
         let writable = self.check_writable();
@@ -258,10 +262,8 @@ impl Recorder {
 
     /// Fails with `node.audit_log` while the log cannot be written.
     pub fn check_writable(&self) -> Result<(), Refusal> {
-        if self.0.is_writable.load(Ordering::Relaxed) {
-            return Ok(());
-        }
-        Err(Refusal::new(Code::NodeAuditLog, "the node cannot write its audit log"))
+        let is_writable = self.0.is_writable.load(Ordering::Relaxed);
+        ensure(is_writable, Code::NodeAuditLog, "the node cannot write its audit log")
     }
 
     /// Runs a read of the files on a blocking thread.
@@ -269,17 +271,10 @@ impl Recorder {
         &self,
         read: impl FnOnce(&Reader) -> io::Result<T> + Send + 'static,
     ) -> Result<T, Refusal> {
-        let stopping = || Refusal::new(Code::NodeStopping, "the node is stopping");
         let permit = Arc::clone(&self.0.reads).acquire_owned().await.map_err(|_| stopping())?;
         let reader = Reader { path: self.0.path.get().cloned(), synced: self.synced() };
-        let done = spawn_blocking(move || {
-            let _permit = permit;
-            read(&reader)
-        });
-        let failed = |error: io::Error| {
-            Refusal::new(Code::NodeAuditLog, format!("cannot read the audit log: {error}"))
-        };
-        done.await.map_err(|_| stopping())?.map_err(failed)
+        let done = blocking(permit, move || read(&reader)).await?;
+        done.map_err(|error| Refusal::new(Code::NodeAuditLog, format!("cannot read the audit log: {error}")))
     }
 
     /// Subscribes to the size and the root of the lines that are on disk.
@@ -329,7 +324,7 @@ impl Recorder {
     }
 
     fn unwritten(&self) -> MutexGuard<'_, Unwritten> {
-        self.0.unwritten.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.unwritten)
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cybermesh_engine::{EngineHandle, NodeState};
-use cybermesh_executor::governance::log_report::LOG_REPORT_INTERVAL_MIN_MS;
+use cybermesh_executor::LOG_REPORT_INTERVAL_MIN_MS;
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_model::rows::{EpochRow, Reported, Space, keys, read};
 use cybermesh_proto::consensus::{Decision, LogReportStatement, LogState};
@@ -101,10 +101,12 @@ impl Reporter {
             }
             return Ok(());
         }
+
         let status = self.engine.status.borrow().clone();
         if !status.has_caught_up || status.refusal().is_some() {
             return Ok(());
         }
+
         let Some((decision, author, last)) = self.last_report(&view)? else { return Ok(()) };
         let log = *self.synced.borrow();
         let supported = Supported::by_this_program();
@@ -116,6 +118,7 @@ impl Reporter {
         if !may_report || !self.schedule.is_due(now, decision.height, log.size, is_new_range) {
             return Ok(());
         }
+
         let statement = LogReportStatement {
             chain: self.engine.genesis.chain(),
             epoch: decision.epoch,

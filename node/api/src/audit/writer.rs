@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
+use prometheus::Registry;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, interval, timeout};
@@ -22,6 +22,15 @@ const SHUTDOWN_POLL: Duration = Duration::from_millis(20);
 /// The writer waits at most 6 s for the listeners, which give their requests 5 s.
 const SHUTDOWN_WAIT: Duration = Duration::from_secs(6);
 
+cybermesh_metrics::metrics! {
+    struct Metrics("cybermesh_") {
+        refused: IntCounterVec = "refused_total" by ["listener", "code"], "Refused connections and requests.";
+        failing: IntGauge = "audit_log_failing", "1 while the audit log cannot be written.";
+        summarized: IntCounter = "audit_summarized_total",
+            "Entries that the audit log has counted without details, because they exceeded the budget.";
+    }
+}
+
 /// Gives the recorder its log at once, and returns the task that writes the log until the node stops.
 pub fn run_writer(
     log: Log,
@@ -29,9 +38,8 @@ pub fn run_writer(
     registry: Registry,
     mut stopped: watch::Receiver<bool>,
 ) -> impl Future<Output = Result<(), String>> {
-    let writer = Writer::new(log, recorder, &registry).map_err(|error| error.to_string());
+    let mut writer = Writer::new(log, recorder, &registry);
     async move {
-        let mut writer = writer?;
         while timeout(WRITE_INTERVAL, stopped.wait_for(|stop| *stop)).await.is_err() {
             // A failed write comes first, which bounds the memory of the unwritten lines.
             if writer.unwritten.is_empty() {
@@ -39,11 +47,13 @@ pub fn run_writer(
             }
             writer = writer.write().await?;
         }
+
         let stopping = Instant::now();
         let mut poll = interval(SHUTDOWN_POLL);
         while writer.recorder.is_shared() && stopping.elapsed() < SHUTDOWN_WAIT {
             poll.tick().await;
         }
+
         writer.recorder.set_writable(false);
         writer.queue(writer.recorder.take_summaries());
         writer.queue(writer.recorder.take_entries());
@@ -60,36 +70,15 @@ struct Writer {
     refusal_interval: Duration,
     /// The time of the last write of summaries and refusals.
     refusals_taken: Option<Instant>,
-    refused: IntCounterVec,
-    summarized: IntCounter,
-    failing: IntGauge,
+    metrics: Metrics,
 }
 
 impl Writer {
-    fn new(log: Log, recorder: Recorder, registry: &Registry) -> prometheus::Result<Self> {
-        let about = Opts::new("cybermesh_refused_total", "Refused connections and requests.");
-        let refused = IntCounterVec::new(about, &["listener", "code"])?;
-        let failing =
-            IntGauge::new("cybermesh_audit_log_failing", "1 while the audit log cannot be written.")?;
-        let summarized = IntCounter::new(
-            "cybermesh_audit_summarized_total",
-            "Entries that the audit log has counted without details, because they exceeded the budget.",
-        )?;
-        registry.register(Box::new(refused.clone()))?;
-        registry.register(Box::new(summarized.clone()))?;
-        registry.register(Box::new(failing.clone()))?;
-        recorder.attach(log.path().to_owned(), log.state(), log.rotation().hourly_bytes());
+    fn new(log: Log, recorder: Recorder, registry: &Registry) -> Self {
+        recorder.attach(log.path.clone(), log.state(), log.rotation.hourly_bytes());
+        let metrics = Metrics::new(registry);
         let refusal_interval = WRITE_INTERVAL;
-        Ok(Self {
-            log,
-            recorder,
-            unwritten: Vec::new(),
-            refusal_interval,
-            refusals_taken: None,
-            refused,
-            summarized,
-            failing,
-        })
+        Self { log, recorder, unwritten: Vec::new(), refusal_interval, refusals_taken: None, metrics }
     }
 
     /// Takes the detailed lines, and the summaries and refusals if their interval has passed.
@@ -109,10 +98,10 @@ impl Writer {
         for record in &records {
             if !record.is_ok() {
                 let labels = [record.listener.as_str(), record.result.as_str()];
-                self.refused.with_label_values(&labels).inc_by(record.count);
+                self.metrics.refused.with_label_values(&labels).inc_by(record.count);
             }
             if record.reason == Record::SUMMARY {
-                self.summarized.inc_by(record.count);
+                self.metrics.summarized.inc_by(record.count);
             }
         }
         self.unwritten.extend(records);
@@ -130,23 +119,25 @@ impl Writer {
     }
 
     fn write_blocking(&mut self) {
-        let was_failing = self.failing.get() == 1;
+        let was_failing = self.metrics.failing.get() == 1;
         if let Err(error) = self.log.add(&self.unwritten) {
             self.recorder.set_writable(false);
-            self.failing.set(1);
+            self.metrics.failing.set(1);
             if !was_failing {
                 let remedy = "see the runbook AuditLogFailing; the node answers no request until then";
                 tracing::error!(event = "audit_log_failed", %error, remedy);
             }
             return;
         }
+
         self.unwritten = Vec::new();
         self.recorder.set_synced(self.log.state());
         if was_failing {
             self.recorder.set_writable(true);
-            self.failing.set(0);
+            self.metrics.failing.set(0);
             tracing::info!(event = "audit_log_resumed");
         }
+
         // Readers can see the line that announces this deletion before the files are gone.
         if let Err(error) = self.log.delete_expired() {
             tracing::warn!(event = "audit_file_not_deleted", %error);
@@ -165,7 +156,7 @@ mod tests {
 
     fn writer(path: &std::path::Path) -> Writer {
         let log = Log::open(path, Rotation::NEVER).unwrap();
-        Writer::new(log, Recorder::default(), &Registry::new()).unwrap()
+        Writer::new(log, Recorder::default(), &Registry::new())
     }
 
     fn refuse(writer: &Writer, addresses: u8) {
@@ -185,7 +176,7 @@ mod tests {
         let mut writer = writer(&path);
         let state = |writer: &Writer| {
             let size = writer.recorder.synced().borrow().size.get();
-            (size, writer.recorder.check_writable().is_ok(), writer.failing.get())
+            (size, writer.recorder.check_writable().is_ok(), writer.metrics.failing.get())
         };
         fs::remove_file(&path).unwrap();
         fs::create_dir(&path).unwrap();
@@ -235,7 +226,7 @@ mod tests {
         // Half of an hour's bytes are 10 bytes a second, and each of these lines counts as 400 bytes.
         let rotation = Rotation { file_bytes: 72_000, files_kept: 2, keep_hours: 1 };
         let log = Log::open(&folder.path().join("audit"), rotation).unwrap();
-        let mut writer = Writer::new(log, Recorder::default(), &Registry::new()).unwrap();
+        let mut writer = Writer::new(log, Recorder::default(), &Registry::new());
         refuse(&writer, 7);
         writer.take_due();
         assert_eq!((writer.unwritten.len(), writer.refusal_interval.as_secs()), (7, 280));

@@ -7,16 +7,12 @@ use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Epoch, Height};
 use cybermesh_state::store::{Log, Transaction};
-use prost::Message as _;
-use tokio::sync::{mpsc, watch};
-use tonic::Status;
 
-use crate::access::Rights;
+use super::heights::Cursor;
 use crate::chain::{CertifiedView, ReadError, decode_stored, path_bytes};
 use crate::program::PROGRAM;
+use crate::reads::ClientView;
 use crate::reads::visibility::Audience;
-use crate::reads::{ClientView, Cost, ReadPool};
-use crate::transport::budget::Charge;
 
 /// A reply contains at most 100 items of a block.
 const ITEMS_MAX: u32 = 100;
@@ -122,6 +118,7 @@ impl ClientView {
         let mut items = Vec::new();
         let mut bytes = 0_usize;
         let is_visible = |transaction: &&Transaction| self.sees(&Audience::of_transaction(transaction));
+
         for transaction in transactions.iter().skip(from as usize).filter(is_visible).take(wanted) {
             let leaf = transaction.leaf();
             bytes = bytes.saturating_add(leaf.item.bytes().len());
@@ -151,9 +148,9 @@ impl ClientView {
         Ok(pb::AuditLeavesReply { decision: Some(proven), leaves, path: path_bytes(&path) })
     }
 
-    /// Returns a page of decisions starting at `from`, and the next height. A page stops at the end of an
+    /// Returns a page of decisions starting at `from`, and the cursor after it. A page stops at the end of an
     /// epoch, the newest certified height or the page limit.
-    fn decisions(&self, from: Height) -> Result<(pb::DecisionsReply, Height), ReadError> {
+    pub(super) fn decisions(&self, from: Height) -> Result<(pb::DecisionsReply, Cursor), ReadError> {
         let last = from.get().saturating_add(DECISIONS_MAX - 1).min(self.certified.height.get());
         let mut reply = pb::DecisionsReply::default();
         let mut next = from;
@@ -166,55 +163,15 @@ impl ClientView {
                 break;
             }
         }
+
         let end = Height::new(next.get().saturating_sub(1));
         let certificate = self.engine.payload.certificate_from(end)?.filter(|(height, _)| *height == end);
         reply.certificate = certificate.map(|(_, bytes)| bytes).unwrap_or_default();
-        Ok((reply, next))
+        Ok((reply, Cursor { height: next, sent: 0 }))
     }
 }
 
-/// Streams decisions until the client disconnects or the node stops.
-pub(crate) async fn stream_decisions(
-    reads: &ReadPool,
-    rights: &Rights,
-    from: u64,
-    answers: &mpsc::Sender<Result<pb::DecisionsReply, Status>>,
-    mut unread: Charge,
-    mut shutdown: watch::Receiver<bool>,
-) {
-    let mut certified = reads.engine.certified.clone();
-    let mut next = match Height::new(from) {
-        Height::ZERO => certified.borrow().height.next(),
-        height => height,
-    };
-    // The loop reads the next page only after the connection has consumed the previous page.
-    while let Ok(slot) = answers.reserve().await {
-        unread.set(0);
-        let newest = certified.borrow_and_update().height;
-        if next <= newest {
-            let from = next;
-            let found = reads.run(rights, Cost::Rows, move |view| view.decisions(from)).await;
-            let (answer, ended) = match found {
-                Ok((reply, after)) => {
-                    next = after;
-                    unread.set(reply.encoded_len());
-                    (Ok(reply), false)
-                }
-                Err(status) => (Err(status), true),
-            };
-            slot.send(answer);
-            if ended {
-                return;
-            }
-            continue;
-        }
-        tokio::select! {
-            changed = certified.changed() => if changed.is_err() { return },
-            _ = shutdown.wait_for(|shutdown| *shutdown) => return,
-        }
-    }
-}
-
-fn qc_summary((view, height, block): cybermesh_engine::QcSummary) -> pb::QcSummary {
+fn qc_summary(qc: cybermesh_engine::QcSummary) -> pb::QcSummary {
+    let (view, height, block) = qc;
     pb::QcSummary { view: view.get(), height: height.get(), block: block.to_string() }
 }

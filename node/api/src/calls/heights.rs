@@ -4,6 +4,7 @@
 //! next page, for which the node decodes only the batches of that page. A stream thus keeps only one page in memory,
 //! however large the block is.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_api::{HEIGHTS_PAGE_BYTES, pb};
@@ -11,14 +12,15 @@ use cybermesh_proto::Height;
 use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::consensus::Block;
 use cybermesh_proto::wire::encode_canonical;
-use prost::Message as _;
+use prost::Message;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use crate::access::Rights;
 use crate::chain::{BlockReader, CertifiedView, ReadError, decode_stored, missing_data};
-use crate::reads::{Cost, ReadPool};
+use crate::reads::{ClientView, Cost, ReadPool};
+use crate::runtime::ticker;
 use crate::transport::budget::Charge;
 
 /// A page has at most 256 heights, so a stream that catches up delays the client's other streams only briefly.
@@ -28,69 +30,96 @@ const FRAMING_BYTES: usize = 4;
 /// A stream at the newest height gets one page in 100 ms, so that several blocks share one proof and one read.
 /// A stream with commits records does not pause, because each record has its own proof anyway.
 const PAGE_INTERVAL: Duration = Duration::from_millis(100);
+/// A stream buffers one unread reply and then waits for the client.
+pub(super) const UNREAD_MAX: usize = 1;
+
+pub(super) type ReplyStream<T> = ReceiverStream<Result<T, Status>>;
 
 /// The position at which the next page begins.
 #[derive(Clone, Copy)]
-struct Cursor {
-    height: Height,
+pub(super) struct Cursor {
+    pub(super) height: Height,
     /// The number of entries of this height on earlier pages. The leaves count first, and then the items.
-    sent: usize,
+    pub(super) sent: usize,
 }
 
-/// Streams pages until the client disconnects or the node stops.
-pub(crate) async fn stream(
-    reads: &ReadPool,
-    rights: &Rights,
-    request: pb::HeightsRequest,
-    answers: &mpsc::Sender<Result<pb::HeightsReply, Status>>,
-    mut unread: Charge,
-    mut shutdown: watch::Receiver<bool>,
-) {
-    let mut certified = reads.engine.certified.clone();
-    let height = match Height::new(request.from_height) {
-        Height::ZERO => certified.borrow().height.next(),
-        height => height,
-    };
-    let mut cursor = Cursor { height, sent: 0 };
-    let mut is_at_newest = false;
-    // After an idle time the next tick is overdue, so the first page goes at once.
-    let mut ticks = interval(PAGE_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // The loop reads the next page only after the connection has consumed the previous page.
-    while let Ok(slot) = answers.reserve().await {
-        unread.set(0);
-        let newest = certified.borrow_and_update().height;
-        if cursor.height > newest {
+/// A client that follows the chain page by page, with `Heights` or with `Decisions`.
+pub(super) struct Follower {
+    pub(super) reads: Arc<ReadPool>,
+    pub(super) rights: Rights,
+    pub(super) unread: Charge,
+    pub(super) shutdown: watch::Receiver<bool>,
+    /// The first height, where 0 means the next one.
+    pub(super) from: Height,
+    /// Whether the stream waits for [`PAGE_INTERVAL`] at the newest height.
+    pub(super) pauses: bool,
+}
+
+impl Follower {
+    /// Streams the pages that `read` returns, until the client disconnects or the node stops.
+    pub(super) fn spawn<P: Message + Send + 'static>(
+        self,
+        cost: Cost,
+        read: impl Fn(&ClientView, Cursor) -> Result<(P, Cursor), ReadError> + Copy + Send + Sync + 'static,
+    ) -> ReplyStream<P> {
+        let (answers, stream) = mpsc::channel(UNREAD_MAX);
+        tokio::spawn(async move {
             tokio::select! {
-                changed = certified.changed() => if changed.is_err() { return },
-                _ = shutdown.wait_for(|shutdown| *shutdown) => return,
+                () = self.run(cost, read, &answers) => {}
+                () = answers.closed() => {}
             }
-            continue;
-        }
-        if is_at_newest && !request.commits {
-            ticks.tick().await;
-        }
-        match reads.run(rights, Cost::Block, move |view| read_page(view, cursor, request)).await {
-            Ok((page, next, certified_height)) => {
-                cursor = next;
-                is_at_newest = next.height > certified_height;
-                unread.set(page.encoded_len());
-                slot.send(Ok(page));
+        });
+        ReceiverStream::new(stream)
+    }
+
+    async fn run<P: Message + Send + 'static>(
+        mut self,
+        cost: Cost,
+        read: impl Fn(&ClientView, Cursor) -> Result<(P, Cursor), ReadError> + Copy + Send + Sync + 'static,
+        answers: &mpsc::Sender<Result<P, Status>>,
+    ) {
+        let mut certified = self.reads.engine.certified.clone();
+        let height = if self.from == Height::ZERO { certified.borrow().height.next() } else { self.from };
+        let mut cursor = Cursor { height, sent: 0 };
+        let mut is_at_newest = false;
+        // After an idle time the next tick is overdue, so the first page goes at once.
+        let mut ticks = ticker(PAGE_INTERVAL);
+
+        // The loop reads the next page only after the connection has consumed the previous page.
+        while let Ok(slot) = answers.reserve().await {
+            self.unread.set(0);
+            let newest = certified.borrow_and_update().height;
+            if cursor.height > newest {
+                tokio::select! {
+                    changed = certified.changed() => if changed.is_err() { return },
+                    _ = self.shutdown.wait_for(|shutdown| *shutdown) => return,
+                }
+                continue;
             }
-            Err(status) => {
-                slot.send(Err(status));
-                return;
+            if is_at_newest && self.pauses {
+                ticks.tick().await;
+            }
+
+            let read_next = move |view: &ClientView| Ok((read(view, cursor)?, view.certified.height));
+            match self.reads.run(&self.rights, cost, read_next).await {
+                Ok(((page, next), certified_height)) => {
+                    cursor = next;
+                    is_at_newest = next.height > certified_height;
+                    self.unread.set(page.encoded_len());
+                    slot.send(Ok(page));
+                }
+                Err(status) => return slot.send(Err(status)),
             }
         }
     }
 }
 
-/// Returns the page at `cursor`, the cursor after it, and the newest certified height.
-fn read_page(
+/// Returns the page at `cursor`, and the cursor after it.
+pub(super) fn read_page(
     view: &CertifiedView,
     mut cursor: Cursor,
     request: pb::HeightsRequest,
-) -> Result<(pb::HeightsReply, Cursor, Height), ReadError> {
+) -> Result<(pb::HeightsReply, Cursor), ReadError> {
     let mut parts = Vec::new();
     let mut bytes = 0;
     let mut last_begun = None;
@@ -100,8 +129,9 @@ fn read_page(
         }
         parts.push(read_part(view, &mut cursor, request, &mut bytes)?);
     }
+
     let proof = last_begun.map(|height| view.proven(height)).transpose()?;
-    Ok((pb::HeightsReply { parts, proof }, cursor, view.certified.height))
+    Ok((pb::HeightsReply { parts, proof }, cursor))
 }
 
 /// Reads a height from the cursor until the height ends or the page is full. A part has at least one entry, unless
@@ -115,12 +145,13 @@ fn read_part(
     let Cursor { height, sent } = *cursor;
     let state = &view.engine.state;
     let missing = |what: &str| missing_data(format!("{what} of height {height}"));
-    let decision = state.decision(height)?.ok_or_else(|| missing("the decision"))?;
+    let decision = view.decision(height)?;
     let mut reader = BlockReader::new(view, height, decision.time_us.ms())?;
     let leaves = reader.leaf_count();
     if leaves as u64 != decision.outbox.count.get() {
         return Err(missing("the outbound records"));
     }
+
     let mut part = pb::HeightPart::default();
     if sent == 0 {
         part.decision = encode_canonical(&decision);
@@ -137,6 +168,7 @@ fn read_part(
         }
         *bytes += part.encoded_len();
     }
+
     let entries = leaves + if request.items { reader.transaction_count()? } else { 0 };
     for index in sent..entries {
         let (list, entry) = match index.checked_sub(leaves) {

@@ -34,15 +34,13 @@ impl ClientView {
         let mut steps = 0;
 
         'page: while height <= last && steps < STEPS_MAX {
-            let time_ms = self.engine.state.time_of(height)?.get() / 1000;
+            let time_ms = self.engine.state.time_of(height)?.ms();
             let mut reader = BlockReader::new(self, height, time_ms)?;
             while (index as usize) < reader.leaf_count() {
                 if steps >= STEPS_MAX || bytes >= HEIGHTS_PAGE_BYTES {
                     break 'page;
                 }
-                let topic =
-                    Topic::ALL.into_iter().find(|topic| *topic as u16 == reader.topic(index as usize));
-                if let Some(topic) = topic.filter(|topic| self.sees_topic(*topic)) {
+                if let Some(topic) = reader.topic(index as usize).filter(|topic| self.sees_topic(*topic)) {
                     let (leaf, item) = reader.leaf(index as usize)?;
                     if self.sees(&Audience::of_record(topic, &leaf.value, item.as_ref())) {
                         let record = reader.prove(index as usize, leaf, item)?.record;

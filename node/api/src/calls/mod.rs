@@ -1,19 +1,18 @@
 //! The `Node` gRPC service, which dispatches each call to the module that handles it.
 
-pub(crate) mod chain;
-pub(crate) mod heights;
-pub(crate) mod history;
-pub(crate) mod load;
-pub(crate) mod log;
+mod chain;
+mod heights;
+mod history;
+mod load;
 pub(crate) mod snapshot;
 
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
-use cybermesh_api::{pb, status};
+use cybermesh_api::pb;
 use cybermesh_net::{LinkError, LinkState, PeerState};
-use cybermesh_proto::Refusal;
 use cybermesh_proto::access::{Label, Permission};
+use cybermesh_proto::{Height, Refusal};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -22,11 +21,10 @@ use crate::access::{Credential, Rights};
 use crate::agents::{AgentFeed, Mode, Reader};
 use crate::chain::ReadError;
 use crate::reads::{ClientView, Cost, ReadPool, items, needs, rows};
+use crate::runtime::refused;
 use crate::transport::budget::Account;
-use crate::{agents, search};
-
-/// A stream buffers one unread reply and then waits for the client.
-const UNREAD_MAX: usize = 1;
+use crate::{agents, audit, search};
+use heights::{Follower, ReplyStream, UNREAD_MAX};
 
 pub(crate) struct Service {
     pub(crate) reads: Arc<ReadPool>,
@@ -44,23 +42,16 @@ pub(crate) fn extension<E: Clone + Send + Sync + 'static>(
     request.extensions().get().cloned().ok_or_else(|| Status::internal("the request was not authorized"))
 }
 
-/// Splits a request into its rights and its message, and names its object for the audit log.
-fn open<T>(request: Request<T>, object: impl FnOnce(&T) -> String) -> Result<(Rights, T), Status> {
-    let rights: Rights = extension(&request)?;
-    rights.set_object(object(request.get_ref()));
-    Ok((rights, request.into_inner()))
-}
-
 /// Returns the client's principal and its present grants.
 pub(crate) async fn identity(rights: &Rights) -> Result<pb::IdentityReply, Refusal> {
     let checked = rights.check().await?;
     let identity = rights.identity();
-    let permissions = Permission::ALL.into_iter().filter(|one| checked.grants.allow(*one, Label::Common));
+    let permissions = Permission::ALL.into_iter().filter(|right| checked.grants.allow(*right, Label::Common));
     Ok(pb::IdentityReply {
         principal: identity.principal.clone(),
         groups: identity.groups.clone(),
         grants: checked.grants.0.iter().map(ToString::to_string).collect(),
-        permissions: permissions.map(|one| one.name().to_owned()).collect(),
+        permissions: permissions.map(|right| right.name().to_owned()).collect(),
         expires_at_ms: match identity.credential {
             Credential::Issued { expires_ms, .. } => expires_ms,
             Credential::ApiKey(_) | Credential::Local(_) | Credential::Agent(_) => 0,
@@ -70,35 +61,48 @@ pub(crate) async fn identity(rights: &Rights) -> Result<pb::IdentityReply, Refus
 }
 
 impl Service {
-    /// Answers a request with one read.
+    /// Answers a request with one read, and names its object for the audit log.
     async fn read<T: Send + 'static, R: Send + 'static>(
         &self,
         cost: Cost,
-        (rights, request): (Rights, T),
+        object: String,
+        request: Request<T>,
         read: fn(&ClientView, &T) -> Result<R, ReadError>,
     ) -> RpcResult<R> {
+        let rights: Rights = extension(&request)?;
+        rights.set_object(object);
+        let request = request.into_inner();
         self.reads.run(&rights, cost, move |view| read(view, &request)).await.map(Response::new)
     }
 
-    /// Returns the first height of a stream, where 0 means the next one, and names it for the audit log.
-    async fn start(&self, rights: &Rights, from_height: u64, since_ms: u64) -> Result<u64, Status> {
-        let height = match since_ms {
-            0 => from_height,
-            _ => search::first_height(&self.reads, rights, since_ms).await?.get(),
+    /// Finds the first height of a stream, and names it for the audit log.
+    async fn follow(
+        &self,
+        rights: Rights,
+        account: Arc<Account>,
+        from_height: u64,
+        since_ms: u64,
+    ) -> Result<Follower, Status> {
+        let reads = Arc::clone(&self.reads);
+        let from = match since_ms {
+            0 => Height::new(from_height),
+            _ => search::first_height(&reads, &rights, since_ms).await?,
         };
-        rights.set_object(format!("from height {height}"));
-        Ok(height)
+        rights.set_object(format!("from height {from}"));
+        let unread = account.charge(0);
+        Ok(Follower { reads, rights, unread, shutdown: self.shutdown.clone(), from, pauses: false })
     }
 
     async fn rounds(&self, request: Request<pb::AgentRequest>, mode: Mode) -> RpcResult<agents::Unframed> {
-        let client = (extension(&request)?, extension(&request)?);
-        let reader = Reader::open(&self.feed, &self.reads, client, request.into_inner(), mode).await?;
+        let rights = extension(&request)?;
+        let account = extension(&request)?;
+        let reader =
+            Reader::open(&self.feed, &self.reads, rights, account, request.into_inner(), mode).await?;
         Ok(agents::grpc_response(reader, self.shutdown.clone()))
     }
 }
 
 pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
-type ReplyStream<T> = ReceiverStream<Result<T, Status>>;
 
 #[tonic::async_trait]
 impl pb::node_server::Node for Service {
@@ -122,104 +126,90 @@ impl pb::node_server::Node for Service {
         &self,
         request: Request<pb::EpochChangesRequest>,
     ) -> RpcResult<pb::EpochChangesReply> {
-        let request = open(request, |wanted| format!("from epoch {}", wanted.from_epoch))?;
-        self.read(Cost::Rows, request, |view, request| view.epoch_changes(request)).await
+        let object = format!("from epoch {}", request.get_ref().from_epoch);
+        self.read(Cost::Rows, object, request, |view, request| view.epoch_changes(request)).await
     }
 
     async fn decisions(&self, request: Request<pb::DecisionsRequest>) -> RpcResult<Self::DecisionsStream> {
-        let (answers, stream) = mpsc::channel(UNREAD_MAX);
-        let reads = Arc::clone(&self.reads);
-        let shutdown = self.shutdown.clone();
-        let unread = extension::<Arc<Account>>(&request)?.charge(0);
-        let rights = extension(&request)?;
-        let mut wanted = request.into_inner();
-        wanted.from_height = self.start(&rights, wanted.from_height, wanted.since_ms).await?;
-        // The task ends when the client disconnects or the server shuts down.
-        tokio::spawn(async move {
-            tokio::select! {
-                () = chain::stream_decisions(&reads, &rights, wanted.from_height, &answers, unread, shutdown) => {}
-                () = answers.closed() => {}
-            }
-        });
-        Ok(Response::new(ReceiverStream::new(stream)))
+        let pb::DecisionsRequest { from_height, since_ms, .. } = *request.get_ref();
+        let follower = self.follow(extension(&request)?, extension(&request)?, from_height, since_ms).await?;
+        Ok(Response::new(follower.spawn(Cost::Rows, |view, cursor| view.decisions(cursor.height))))
     }
 
     async fn heights(&self, request: Request<pb::HeightsRequest>) -> RpcResult<Self::HeightsStream> {
-        let (answers, stream) = mpsc::channel(UNREAD_MAX);
-        let reads = Arc::clone(&self.reads);
-        let shutdown = self.shutdown.clone();
-        let unread = extension::<Arc<Account>>(&request)?.charge(0);
         let mut rights: Rights = extension(&request)?;
-        let mut wanted = request.into_inner();
+        let wanted = *request.get_ref();
         if wanted.items {
             rights = rights.with_needs(needs::HEIGHTS_WITH_ITEMS);
-            rights.check().await.map_err(|refusal| status::from_refusal(&refusal))?;
+            rights.check().await.map_err(refused)?;
         }
-        wanted.from_height = self.start(&rights, wanted.from_height, wanted.since_ms).await?;
-        // The task ends when the client disconnects or the server shuts down.
-        tokio::spawn(async move {
-            tokio::select! {
-                () = heights::stream(&reads, &rights, wanted, &answers, unread, shutdown) => {}
-                () = answers.closed() => {}
-            }
-        });
-        Ok(Response::new(ReceiverStream::new(stream)))
+
+        let follower = self.follow(rights, extension(&request)?, wanted.from_height, wanted.since_ms).await?;
+        let follower = Follower { pauses: !wanted.commits, ..follower };
+        let pages = follower.spawn(Cost::Block, move |view, cursor| heights::read_page(view, cursor, wanted));
+        Ok(Response::new(pages))
     }
 
     async fn records(&self, request: Request<pb::RecordsRequest>) -> RpcResult<pb::RecordsReply> {
-        let request = open(request, |wanted| format!("from height {}", wanted.from_height))?;
-        self.read(Cost::Block, request, ClientView::records).await
+        let object = format!("from height {}", request.get_ref().from_height);
+        self.read(Cost::Block, object, request, ClientView::records).await
     }
 
     async fn tiles(&self, request: Request<pb::TilesRequest>) -> RpcResult<pb::TilesReply> {
-        let request = open(request, |wanted| format!("height {}", wanted.height))?;
-        self.read(Cost::Rows, request, ClientView::tiles).await
+        let object = format!("height {}", request.get_ref().height);
+        self.read(Cost::Rows, object, request, ClientView::tiles).await
     }
 
     async fn audit_leaves(
         &self,
         request: Request<pb::AuditLeavesRequest>,
     ) -> RpcResult<pb::AuditLeavesReply> {
-        let request = open(request, |wanted| format!("from leaf {}", wanted.from_index))?;
-        self.read(Cost::Rows, request, ClientView::audit_leaves).await
+        let object = format!("from leaf {}", request.get_ref().from_index);
+        self.read(Cost::Rows, object, request, ClientView::audit_leaves).await
     }
 
     async fn node_log(&self, request: Request<pb::NodeLogRequest>) -> RpcResult<pb::NodeLogReply> {
-        let page = log::page(&extension(&request)?, request.get_ref()).await;
-        page.map(Response::new).map_err(|refusal| status::from_refusal(&refusal))
+        let rights: Rights = extension(&request)?;
+        rights.require(Permission::Audit, Label::Mixed, "the node's log").await.map_err(refused)?;
+
+        // The lines stay as they stand in the files, because the client checks them.
+        let from = request.get_ref().from_index;
+        let read = move |reader: &audit::Reader| {
+            let page = reader.page(from)?;
+            Ok(pb::NodeLogReply { lines: page.lines, next_index: page.next, size: reader.size() })
+        };
+        rights.recorder().read(read).await.map(Response::new).map_err(refused)
     }
 
     async fn identity(&self, request: Request<pb::IdentityRequest>) -> RpcResult<pb::IdentityReply> {
-        let reply = identity(&extension(&request)?).await;
-        reply.map(Response::new).map_err(|refusal| status::from_refusal(&refusal))
+        identity(&extension(&request)?).await.map(Response::new).map_err(refused)
     }
 
     async fn row(&self, request: Request<pb::RowRequest>) -> RpcResult<pb::RowReply> {
-        let request = open(request, |wanted| rows::describe(&wanted.key))?;
-        self.read(Cost::Rows, request, ClientView::row).await
+        self.read(Cost::Rows, rows::describe(&request.get_ref().key), request, ClientView::row).await
     }
 
     async fn rows(&self, request: Request<pb::RowsRequest>) -> RpcResult<pb::RowsReply> {
         if !request.get_ref().keys.is_empty() {
             // Equal objects share a line of the audit log, however often a client asks.
-            let request = open(request, |_| "rows by key".to_owned())?;
-            return self.read(Cost::Rows, request, ClientView::rows_by_key).await;
+            return self.read(Cost::Rows, "rows by key".into(), request, ClientView::rows_by_key).await;
         }
-        let request = open(request, |wanted| format!("from {}", rows::describe(&wanted.from)))?;
-        self.read(Cost::Rows, request, ClientView::rows).await
+        let object = format!("from {}", rows::describe(&request.get_ref().from));
+        self.read(Cost::Rows, object, request, ClientView::rows).await
     }
 
     async fn subtree(&self, request: Request<pb::SubtreeRequest>) -> RpcResult<pb::SubtreeReply> {
-        let request = open(request, |wanted| rows::describe(&wanted.subtree))?;
-        self.read(Cost::Rows, request, ClientView::subtree).await
+        self.read(Cost::Rows, rows::describe(&request.get_ref().subtree), request, ClientView::subtree).await
     }
 
     async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> RpcResult<Self::SnapshotStream> {
         let (answers, stream) = mpsc::channel(UNREAD_MAX);
         let reads = Arc::clone(&self.reads);
-        let (rights, account): (Rights, Arc<Account>) = (extension(&request)?, extension(&request)?);
+        let rights: Rights = extension(&request)?;
+        let account: Arc<Account> = extension(&request)?;
         let permit = self.snapshots.admit(account.client)?;
         let mut unread = account.charge(0);
+
         tokio::spawn(async move {
             if let Err(status) = snapshot::stream(&reads, &rights, permit, &answers, &mut unread).await {
                 // The client may have disconnected.
@@ -249,18 +239,14 @@ impl pb::node_server::Node for Service {
         let (answers, stream) = mpsc::channel(UNREAD_MAX);
         let reads = Arc::clone(&self.reads);
         let shutdown = self.shutdown.clone();
+
         // The call gets its line first, because the task changes the object with each message.
         let rights: Rights = extension(&request)?;
         let recorded = rights.check().await.and_then(|checked| rights.record_call(&checked));
-        recorded.map_err(|refusal| status::from_refusal(&refusal))?;
+        recorded.map_err(refused)?;
+
         // The task ends when the client disconnects or the server shuts down.
-        tokio::spawn(load::run(
-            reads,
-            (rights, extension(&request)?),
-            request.into_inner(),
-            answers,
-            shutdown,
-        ));
+        tokio::spawn(load::run(reads, rights, extension(&request)?, request.into_inner(), answers, shutdown));
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }

@@ -3,10 +3,10 @@
 //! The node reads a piece only after the connection has taken the previous piece. A stream pins one version of
 //! the state. It ends at the latest with its connection, after an hour.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use cybermesh_api::{pb, status};
+use cybermesh_api::pb;
 use cybermesh_engine::Submitter;
 use cybermesh_keys::Fast;
 use cybermesh_proto::snapshot::{SnapshotPiece, SnapshotRequest};
@@ -22,6 +22,7 @@ use tonic::Status;
 use crate::access::Rights;
 use crate::chain::{CertifiedView, ReadError, missing_data};
 use crate::reads::{Cost, ReadPool};
+use crate::runtime::{lock, refused};
 use crate::transport::budget::Charge;
 
 /// A node streams at most 2 snapshots at once. Each stream keeps a core busy, and its head in memory.
@@ -30,7 +31,7 @@ const STREAMS_MAX: usize = 2;
 const STALL_MAX: Duration = Duration::from_secs(60);
 
 /// The position of a stream. The client runs the same verifiers, which thus define the order.
-struct Position {
+struct Cursor {
     version: Version,
     head: HeadVerifier,
     /// The parts that follow the head. The last one comes first.
@@ -47,7 +48,7 @@ type Permit = Arc<Submitter>;
 impl Streams {
     /// Takes one of the [`STREAMS_MAX`] permits. A client gets only one, so it cannot block the backups of others.
     pub(crate) fn admit(&self, client: Submitter) -> Result<Permit, Status> {
-        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = lock(&self.0);
         open.retain(|permit| permit.strong_count() > 0);
         if open.iter().filter_map(Weak::upgrade).any(|holder| *holder == client) {
             return Err(full("the node already streams a snapshot to this client"));
@@ -62,7 +63,7 @@ impl Streams {
 }
 
 fn full(note: &'static str) -> Status {
-    status::from_refusal(&Refusal::new(Code::ApiFull, note))
+    refused(Refusal::new(Code::ApiFull, note))
 }
 
 /// Sends all pieces, or ends with the status that the client must receive.
@@ -73,19 +74,19 @@ pub(crate) async fn stream(
     answers: &mpsc::Sender<Result<pb::SnapshotReply, Status>>,
     unread: &mut Charge,
 ) -> Result<(), Status> {
-    let mut next = Some(reads.run(rights, Cost::Rows, |view| Position::first(view)).await?);
+    let mut next = Some(reads.run(rights, Cost::Rows, |view| Cursor::first(view)).await?);
     loop {
         let slot = timeout(STALL_MAX, answers.reserve()).await;
         let slot = slot.map_err(|_| full("the client read the snapshot too slowly"))?;
-        let (Ok(slot), Some(position)) = (slot, next) else { return Ok(()) };
-        let (piece, after) = reads.run(rights, Cost::Block, move |view| position.read(view)).await?;
+        let (Ok(slot), Some(cursor)) = (slot, next) else { return Ok(()) };
+        let (piece, after) = reads.run(rights, Cost::Block, move |view| cursor.read(view)).await?;
         unread.set(piece.len());
         slot.send(Ok(pb::SnapshotReply { piece }));
         next = after;
     }
 }
 
-impl Position {
+impl Cursor {
     fn first(view: &CertifiedView) -> Result<Self, ReadError> {
         let version = view.version(0)?;
         let decision = view.engine.state.decision(version.height())?;
@@ -102,6 +103,7 @@ impl Position {
             self.head.accept(piece, &Fast)?;
             return Ok((bytes, Some(self)));
         }
+
         let wanted = self.parts.pop().ok_or_else(|| missing_data("a further part"))?;
         let piece = read(SnapshotRequest::Part(wanted.request().clone()))?;
         let bytes = encode_canonical(&piece);

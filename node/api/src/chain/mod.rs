@@ -1,4 +1,4 @@
-//! Read access to the certified chain, shared by the API and the commands.
+//! Read access to the certified chain.
 //!
 //! A [`CertifiedView`] fixes the newest certified height when it is created, so all proofs in one response
 //! refer to the same height. The view's methods block on disk reads and never write. The methods return an
@@ -74,24 +74,14 @@ pub(crate) fn pruned(engine: &EngineHandle, what: &str, oldest: Height) -> Refus
 }
 
 /// The error of a chain read.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum ReadError {
     /// A store returned an error.
-    State(StateError),
+    #[error(transparent)]
+    State(#[from] StateError),
     /// The request is invalid or refers to data that does not exist.
-    Refused(Refusal),
-}
-
-impl From<StateError> for ReadError {
-    fn from(error: StateError) -> Self {
-        Self::State(error)
-    }
-}
-
-impl From<Refusal> for ReadError {
-    fn from(refusal: Refusal) -> Self {
-        Self::Refused(refusal)
-    }
+    #[error(transparent)]
+    Refused(#[from] Refusal),
 }
 
 impl From<cybermesh_model::view::ViewError> for ReadError {

@@ -4,6 +4,7 @@
 //! signatures. A [`BlockReader`] therefore builds only the requested records, and decodes only their batches.
 
 use cybermesh_executor::context::applied::{OutboundBody, OutboundRow};
+use cybermesh_model::chain::Topic;
 use cybermesh_proto::Height;
 use cybermesh_proto::merkle::BlockTree;
 use cybermesh_proto::message::outbox_leaf_hash;
@@ -16,8 +17,8 @@ use super::{CertifiedView, ReadError, missing_data, path_bytes};
 
 /// An outbound record that is ready to publish.
 pub(crate) struct ProvenRecord {
-    /// The index of the record's topic in the genesis.
-    pub(crate) topic: u16,
+    /// The record's topic, if this program knows it.
+    pub(crate) topic: Option<Topic>,
     /// The record's topic, partition, sequence number, key, value and event.
     pub(crate) leaf: Leaf,
     /// The encoded record, including its inclusion proof.
@@ -55,8 +56,8 @@ impl<'a> BlockReader<'a> {
         self.leaves.len()
     }
 
-    pub(crate) fn topic(&self, index: usize) -> u16 {
-        self.leaves[index].row.topic
+    pub(crate) fn topic(&self, index: usize) -> Option<Topic> {
+        Topic::ALL.into_iter().find(|topic| *topic as u16 == self.leaves[index].row.topic)
     }
 
     pub(crate) fn transaction_count(&mut self) -> Result<usize, ReadError> {
@@ -74,10 +75,8 @@ impl<'a> BlockReader<'a> {
         }
         self.transaction_count()?;
         let view = self.view;
-        self.batch = view
-            .engine
-            .state
-            .batch_around(self.height, &self.entries, index, |batch| view.load(&batch.id))?;
+        let state = &view.engine.state;
+        self.batch = state.batch_around(self.height, &self.entries, index, |batch| view.load(&batch.id))?;
         find(&self.batch).ok_or_else(|| missing_data(format!("item {index} of height {}", self.height)))
     }
 

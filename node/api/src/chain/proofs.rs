@@ -58,6 +58,7 @@ impl CertifiedView {
         if let Some(certificate) = self.certificate(height)? {
             return Ok((decision, DecisionProof::Certificate(certificate)));
         }
+
         let EpochChange { decision: last, certificate, .. } = decode_stored(&epoch_change)?;
         if height == last.height {
             return Ok((decision, DecisionProof::Certificate(certificate)));
@@ -68,11 +69,9 @@ impl CertifiedView {
         Ok((decision, DecisionProof::History(Box::new(proof))))
     }
 
-    fn decision(&self, height: Height) -> Result<Decision, ReadError> {
-        self.engine
-            .state
-            .decision(height)?
-            .ok_or_else(|| missing_data(format!("the decision of height {height}")))
+    pub(crate) fn decision(&self, height: Height) -> Result<Decision, ReadError> {
+        let decision = self.engine.state.decision(height)?;
+        decision.ok_or_else(|| missing_data(format!("the decision of height {height}")))
     }
 
     /// Returns the certificate for exactly this height, if one is stored.
@@ -112,15 +111,13 @@ impl CertifiedView {
             self.engine.state.tx_proof(position.height, position.index, |batch| self.load(&batch.id))?;
         let proof = proof
             .ok_or_else(|| missing_data(format!("item {} of height {}", position.index, position.height)))?;
+
         let (decision, decision_proof) = if by_newest && position.height < self.certified.height {
             self.decision_proven_by_newest(position.height)?
         } else {
             self.decision_with_proof(position.height)?
         };
-        let top = match &decision_proof {
-            DecisionProof::Certificate(_) => decision.epoch,
-            DecisionProof::History(proof) => proof.decision.epoch,
-        };
+        let top = decision_proof.top(&decision).epoch;
         let receipt = Receipt {
             version: Receipt::VERSION,
             head: self.engine.genesis.head().clone(),
@@ -135,11 +132,11 @@ impl CertifiedView {
 
     fn epoch_changes_below(&self, epoch: Epoch) -> Result<List<EpochChange, EPOCH_CHANGES_MAX>, ReadError> {
         let missing = |epoch| missing_data(format!("the epoch change out of epoch {epoch}"));
-        let one = |number| {
+        let change = |number| {
             let epoch = Epoch::new(number);
             decode_stored(&self.epoch_change(epoch)?.ok_or_else(|| missing(epoch))?)
         };
-        let all = (0..epoch.get()).map(one).collect::<Result<Vec<_>, ReadError>>()?;
+        let all = (0..epoch.get()).map(change).collect::<Result<Vec<_>, ReadError>>()?;
         List::new(all).ok_or_else(|| missing_data("a receipt within the limit on epoch changes"))
     }
 
@@ -172,9 +169,7 @@ impl CertifiedView {
     /// Loads a batch. A missing batch is not corruption, because payload may be pruned before the journal
     /// that refers to it.
     pub(super) fn load(&self, id: &cybermesh_proto::BatchId) -> Result<Option<Vec<u8>>, StateError> {
-        let found = self.engine.payload.batch(id)?;
-        found
-            .map(Some)
-            .ok_or_else(|| StateError::Missing { store: "payload store", location: format!("batch {id}") })
+        let missing = || StateError::Missing { store: "payload store", location: format!("batch {id}") };
+        self.engine.payload.batch(id)?.map(Some).ok_or_else(missing)
     }
 }

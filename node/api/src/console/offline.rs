@@ -33,6 +33,7 @@ fn assemble(template: &str, sources: &[(&str, &str)], module: &[u8]) -> OfflineP
     append_script("verify.js", sources, &mut Vec::new(), &mut script);
     // A browser normalizes line ends before it computes a hash.
     let style = text_of("console.css", sources).replace("\r\n", "\n");
+
     let hash = |text: &str| STANDARD.encode(sha256(&[text.as_bytes()]).as_bytes());
     let policy = format!(
         "default-src 'none'; script-src 'sha256-{}' 'wasm-unsafe-eval'; style-src 'sha256-{}'; base-uri 'none'; \
@@ -40,6 +41,7 @@ fn assemble(template: &str, sources: &[(&str, &str)], module: &[u8]) -> OfflineP
         hash(&script),
         hash(&style)
     );
+
     let module = STANDARD.encode(module);
     let values = [("policy}}", &policy), ("style}}", &style), ("script}}", &script), ("module}}", &module)];
     // One pass over the template leaves the braces within the values alone.
@@ -67,6 +69,7 @@ fn append_script<'a>(
         return;
     }
     seen.push(name);
+
     let mut own = String::new();
     let mut in_import = false;
     for line in text_of(name, sources).lines() {

@@ -67,6 +67,7 @@ pub(crate) async fn page(uri: Uri, headers: HeaderMap) -> Response {
         };
         return Problem::from(Refusal::new(Code::ApiNotFound, note)).into_response();
     };
+
     let head = [
         (header::CONTENT_TYPE, page.content_type),
         (header::CONTENT_SECURITY_POLICY, page.policy.as_str()),

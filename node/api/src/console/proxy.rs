@@ -22,6 +22,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
 use axum::response::{IntoResponse as _, Response};
 use cybermesh_client::{Channels, Endpoint};
 use cybermesh_proto::hash::sha256;
+use cybermesh_proto::refusal::ensure;
 use cybermesh_proto::{ChainId, Code, Digest, Refusal};
 use cybermesh_service::host::check_host;
 use cybermesh_service::http::{self, Limits, WhenFull};
@@ -75,25 +76,19 @@ impl Proxy {
         }
         let nodes: Vec<_> =
             nodes.iter().filter_map(|node| Some((node.name.clone(), node.http.clone()?))).collect();
-        if nodes.is_empty() {
-            return Err(Refusal::new(
-                Code::ConfigField,
-                "endpoints.json names no `http` address of the node",
-            ));
-        }
+        ensure(!nodes.is_empty(), Code::ConfigField, "endpoints.json names no `http` address of the node")?;
+
         let failed =
             |cause: std::io::Error| Refusal::new(Code::ConfigField, format!("--listen {listen}: {cause}"));
         let listener = TcpListener::bind(listen).await.map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
+
         let mut secret = [0; 32];
         getrandom::fill(&mut secret)
             .map_err(|error| Refusal::new(Code::ConfigHome, format!("getrandom failed: {error}")))?;
         let token = Digest::new(secret).to_string();
-        Ok(Self {
-            listener,
-            address,
-            upstream: Upstream { token, channels, nodes, preferred: AtomicUsize::new(0) },
-        })
+        let upstream = Upstream { token, channels, nodes, preferred: AtomicUsize::new(0) };
+        Ok(Self { listener, address, upstream })
     }
 
     /// Returns the address to open. A browser sends the fragment to no server.
@@ -115,12 +110,9 @@ async fn answer(
     State(upstream): State<Arc<Upstream>>,
     Extension(logged_in): Extension<LoggedIn>,
     request: Request,
-) -> Response {
+) -> Result<Response, Problem> {
     let (request, _) = request.into_parts();
-    upstream
-        .answer(request, &logged_in)
-        .await
-        .unwrap_or_else(|refusal| Problem::from(refusal).into_response())
+    Ok(upstream.answer(request, &logged_in).await?)
 }
 
 impl Upstream {
@@ -187,6 +179,7 @@ fn as_data(from_node: Response<Incoming>) -> Result<Response, String> {
         );
         return Err(note);
     }
+
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("default-src 'none'; sandbox"));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));

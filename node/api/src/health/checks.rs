@@ -14,22 +14,22 @@ use crate::peer_reply;
 /// `node/console/commands.js` lists.
 const HOME: &str = "{home}";
 /// This command collects the facts for a support request.
-pub(crate) const DEBUG_REPORT: &str = "cybermesh debug report --home {home}";
+pub(crate) const DEBUG_REPORT: &str = "cybermesh node doctor --report cybermesh-debug.json --home {home}";
 /// This command shows the free space.
 pub const FREE_SPACE: &str = "df -h {home} {home}/data";
 /// This command shows the settings.
-pub const SETTINGS: &str = "cybermesh config show --home {home}";
+pub const SETTINGS: &str = "cybermesh node config --home {home}";
 /// This command shows the state of all nodes.
 pub(crate) const STATUS: &str = "cybermesh status";
 
 /// This command shows the links.
-pub(crate) const PEERS: &str = "cybermesh peers list";
+pub(crate) const PEERS: &str = "cybermesh status --peers";
 /// This command shows the limit of open files.
 pub const FILE_LIMIT: &str = "ulimit -Hn";
 /// This command shows the memory of the machine.
 pub const MEMORY: &str = "free -h";
 /// This command explains how to issue a certificate.
-pub const CERTIFICATE_HELP: &str = "cybermesh keys certificate --help";
+pub const CERTIFICATE_HELP: &str = "cybermesh cluster certify --help";
 
 /// The severity of a check's result.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, ToSchema)]
@@ -82,7 +82,7 @@ impl Check {
     /// Writes the path of the home into the command.
     pub fn at_home(self, folder: &Path) -> Self {
         let path = folder.display().to_string();
-        let is_plain = path.chars().all(|one| one.is_alphanumeric() || "/._-".contains(one));
+        let is_plain = path.chars().all(|letter| letter.is_alphanumeric() || "/._-".contains(letter));
         let word = if is_plain { path } else { format!("'{}'", path.replace('\'', r"'\''")) };
         Self { command: self.command.map(|command| command.replace(HOME, &word)), ..self }
     }
@@ -101,7 +101,7 @@ pub(crate) fn merge(results: impl IntoIterator<Item = Check>) -> Vec<Check> {
     merged
 }
 
-/// Checks the readiness. A node that is not ready always fails, as in `cybermesh health`.
+/// Checks the readiness. A node that is not ready always fails, as in `cybermesh node doctor --ready`.
 pub(crate) fn node(status: &Status) -> Check {
     match &status.state {
         NodeState::Ready => Check::passed("node", format!("ready; height {} is certified", status.certified)),
@@ -125,7 +125,7 @@ pub(crate) fn link(peer: PeerState) -> Check {
     }
     let seen = if peer.last_error.is_empty() { "no link yet" } else { peer.last_error.as_str() };
     let remedy = format!(
-        "start {}, or run `cybermesh doctor` there; docs/reference/codes.md explains codes",
+        "start {}, or run `cybermesh node doctor` there; docs/reference/codes.md explains codes",
         peer.name
     );
     Check::warning(&name, seen, &remedy, PEERS)

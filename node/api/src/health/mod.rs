@@ -1,7 +1,7 @@
 //! The answers to `/v1/health` and `/v1/history`, as a function of the node's measurements.
 
-pub mod alerts;
+mod alerts;
 pub mod checks;
 pub mod monitor;
 pub mod sample;
-pub mod tracker;
+mod tracker;

@@ -1,7 +1,7 @@
 //! The shared memory between the tasks that measure and the handlers that answer.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use cybermesh_engine::Status;
@@ -14,6 +14,7 @@ use utoipa::ToSchema;
 use super::checks::{self, Check, DEBUG_REPORT, Severity, merge};
 use super::sample::Sample;
 use super::tracker::{Current, HistoryRow, Tracker};
+use crate::runtime::lock;
 
 /// The figures count as unknown after 10 s without a sample.
 const STALE_AFTER: Duration = Duration::from_secs(10);
@@ -63,13 +64,9 @@ impl Monitor {
         })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Measured> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes a new sample of the node's metrics.
     pub fn on_metrics(&self, families: &[MetricFamily]) {
-        let mut measured = self.lock();
+        let mut measured = lock(&self.0);
         let at_ms = u64::try_from(measured.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let sample = Sample::new(at_ms, families);
         measured.tracker.step(sample, now_ms());
@@ -78,13 +75,14 @@ impl Monitor {
 
     /// Replaces the checks of the node's home.
     pub fn on_home_checked(&self, results: Vec<Check>) {
-        self.lock().home = results;
+        lock(&self.0).home = results;
     }
 
     /// Returns the answer to `/v1/health`.
     pub fn health(&self, status: &Status, peers: Vec<PeerState>) -> Health {
-        let measured = self.lock();
+        let measured = lock(&self.0);
         let mut results = vec![checks::node(status)];
+
         // A peer without an address, such as an observer, has to dial this node. A removed validator is not missed.
         let mut links: Vec<_> = peers
             .into_iter()
@@ -95,6 +93,7 @@ impl Monitor {
         results.extend(links);
         results.extend(measured.home.iter().cloned());
         results.extend(measured.tracker.checks.iter().cloned());
+
         let age = measured.sampled.elapsed();
         let current = if age < STALE_AFTER {
             measured.tracker.current
@@ -103,6 +102,7 @@ impl Monitor {
             results.push(Check::warning("metrics", seen, "check the disk and the load", DEBUG_REPORT));
             Current::default()
         };
+
         let results: Vec<_> =
             merge(results).into_iter().map(|check| check.at_home(&measured.folder)).collect();
         let state = results.iter().map(|check| check.state).fold(Severity::Ok, Severity::max);
@@ -111,6 +111,6 @@ impl Monitor {
 
     /// Returns the answer to `/v1/history`.
     pub fn history(&self) -> History {
-        History { rows: self.lock().tracker.history.clone().into() }
+        History { rows: lock(&self.0).tracker.history.clone().into() }
     }
 }

@@ -69,7 +69,7 @@ impl Sample {
                         let buckets = histogram
                             .get_bucket()
                             .iter()
-                            .map(|one| (one.upper_bound(), one.cumulative_count()));
+                            .map(|bucket| (bucket.upper_bound(), bucket.cumulative_count()));
                         let all = (f64::INFINITY, histogram.get_sample_count());
                         sample.histograms.insert(selector, buckets.chain([all]).collect());
                     }
@@ -96,6 +96,7 @@ impl Sample {
         let buckets = self.histograms.get(histogram)?.iter().zip(earlier.chain(std::iter::repeat(0)));
         let buckets: Vec<_> =
             buckets.map(|((bound, count), earlier)| (*bound, count.saturating_sub(earlier) as f64)).collect();
+
         let rank = share * buckets.last()?.1;
         let mut lower = 0.0;
         let mut below = 0.0;
@@ -104,7 +105,8 @@ impl Sample {
                 let within = (rank - below) / (count - below);
                 return Some(if bound.is_finite() { lower + (bound - lower) * within } else { lower });
             }
-            (lower, below) = (bound, count);
+            lower = bound;
+            below = count;
         }
         None
     }
@@ -142,9 +144,11 @@ impl Samples {
         if self.free.len() < 2 {
             return None;
         }
+
         let count = self.free.len() as f64;
         let mean_ms = self.free.iter().map(|(at_ms, _)| *at_ms as f64).sum::<f64>() / count;
         let mean = self.free.iter().map(|(_, free)| *free).sum::<f64>() / count;
+
         let mut covariance = 0.0;
         let mut variance = 0.0;
         for (at_ms, free) in &self.free {

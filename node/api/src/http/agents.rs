@@ -7,10 +7,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
-use axum::extract::rejection::{PathRejection, QueryRejection};
-use axum::extract::{Extension, Path, Query, State};
-use axum::http::{HeaderMap, header};
-use axum::response::{IntoResponse as _, Response};
+use axum::http::header;
+use axum::response::IntoResponse as _;
 use cybermesh_api::pb;
 use cybermesh_model::rows::{Peer, Space, decode, keys};
 use cybermesh_proto::Height;
@@ -22,12 +20,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use utoipa::{IntoParams, ToSchema};
 
-use super::AppState;
 use super::bodies::base64;
+use super::client::{Client, Params, Reply, Segments};
 use super::stream::EventStream;
-use crate::access::Rights;
 use crate::agents::{Encoded, Format, Mode, PAGE_BYTES, Page, Piece, Reader};
-use crate::transport::budget::Account;
 
 /// All rules and peers of an agent at one height. Each list is complete and true if it rebuilds the root in its entry.
 #[derive(ToSchema)]
@@ -94,17 +90,13 @@ pub(super) struct SinceQuery {
     params(("id" = String, Path, description = "The percent-encoded path of the agent.")),
     responses((status = OK, body = AgentState)),
 )]
-pub(super) async fn agent_state(
-    State(app): State<Arc<AppState>>,
-    Extension(rights): Extension<Rights>,
-    Extension(account): Extension<Arc<Account>>,
-    path: Result<Path<String>, PathRejection>,
-) -> Result<Response, Problem> {
+pub(super) async fn agent_state(client: Client, path: Segments<String>) -> Reply {
+    let Client { app, rights, account, .. } = client;
     let request = pb::AgentRequest { agent: path?.0, since_height: 0 };
-    let reader = Reader::open(&app.agents, &app.reads, (rights, account), request, Mode::Once).await?;
-    let body = Body::from_stream(reader.spawn(Document::default(), app.shutdown.clone()));
-    Ok(([(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")], body)
-        .into_response())
+    let reader = Reader::open(&app.agents, &app.reads, rights, account, request, Mode::Once).await?;
+
+    let head = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
+    Ok((head, Body::from_stream(reader.spawn(Document::default(), app.shutdown.clone()))).into_response())
 }
 
 /// Streams the changes of an agent's rules and peers at once, and a fresh proof every 15 s.
@@ -116,21 +108,15 @@ pub(super) async fn agent_state(
     params(("id" = String, Path, description = "The percent-encoded path of the agent."), SinceQuery),
     responses((status = OK, body = String, content_type = "text/event-stream")),
 )]
-pub(super) async fn agent_events(
-    State(app): State<Arc<AppState>>,
-    Extension(rights): Extension<Rights>,
-    Extension(account): Extension<Arc<Account>>,
-    headers: HeaderMap,
-    path: Result<Path<String>, PathRejection>,
-    query: Result<Query<SinceQuery>, QueryRejection>,
-) -> Result<Response, Problem> {
+pub(super) async fn agent_events(client: Client, path: Segments<String>, query: Params<SinceQuery>) -> Reply {
+    let Client { app, rights, account, last_event_id } = client;
     let mut since_height = query?.since;
-    if let Some(id) = headers.get("last-event-id") {
-        let height = id.to_str().ok().and_then(|id| id.parse().ok());
-        since_height = height.ok_or_else(|| Problem::argument("Last-Event-ID: expected a height"))?;
+    if let Some(id) = last_event_id {
+        since_height = id.parse().map_err(|_| Problem::argument("Last-Event-ID: expected a height"))?;
     }
+
     let request = pb::AgentRequest { agent: path?.0, since_height };
-    let reader = Reader::open(&app.agents, &app.reads, (rights, account), request, Mode::Follow).await?;
+    let reader = Reader::open(&app.agents, &app.reads, rights, account, request, Mode::Follow).await?;
     let events = reader.spawn(Events::default(), app.shutdown.clone()).map(|sent| {
         let ended =
             |status| Bytes::from(format!("event: ended\ndata: {}\n\n", Problem::from(status).document()));
@@ -224,14 +210,8 @@ impl Format for Document {
                 append(out, &[&format!(r#"{{"id":{id},"reachability":{reachability},"#)]);
             }
             Piece::Begin(height, decision) => {
-                append(
-                    out,
-                    &[
-                        &format!(r#""height":{height},"decision":"#),
-                        decision_json(decision),
-                        r#","scopes":["#,
-                    ],
-                );
+                let start = format!(r#""height":{height},"decision":"#);
+                append(out, &[&start, decision_json(decision), r#","scopes":["#]);
             }
             Piece::Page(page) => {
                 self.has_peers = is_of_peers(&page);
@@ -243,6 +223,7 @@ impl Format for Document {
                         open_scope(out, &mut self.has_scopes, &page);
                     }
                 }
+
                 for rows in page.rows {
                     if self.has_peers {
                         peers_json(rows).for_each(|(_, peer)| append_elements(out, &mut self.has_rows, peer));
@@ -316,10 +297,8 @@ impl Format for Events {
                 self.open(out);
                 append(out, &["]"]);
                 if let Some((entry, full)) = &self.peers {
-                    append(
-                        out,
-                        &[r#","peers_entry":"#, entry_json(entry), &format!(r#","peers_full":{full}"#)],
-                    );
+                    let full = format!(r#","peers_full":{full}"#);
+                    append(out, &[r#","peers_entry":"#, entry_json(entry), &full]);
                 }
                 append(out, &[&format!("}}\nid: {}\n\n", self.height)]);
             }

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::Arc;
 
-use axum::extract::rejection::QueryRejection;
-use axum::extract::{Extension, Query, State};
+use axum::extract::{Extension, Query};
 use cybermesh_api::pb;
 use cybermesh_proto::access::{Label, Permission};
 use cybermesh_service::problem::Problem;
@@ -13,8 +11,8 @@ use cybermesh_service::time::parse_time;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::AppState;
 use super::bodies::Json;
+use super::client::{Client, Params, Reply};
 use crate::access::Rights;
 use crate::audit::{Filter, Line, Reader, Record};
 use crate::calls;
@@ -116,15 +114,13 @@ pub(super) async fn identity(Extension(rights): Extension<Rights>) -> Result<Jso
 
 /// Returns a page of this node's own audit log, or of the chain's, without proof.
 #[utoipa::path(get, path = "/v1/audit", params(LinesQuery), responses((status = OK, body = AuditLines)))]
-pub(super) async fn audit_lines(
-    State(app): State<Arc<AppState>>,
-    Extension(rights): Extension<Rights>,
-    query: Result<Query<LinesQuery>, QueryRejection>,
-) -> Result<Json<AuditLines>, Problem> {
+pub(super) async fn audit_lines(client: Client, query: Params<LinesQuery>) -> Reply<Json<AuditLines>> {
+    let Client { app, rights, .. } = client;
     let Query(LinesQuery { log, order, kinds, refused, principal, since, until, from }) = query?;
     let time = |text: Option<String>| text.as_deref().map(parse_time).transpose().map_err(Problem::argument);
     let filter = Filter { principal, since_ms: time(since)?, until_ms: time(until)? };
     let search = Search { filter, kinds, refused, order, from };
+
     Ok(Json(match log {
         Log::Node => {
             rights.require(Permission::Audit, Label::Mixed, "the node's log").await?;
@@ -219,6 +215,7 @@ impl Search {
                     |record: &Option<Record>| record.as_ref().is_none_or(|line| line.index < end);
                 step.extend(records.into_iter().take_while(is_in_step));
             }
+
             // A step without lines lies before the oldest kept line.
             end = if step.is_empty() { 0 } else { start };
             for record in step.into_iter().rev() {

@@ -14,11 +14,8 @@ pub(super) struct Json<T>(pub(super) T);
 
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
-        (
-            [(header::CONTENT_TYPE, "application/json")],
-            serde_json::to_string(&self.0).unwrap_or_default() + "\n",
-        )
-            .into_response()
+        let text = serde_json::to_string(&self.0).unwrap_or_default() + "\n";
+        ([(header::CONTENT_TYPE, "application/json")], text).into_response()
     }
 }
 

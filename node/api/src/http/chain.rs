@@ -2,11 +2,8 @@
 
 use std::sync::Arc;
 
-use axum::Extension;
-use axum::extract::rejection::{PathRejection, QueryRejection};
-use axum::extract::{Path, Query, State};
+use axum::extract::State;
 use axum::http::HeaderMap;
-use axum::response::Response;
 use cybermesh_answers::LISTS;
 use cybermesh_api::pb;
 use cybermesh_model::rows::keys;
@@ -19,7 +16,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::AppState;
 use super::bodies::{Binary, Json, base64, with_etag};
-use crate::access::Rights;
+use super::client::{Client, Params, Reply, Segments};
 use crate::chain::decode_stored;
 use crate::reads::{ClientView, Cost, rows};
 
@@ -61,18 +58,13 @@ pub(super) async fn genesis_head(State(app): State<Arc<AppState>>) -> Binary {
         (status = NOT_MODIFIED, description = "The ETag is current."),
     ),
 )]
-pub(super) async fn decision(
-    State(app): State<Arc<AppState>>,
-    Extension(rights): Extension<Rights>,
-    path: Result<Path<String>, PathRejection>,
-    headers: HeaderMap,
-) -> Result<Response, Problem> {
+pub(super) async fn decision(client: Client, path: Segments<String>, headers: HeaderMap) -> Reply {
     let wanted = height(&path?.0)?;
     let read = move |view: &ClientView| {
         let proof = view.proven(view.height(wanted)?)?;
         Ok(ProvenDecision { decision: (&decode_stored::<Decision>(&proof.decision)?).into(), proof })
     };
-    Ok(with_etag(&headers, &app.reads.run(&rights, Cost::Rows, read).await?))
+    Ok(with_etag(&headers, &client.app.reads.run(&client.rights, Cost::Rows, read).await?))
 }
 
 /// A decision with its proof.
@@ -106,17 +98,13 @@ pub(super) struct EpochChanges {
     params(EpochQuery),
     responses((status = OK, body = EpochChanges)),
 )]
-pub(super) async fn epoch_changes(
-    State(app): State<Arc<AppState>>,
-    Extension(rights): Extension<Rights>,
-    query: Result<Query<EpochQuery>, QueryRejection>,
-) -> Result<Json<EpochChanges>, Problem> {
-    let Query(EpochQuery { from_epoch }) = query?;
-    rights.set_object(format!("from epoch {from_epoch}"));
+pub(super) async fn epoch_changes(client: Client, query: Params<EpochQuery>) -> Reply<Json<EpochChanges>> {
+    let from_epoch = query?.from_epoch;
+    client.rights.set_object(format!("from epoch {from_epoch}"));
     let read = move |view: &ClientView| view.epoch_changes(&pb::EpochChangesRequest { from_epoch });
-    let reply = app.reads.run(&rights, Cost::Rows, read).await?;
-    let changes: Vec<_> = reply.epoch_changes.iter().map(|change| base64(change)).collect();
-    Ok(Json(EpochChanges { epoch_changes: changes }))
+    let reply = client.app.reads.run(&client.rights, Cost::Rows, read).await?;
+    let epoch_changes = reply.epoch_changes.iter().map(|change| base64(change)).collect();
+    Ok(Json(EpochChanges { epoch_changes }))
 }
 
 /// The query parameters that select a page of a subtree.
@@ -153,19 +141,20 @@ pub(super) struct Subtree {
     responses((status = OK, body = Subtree)),
 )]
 pub(super) async fn subtree(
-    State(app): State<Arc<AppState>>,
-    Extension(rights): Extension<Rights>,
-    path: Result<Path<(String, String)>, PathRejection>,
-    query: Result<Query<SubtreeQuery>, QueryRejection>,
-) -> Result<Json<Subtree>, Problem> {
-    let (Path((kind, scope)), Query(SubtreeQuery { height, from })) = (path?, query?);
+    client: Client,
+    path: Segments<(String, String)>,
+    query: Params<SubtreeQuery>,
+) -> Reply<Json<Subtree>> {
+    let (kind, scope) = path?.0;
+    let SubtreeQuery { height, from } = query?.0;
     let unknown =
         || Problem::argument(format!("kind: expected one of {}", LISTS.map(|(name, _)| name).join(", ")));
     let (_, space) = LISTS.into_iter().find(|(name, _)| *name == kind).ok_or_else(unknown)?;
     let from = from.map_or(Some(Digest::ZERO), |text| Digest::from_hex(&text));
     let from = from.ok_or_else(|| Problem::argument("from: expected 64 hex digits"))?.as_bytes().to_vec();
+
     let request = pb::SubtreeRequest { subtree: keys::subtree(space, &scope), height, from };
-    rights.set_object(rows::describe(&request.subtree));
-    let reply = app.reads.run(&rights, Cost::Rows, move |view| view.subtree(&request)).await?;
+    client.rights.set_object(rows::describe(&request.subtree));
+    let reply = client.app.reads.run(&client.rights, Cost::Rows, move |view| view.subtree(&request)).await?;
     Ok(Json(Subtree { decision: reply.decision, entry: base64(&reply.entry), rows: reply.rows }))
 }

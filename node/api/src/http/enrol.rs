@@ -7,13 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
-use axum::extract::rejection::PathRejection;
-use axum::extract::{Extension, Path, State};
+use axum::extract::{Extension, State};
 use axum::http::{HeaderMap, StatusCode};
-use cybermesh_api::status;
 use cybermesh_engine::Submitter;
-use cybermesh_executor::registry::agent;
-use cybermesh_executor::registry::agent::Moment;
+use cybermesh_executor::registry::agent::{self, Moment};
 use cybermesh_keys::Fast;
 use cybermesh_model::rows::{AgentRow, keys, read};
 use cybermesh_proto::consensus::ItemKind;
@@ -32,12 +29,15 @@ use utoipa::ToSchema;
 
 use super::AppState;
 use super::bodies::{Binary, Json};
+use super::client::Segments;
 use super::events::{SubmitBody, bundle_bytes};
-use crate::access::{AGENT_PREFIX, Access};
+use crate::access::Access;
 use crate::audit::{Entry, EntryKind};
 use crate::chain::CertifiedView;
+use crate::principals::AGENT_PREFIX;
 use crate::reads::ReadPool;
 use crate::reads::items::wait_dropped;
+use crate::runtime::refused;
 use crate::transport::connection::ConnectionInfo;
 
 /// The body fits the largest enrolment with the ticket's signatures, in base64.
@@ -75,38 +75,30 @@ struct Enrolment {
 )]
 pub(super) async fn enrol(
     State(app): State<Arc<AppState>>,
-    Extension(access): Extension<Access>,
+    Extension(access): Extension<Arc<Access>>,
     Extension(connection): Extension<Arc<ConnectionInfo>>,
-    tenant: Result<Path<String>, PathRejection>,
+    tenant: Segments<String>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<Enrolled>), Problem> {
-    let (Path(tenant), recorder, engine) = (tenant?, access.recorder(), &app.reads.engine);
+    let tenant = tenant?.0;
+    let recorder = &access.recorder;
+    let engine = &app.reads.engine;
     let ConnectionInfo { listener, from, .. } = *connection;
     recorder.check_writable()?;
+
     let too_large =
         |_| Refusal::new(Code::WireTooLarge, format!("an enrolment has at most {BODY_MAX} bytes"));
     let bytes = bundle_bytes(&headers, &to_bytes(body, BODY_MAX).await.map_err(too_large)?)?;
+
     let verified = async {
         let enrolment = decode(&bytes, &tenant)?;
-        let signed = access.agents().verify_ticket(engine, from, enrolment.signed).await?;
+        let signed = access.agents.verify_ticket(engine, from, enrolment.signed).await?;
         Ok(Arc::new(Enrolment { signed, ..enrolment }))
     };
     let enrolment =
         verified.await.inspect_err(|refusal: &Refusal| recorder.refused(listener, from, refusal.clone()))?;
-    let record = |result| {
-        recorder.record(Entry {
-            kind: EntryKind::Decision,
-            listener,
-            from,
-            principal: format!("{AGENT_PREFIX}{}", enrolment.path),
-            method: "POST /v1/domains/{tenant}/nodes",
-            object: format!("event {}", enrolment.signed.id()),
-            tenant: tenant.clone(),
-            height: engine.certified.borrow().height,
-            result,
-        })
-    };
+
     let client = Submitter::Principal(sha256(&[enrolment.signed.producer().0.as_bytes()]));
     let (refusal, height) = check(&app.reads, client, Arc::clone(&enrolment)).await?;
     if let Some(code) = refusal.filter(|code| *code != Code::AgentRepeated) {
@@ -115,7 +107,20 @@ pub(super) async fn enrol(
         recorder.refused(listener, from, refusal.clone());
         return Err(refusal.into());
     }
-    record(Ok(format!("ticket {}", enrolment.signed.producer())))?;
+
+    let certified = engine.certified.borrow().height;
+    recorder.record(Entry {
+        kind: EntryKind::Decision,
+        listener,
+        from,
+        principal: format!("{AGENT_PREFIX}{}", enrolment.path),
+        method: "POST /v1/domains/{tenant}/nodes",
+        object: format!("event {}", enrolment.signed.id()),
+        tenant,
+        height: certified,
+        result: Ok(format!("ticket {}", enrolment.signed.producer())),
+    })?;
+
     let (status, height) = if refusal.is_some() {
         (StatusCode::OK, height)
     } else {
@@ -123,10 +128,8 @@ pub(super) async fn enrol(
         let decided = timeout(OUTCOME_TIMEOUT, decide(&app.reads, client, &enrolment, bytes)).await;
         (StatusCode::CREATED, decided.map_err(late)??)
     };
-    Ok((
-        status,
-        Json(Enrolled { id: enrolment.path.clone(), kid: enrolment.kid.to_string(), height: height.get() }),
-    ))
+    let id = enrolment.path.clone();
+    Ok((status, Json(Enrolled { id, kid: enrolment.kid.to_string(), height: height.get() })))
 }
 
 /// Checks the fields that do not depend on the state.
@@ -174,8 +177,9 @@ async fn decide(
     loop {
         // Another copy may have enrolled the agent in a block that is not certified yet.
         if let Some(refusal) = refusal.take().filter(|refusal| refusal.code != Code::AgentRepeated) {
-            return Err(status::from_refusal(&refusal));
+            return Err(refused(refusal));
         }
+
         certified.borrow_and_update();
         let key = keys::agent(&enrolment.path);
         let kid = enrolment.kid;
@@ -187,6 +191,7 @@ async fn decide(
         if let Some(height) = reads.run_signed(client, find).await? {
             return Ok(height);
         }
+
         tokio::select! {
             Ok(()) = certified.changed() => {}
             reason = wait_dropped(&mut dropped, enrolment.signed.id()) => refusal = Some(reason),

@@ -1,20 +1,16 @@
 //! The HTTP handler that submits a bundle.
 
-use std::sync::Arc;
-
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
-use axum::extract::{Extension, State};
 use axum::http::{HeaderMap, StatusCode, header};
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse as _, Response};
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_service::problem::Problem;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::AppState;
 use super::bodies::{Binary, Json, from_base64};
-use crate::access::Rights;
+use super::client::Client;
 use crate::reads::items;
 
 /// A JSON request body with a base64-encoded bundle.
@@ -53,13 +49,12 @@ pub(super) fn bundle_bytes(headers: &HeaderMap, body: &[u8]) -> Result<Vec<u8>, 
     responses((status = ACCEPTED, body = Admitted)),
 )]
 pub(super) async fn submit_event(
-    State(app): State<Arc<AppState>>,
-    Extension(rights): Extension<Rights>,
+    client: Client,
     headers: HeaderMap,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Response, Problem> {
     let bundle = bundle_bytes(&headers, &body?)?;
-    let received = items::admit(&app.reads, &rights, ItemKind::Event, bundle).await?;
+    let received = items::admit(&client.app.reads, &client.rights, ItemKind::Event, bundle).await?;
     let ids = received.ids.iter().map(ToString::to_string).collect();
     // Without a wait, another pruned node would answer 410 until the event has its outcome.
     let location = format!("/v1/events/{}?wait_ms=1000", received.ids.last().unwrap_or(&received.id));

@@ -1,9 +1,5 @@
 //! Lists the registered public keys as a JSON Web Key Set. The list has no proof; `/v1/state/key/KID` proves a key.
 
-use std::sync::Arc;
-
-use axum::extract::rejection::QueryRejection;
-use axum::extract::{Extension, Query, State};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use cybermesh_executor::tree::TreeView as _;
@@ -11,13 +7,11 @@ use cybermesh_model::rows::{KeyListRow, KeyRow, Space, decode, keys, read};
 use cybermesh_proto::Digest;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::{Algorithm, KeyList};
-use cybermesh_service::problem::Problem;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use super::AppState;
 use super::bodies::Json;
-use crate::access::Rights;
+use super::client::{Client, Params, Reply};
 use crate::reads::{ClientView, Cost};
 
 /// The form of the keys.
@@ -58,12 +52,8 @@ enum Jwk {
 ///
 /// The list leaves out the keys of tickets and agents.
 #[utoipa::path(get, path = "/keys/jwks-pqc", params(KeysQuery), responses((status = OK, body = KeySet)))]
-pub(super) async fn public_keys(
-    State(app): State<Arc<AppState>>,
-    Extension(rights): Extension<Rights>,
-    query: Result<Query<KeysQuery>, QueryRejection>,
-) -> Result<Json<KeySet>, Problem> {
-    let Query(KeysQuery { compat }) = query?;
+pub(super) async fn public_keys(client: Client, query: Params<KeysQuery>) -> Reply<Json<KeySet>> {
+    let compat = query?.compat;
     let list = move |view: &ClientView| {
         let height = view.certified.height;
         let rows = view.engine.state.at(height)?;
@@ -82,20 +72,21 @@ pub(super) async fn public_keys(
         }
         Ok(KeySet { keys: listed })
     };
-    app.reads.run(&rights, Cost::Block, list).await.map(Json).map_err(Problem::from)
+    Ok(Json(client.app.reads.run(&client.rights, Cost::Block, list).await?))
 }
 
 /// Renders the ML-DSA key of a key list, by default as RFC 9964 defines it.
 fn jwk(key_list: &KeyList, registered: &KeyRow, compat: Option<Compat>) -> Option<Jwk> {
-    let (algorithm, key) = key_list.keys().iter().find_map(|one| {
-        let name = match one.algorithm {
+    let (algorithm, key) = key_list.keys().iter().find_map(|public| {
+        let name = match public.algorithm {
             Algorithm::Ed25519 => return None,
             Algorithm::MlDsa44 => "ML-DSA-44",
             Algorithm::MlDsa65 => "ML-DSA-65",
             Algorithm::MlDsa87 => "ML-DSA-87",
         };
-        Some((name, URL_SAFE_NO_PAD.encode(one.key.as_slice())))
+        Some((name, URL_SAFE_NO_PAD.encode(public.key.as_slice())))
     })?;
+
     let kid = key_list.kid().to_string();
     match compat {
         None => {

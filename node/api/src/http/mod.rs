@@ -18,6 +18,7 @@ mod agents;
 mod audit;
 mod bodies;
 mod chain;
+mod client;
 mod enrol;
 mod events;
 mod health;
@@ -42,29 +43,18 @@ use tokio::time::timeout;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::agents::AgentFeed;
 use crate::authorize::{Authorizer, authorize};
 use crate::console;
 use crate::metered::{Protocol, meter};
 pub use crate::query::AnsweringNode;
+use crate::reads::items::CALL_TIMEOUT;
 pub use server::{bind, serve};
 
 /// The body limit fits the largest event in base64 plus its JSON wrapper.
 const BODY_MAX: usize = ITEM_BYTES_MAX / 3 * 4 + 1024;
 
 /// The state shared by all handlers.
-pub(crate) struct AppState {
-    queries: crate::query::Queries,
-    agents: Arc<AgentFeed>,
-}
-
-impl std::ops::Deref for AppState {
-    type Target = crate::query::Queries;
-
-    fn deref(&self) -> &Self::Target {
-        &self.queries
-    }
-}
+type AppState = crate::query::Queries;
 
 /// Lists the operations of the API. Each also needs an entry in [`crate::reads::needs`].
 fn operations() -> OpenApiRouter<Arc<AppState>> {
@@ -129,9 +119,8 @@ fn routes(app: Arc<AppState>, authorizer: Authorizer) -> Router {
 /// Applies the request timeout, and refuses compressed bodies because they could expand without bound.
 async fn limit_request(request: Request, next: Next) -> Response {
     if request.headers().contains_key(header::CONTENT_ENCODING) {
-        return Problem::from(Refusal::new(Code::ApiArgument, "compressed request bodies are not supported"))
-            .into_response();
+        return Problem::argument("compressed request bodies are not supported").into_response();
     }
     let late = || Problem::from(Refusal::new(Code::NodeNotReady, "the request timed out")).into_response();
-    timeout(server::CALL_TIMEOUT, next.run(request)).await.unwrap_or_else(|_| late())
+    timeout(CALL_TIMEOUT, next.run(request)).await.unwrap_or_else(|_| late())
 }

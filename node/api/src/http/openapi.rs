@@ -26,12 +26,14 @@ pub(super) fn document(mut operations: utoipa::openapi::OpenApi) -> String {
             });
         }
     }
+
     let mut document = json!(Shared::openapi().merge_from(operations));
     document["security"] = json!([{ "certificate": [] }, { "token": [] }, {}]);
     document["components"]["securitySchemes"] = json!({
         "certificate": { "type": "mutualTLS" },
         "token": { "type": "http", "scheme": "bearer", "description": "An API key, a JWT or the token of an agent." },
     });
+
     let refusal = json!({
         "description": "A refusal.",
         "content": { "application/problem+json": { "schema": { "$ref": "#/components/schemas/ProblemDocument" } } },
@@ -44,13 +46,15 @@ pub(super) fn document(mut operations: utoipa::openapi::OpenApi) -> String {
                 response["description"] = "The answer.".into();
             }
         }
+
         let parameters =
             operation.get_mut("parameters").and_then(|list| list.as_array_mut()).into_iter().flatten();
-        for time in parameters.filter(|one| one["name"] == "since" || one["name"] == "until") {
+        for time in parameters.filter(|field| field["name"] == "since" || field["name"] == "until") {
             time["schema"] = json!({ "type": "string", "description": "RFC 3339, or ms since 1970" });
         }
         operation["responses"]["default"] = refusal.clone();
     }
+
     // OpenAPI has no notation for a parameter that may contain slashes, and no integer of this API has a sign.
     format!("{document:#}\n").replace("{*", "{").replace(r#""format": "int"#, r#""format": "uint"#)
 }

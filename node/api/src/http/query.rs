@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use axum::extract::rejection::PathRejection;
 use axum::extract::{FromRequestParts, Path, Query};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
-use axum::response::{IntoResponse as _, Response};
+use axum::response::IntoResponse as _;
 use cybermesh_answers::{Timestamp, pb, utc_from_ms};
 use cybermesh_service::problem::Problem;
 use cybermesh_service::time::parse_time;
@@ -15,6 +14,7 @@ use serde::de::DeserializeOwned;
 use utoipa::IntoParams;
 
 use super::bodies::{Binary, Json, with_etag};
+use super::client::{Client, Reply, Segments};
 use super::{AppState, chain};
 use crate::access::Rights;
 use crate::search;
@@ -25,7 +25,6 @@ const BESIDE_THE_FILTER: [&str; 5] = ["page_size", "page_token", "oldest_first",
 const STEP_MS_DEFAULT: u64 = 3_600_000;
 
 type Answer<T> = Result<Json<T>, Problem>;
-type Segments<T> = Result<Path<T>, PathRejection>;
 
 /// An authorized request with its parameters, whose names may repeat.
 pub(super) struct Call {
@@ -38,16 +37,12 @@ impl FromRequestParts<Arc<AppState>> for Call {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<AppState>) -> Result<Self, Problem> {
-        let rights = parts
-            .extensions
-            .get()
-            .cloned()
-            .ok_or_else(|| Problem::argument("the request was not authorized"))?;
+        let Client { app, rights, .. } = Client::from_request_parts(parts, app).await?;
         let Query(mut pairs) = Query::<Vec<(String, String)>>::try_from_uri(&parts.uri)?;
         for (name, text) in pairs.iter_mut().filter(|(name, _)| name == "since" || name == "until") {
             *text = utc_from_ms(time_ms(name, text)?);
         }
-        Ok(Self { app: Arc::clone(app), rights, pairs })
+        Ok(Self { app, rights, pairs })
     }
 }
 
@@ -159,11 +154,7 @@ pub(super) async fn get_height(call: Call, path: Segments<String>) -> Answer<pb:
         (status = NOT_MODIFIED, description = "The ETag is current."),
     ),
 )]
-pub(super) async fn get_event(
-    call: Call,
-    path: Segments<String>,
-    headers: HeaderMap,
-) -> Result<Response, Problem> {
+pub(super) async fn get_event(call: Call, path: Segments<String>, headers: HeaderMap) -> Reply {
     let is_raw = headers
         .get(header::ACCEPT)
         .is_some_and(|kind| kind.as_bytes().starts_with(b"application/octet-stream"));
@@ -229,7 +220,8 @@ struct BlocksQuery {
 #[utoipa::path(get, path = "/v1/top/blocks", params(BlocksQuery), responses((status = OK, body = pb::Counts)))]
 pub(super) async fn count_blocks(call: Call) -> Answer<pb::Counts> {
     let BlocksQuery { tenant, since, until, step_ms } = call.request()?;
-    let filter = pb::Filter { since, until, tenant, ..Default::default() };
+    let filter = Some(pb::Filter { since, until, tenant, ..Default::default() });
     let step_ms = step_ms.unwrap_or(STEP_MS_DEFAULT);
-    Ok(Json(search::rules::blocks(&call.app.reads, &call.rights, filter, step_ms).await?))
+    let request = pb::CountEventsRequest { filter, by: pb::Group::Time.into(), limit: 0, step_ms };
+    Ok(Json(search::count(&call.app.reads, &call.rights, request, search::rules::query_of_blocks).await?))
 }

@@ -6,13 +6,10 @@
 
 use std::convert::Infallible;
 use std::fmt::Write as _;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
-use axum::extract::rejection::QueryRejection;
-use axum::extract::{Extension, Query, State};
-use axum::http::{HeaderMap, header};
+use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use cybermesh_executor::context::outbound;
 use cybermesh_model::chain::Topic;
@@ -25,13 +22,11 @@ use serde::Deserialize;
 use tokio::time::Instant;
 use utoipa::{IntoParams, ToSchema};
 
-use super::AppState;
+use super::client::{Client, Params, Reply};
 use super::query::time_ms;
-use crate::access::Rights;
 use crate::query::feed::FeedData;
 use crate::query::watch::{Selection, Start, Step, Subscription};
 use crate::reads::needs;
-use crate::transport::budget::Account;
 
 /// The topic whose records describe events.
 const EVENTS: &str = "control.events.v1";
@@ -112,15 +107,8 @@ impl IntoResponse for EventStream {
     params(StreamQuery),
     responses((status = OK, body = EventStream, content_type = "text/event-stream")),
 )]
-pub(super) async fn stream_decisions(
-    app: State<Arc<AppState>>,
-    Extension(rights): Extension<Rights>,
-    Extension(account): Extension<Arc<Account>>,
-    headers: HeaderMap,
-    query: Result<Query<StreamQuery>, QueryRejection>,
-) -> Result<Response, Problem> {
-    let Query(params) = query?;
-    open(app.0, (rights, account), &headers, StreamQuery { topic: None, ..params }, "decision").await
+pub(super) async fn stream_decisions(client: Client, query: Params<StreamQuery>) -> Reply {
+    open(client, StreamQuery { topic: None, ..query?.0 }, "decision").await
 }
 
 /// Streams the decided events with their outcomes. `/events/stream` is another name of this path.
@@ -129,16 +117,8 @@ pub(super) async fn stream_decisions(
     params(StreamQuery),
     responses((status = OK, body = EventStream, content_type = "text/event-stream")),
 )]
-pub(super) async fn stream_events(
-    app: State<Arc<AppState>>,
-    Extension(rights): Extension<Rights>,
-    Extension(account): Extension<Arc<Account>>,
-    headers: HeaderMap,
-    query: Result<Query<StreamQuery>, QueryRejection>,
-) -> Result<Response, Problem> {
-    let Query(params) = query?;
-    open(app.0, (rights, account), &headers, StreamQuery { topic: Some(EVENTS.into()), ..params }, "event")
-        .await
+pub(super) async fn stream_events(client: Client, query: Params<StreamQuery>) -> Reply {
+    open(client, StreamQuery { topic: Some(EVENTS.into()), ..query?.0 }, "event").await
 }
 
 /// Streams the events whose `trace.user` is the user of the token.
@@ -149,22 +129,18 @@ pub(super) async fn stream_events(
     params(StreamQuery),
     responses((status = OK, body = EventStream, content_type = "text/event-stream")),
 )]
-pub(super) async fn stream_user_events(
-    app: State<Arc<AppState>>,
-    Extension(rights): Extension<Rights>,
-    Extension(account): Extension<Arc<Account>>,
-    headers: HeaderMap,
-    query: Result<Query<StreamQuery>, QueryRejection>,
-) -> Result<Response, Problem> {
-    if rights.access().settings().issuers.is_empty() {
+pub(super) async fn stream_user_events(client: Client, query: Params<StreamQuery>) -> Reply {
+    let rights = &client.rights;
+    if rights.access().settings.issuers.is_empty() {
         return Err(Refusal::new(Code::SignedEventBusNotProvisioned, "this node has no token issuer").into());
     }
     let user = rights.identity().principal.strip_prefix("user:").and_then(|name| name.split_once('/'));
     let Some((_issuer, user)) = user else {
         return Err(Problem::argument("this stream needs the token of a user"));
     };
+
     let params = StreamQuery { topic: Some(EVENTS.into()), user: Some(user.to_owned()), ..query?.0 };
-    open(app.0, (rights, account), &headers, params, "event").await
+    open(client, params, "event").await
 }
 
 /// Streams the records of an outbound topic.
@@ -173,37 +149,28 @@ pub(super) async fn stream_user_events(
     params(StreamQuery),
     responses((status = OK, body = EventStream, content_type = "text/event-stream")),
 )]
-pub(super) async fn stream_records(
-    app: State<Arc<AppState>>,
-    Extension(rights): Extension<Rights>,
-    Extension(account): Extension<Arc<Account>>,
-    headers: HeaderMap,
-    query: Result<Query<StreamQuery>, QueryRejection>,
-) -> Result<Response, Problem> {
-    let Query(params) = query?;
+pub(super) async fn stream_records(client: Client, query: Params<StreamQuery>) -> Reply {
+    let params = query?.0;
     let Some(topic) = params.topic.as_deref().and_then(Topic::named) else {
         let note = "topic: specify an outbound topic such as control.events.v1 or control.policy.v1; for commits and epochs use /v1/decisions/stream";
         return Err(Problem::argument(note));
     };
-    rights.set_object(outbound::name(topic as u16).into());
-    let rights = rights.with_needs(needs::of_topic(topic));
+
+    client.rights.set_object(outbound::name(topic as u16).into());
+    let rights = client.rights.with_needs(needs::of_topic(topic));
     let checked = rights.check().await?;
-    let opened = open(app.0, (rights.clone(), account), &headers, params, "record").await;
+    let opened = open(Client { rights: rights.clone(), ..client }, params, "record").await;
     rights.record_call(&checked)?;
     opened
 }
 
-async fn open(
-    app: Arc<AppState>,
-    (rights, account): (Rights, Arc<Account>),
-    headers: &HeaderMap,
-    params: StreamQuery,
-    name: &'static str,
-) -> Result<Response, Problem> {
+async fn open(client: Client, params: StreamQuery, name: &'static str) -> Reply {
+    let Client { app, rights, account, last_event_id } = client;
     if params.has_filter() && params.topic.as_deref() != Some(EVENTS) {
         let note = "the filters correlationId, entity, type and severity apply only to events; remove them";
         return Err(Problem::argument(note));
     }
+
     let StreamQuery { topic, correlation, entity, r#type, severity, after, from, since, proof, user } =
         params;
     let subject = entity.map(|entity| {
@@ -215,8 +182,7 @@ async fn open(
     let selection =
         Selection { topic, scope: None, subject: subject.transpose()?, correlation, r#type, user, severity };
 
-    let last = headers.get("last-event-id").map(|id| id.to_str().unwrap_or("-").to_owned());
-    let start = match (last.or(after), from.as_deref(), since) {
+    let start = match (last_event_id.or(after), from.as_deref(), since) {
         (_, Some(_), Some(_)) => return Err(Problem::argument("specify either `from` or `since`")),
         (Some(id), ..) => Start::After(id),
         (None, None, Some(since)) => Start::Since(time_ms("since", &since)?),

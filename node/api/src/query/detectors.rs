@@ -25,35 +25,21 @@ impl Queries {
         rights: &Rights,
         request: pb::ListDetectorsRequest,
     ) -> Result<pb::DetectorList, Status> {
-        let range = pb::Filter {
-            since: request.since,
-            until: request.until,
-            tenant: request.tenant.clone(),
-            ..Default::default()
-        };
-        let outcomes = [Code::EventApplied, Code::EventAppliedLate, Code::VerdictRecorded]
-            .map(|code| code.name().into())
-            .into();
-        let filter = Some(pb::Filter {
-            types: VERDICTS.map(|(name, _)| name.into()).into(),
-            outcomes,
-            ..range.clone()
-        });
-        let verdicts = self
-            .list_events(
-                rights,
-                pb::ListEventsRequest { filter, page_size: VERDICTS_MAX, ..Default::default() },
-            )
-            .await?;
+        let tenant = request.tenant.clone();
+        let range = pb::Filter { since: request.since, until: request.until, tenant, ..Default::default() };
+
+        let outcomes = [Code::EventApplied, Code::EventAppliedLate, Code::VerdictRecorded];
+        let outcomes = outcomes.map(|code| code.name().into()).into();
+        let types = VERDICTS.map(|(name, _)| name.into()).into();
+        let filter = Some(pb::Filter { types, outcomes, ..range.clone() });
+        let newest = pb::ListEventsRequest { filter, page_size: VERDICTS_MAX, ..Default::default() };
+        let verdicts = self.list_events(rights, newest).await?;
         let judged =
             self.reads.run(rights, Cost::Search, move |view| count_verdicts(view, &verdicts.events)).await?;
+
         let by = pb::Group::Producers.into();
-        let counts = self
-            .count_events(
-                rights,
-                pb::CountEventsRequest { filter: Some(range.clone()), by, limit: u32::MAX, step_ms: 0 },
-            )
-            .await?;
+        let all = pb::CountEventsRequest { filter: Some(range.clone()), by, limit: u32::MAX, step_ms: 0 };
+        let counts = self.count_events(rights, all).await?;
         let has_all_groups = counts.groups.iter().map(|group| group.events).sum::<u64>() == counts.events;
 
         // The state comes last, because a client may need further proofs while the node still has its height.
@@ -75,6 +61,7 @@ impl Queries {
             detector.activity =
                 Some(pb::Activity { events, last_event_at, confirmed, refuted, false_positives });
         }
+
         list.verdicts_complete = verdicts.next_page_token.is_none();
         list.as_of.get_or_insert_default().complete_since =
             counts.as_of.and_then(|as_of| as_of.complete_since);

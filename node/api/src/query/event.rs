@@ -1,7 +1,7 @@
 //! Returns one event with its outcome, its records and its receipt.
 
 use cybermesh_answers::State;
-use cybermesh_api::{pb, status};
+use cybermesh_api::pb;
 use cybermesh_executor::context::applied::OutboundBody;
 use cybermesh_model::chain::Topic;
 use cybermesh_proto::message::pb::control::v1::RuleRecord;
@@ -14,6 +14,7 @@ use super::Queries;
 use crate::access::Rights;
 use crate::chain::{BlockReader, ReadError};
 use crate::reads::{ClientView, Cost, items};
+use crate::runtime::refused;
 
 impl Queries {
     pub(crate) async fn get_event(
@@ -21,7 +22,7 @@ impl Queries {
         rights: &Rights,
         request: pb::GetEventRequest,
     ) -> Result<pb::Item, Status> {
-        let id = request.item_id().map_err(|refusal| status::from_refusal(&refusal))?.0;
+        let id = request.item_id().map_err(refused)?.0;
         let pb::GetEventRequest { wait_ms, records, proof, .. } = request;
         let wanted =
             pb::ItemRequest { id: id.as_bytes().to_vec(), wait_ms, receipt: proof, by_newest: false };
@@ -29,7 +30,7 @@ impl Queries {
         let Some(pb::ItemOutcome { height, index, receipt, .. }) = reply.decided else {
             let oldest = self.reads.engine.state.oldest_journal();
             let note = format!("no certified outcome in the kept heights {oldest} to {}", reply.certified);
-            return Err(status::from_refusal(&Refusal::new(Code::ApiNotFound, note)));
+            return Err(refused(Refusal::new(Code::ApiNotFound, note)));
         };
 
         let position = ItemPosition { height: Height::new(height), index };
@@ -53,20 +54,19 @@ impl Queries {
 /// Returns the records about an item, and the rules of its block that rest on it. The client gets only the records
 /// that its streams would carry.
 fn records_of(view: &ClientView, position: ItemPosition, id: &Digest) -> Result<Vec<Vec<u8>>, ReadError> {
-    let time_ms = view.engine.state.time_of(position.height)?.get() / 1000;
+    let time_ms = view.engine.state.time_of(position.height)?.ms();
     let mut reader = BlockReader::new(view, position.height, time_ms)?;
     let records = reader.records(0, usize::MAX, |row| match row.body {
         OutboundBody::Item { index, .. } => index == position.index,
         OutboundBody::Inline(_) => row.topic == Topic::Policy as u16,
     })?;
+
     let rests_on_item =
         |rule: RuleRecord| rule.rests_on.iter().any(|event| event.as_slice() == id.as_bytes());
     let mut found = Vec::new();
     for sent in records {
-        let Some(topic) = Topic::ALL.into_iter().find(|topic| *topic as u16 == sent.topic) else { continue };
-        let leaf = &sent.leaf;
-        let is_caused = match topic {
-            Topic::Policy => RuleRecord::decode(leaf.value.as_slice()).is_ok_and(rests_on_item),
+        let is_caused = match sent.topic {
+            Some(Topic::Policy) => RuleRecord::decode(sent.leaf.value.as_slice()).is_ok_and(rests_on_item),
             _ => sent.item.is_some(),
         };
         if is_caused && view.sees_record(&sent) {

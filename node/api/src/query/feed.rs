@@ -4,7 +4,7 @@
 //! page just read. A stream that has read a page from the stores pins it until it is sent, if the memory budget allows.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -24,6 +24,7 @@ use crate::chain::{BlockReader, CertifiedView, ProvenRecord, ReadError, decode_s
 use crate::metered::Protocol;
 use crate::reads::visibility::Audience;
 use crate::reads::{Cost, ReadPool};
+use crate::runtime::lock;
 use crate::transport::budget::{Account, Charge};
 
 /// The cache keeps 64 MiB of JSON, so streams at the tip of the chain share one read per height.
@@ -137,16 +138,17 @@ fn read_page(view: &CertifiedView, start: ItemPosition, protocol: Protocol) -> R
         let audience = Audience::CHAIN;
         entries.push(FeedEntry { index: None, topic: None, fields: FilterFields::default(), audience, data });
     }
+
     let time_ms = decision.time_us.ms();
     let mut reader = BlockReader::new(view, height, time_ms)?;
     if reader.leaf_count() as u64 != decision.outbox.count.get() {
         return Err(missing_data(format!("the outbound records of height {height}")));
     }
+
     let mut index = start.index;
     for sent in reader.records(index as usize, PAGE_BYTES, |_| true)? {
-        let topic = Topic::ALL.into_iter().find(|topic| *topic as u16 == sent.topic);
-        let topic =
-            topic.ok_or_else(|| missing_data(format!("the topic of record {index} of height {height}")))?;
+        let unknown = || missing_data(format!("the topic of record {index} of height {height}"));
+        let topic = sent.topic.ok_or_else(unknown)?;
         entries.push(entry(pb::Record::new(height, time_ms, index, &sent.leaf), topic, sent, protocol));
         index += 1;
     }
@@ -176,17 +178,14 @@ fn entry(record: pb::Record, topic: Topic, sent: ProvenRecord, protocol: Protoco
 fn filter_fields(item: &Transaction) -> Option<FilterFields> {
     let signed = item.event()?;
     let fields = signed.event();
-    let subject = Subject::parse(&fields.entity_kind, &fields.entity_value);
     let trace = fields.trace.clone().unwrap_or_default();
-    let r#type = fields.r#type.clone();
-    let severity = fields.severity_id;
     Some(FilterFields {
         scope: fields.tenant.clone(),
-        subject,
-        r#type,
+        subject: Subject::parse(&fields.entity_kind, &fields.entity_value),
+        r#type: fields.r#type.clone(),
         correlation: trace.correlation_id,
         user: trace.user,
-        severity,
+        severity: fields.severity_id,
     })
 }
 
@@ -227,21 +226,18 @@ impl Cache {
         {
             return Ok(Arc::clone(page));
         }
-        let cell = Arc::clone(&self.lock().touch(start).page);
+
+        let cell = Arc::clone(&lock(&self.0).touch(start).page);
         let fill = async {
             let page = Arc::new(read.await?);
-            let bytes = page.entries.iter().map(|one| one.data.len()).sum();
-            self.lock().insert(start, &cell, bytes);
+            let bytes = page.entries.iter().map(|entry| entry.data.len()).sum();
+            lock(&self.0).insert(start, &cell, bytes);
             if cursor.account.can_spare(bytes) {
                 cursor.pinned = Some((start, Arc::clone(&page), cursor.account.charge(bytes)));
             }
             Ok(page)
         };
         cell.get_or_try_init(|| fill).await.cloned()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, CacheState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -310,6 +306,6 @@ mod tests {
             }
         }
         assert_eq!(reads, [9, 1, 2, 3]);
-        assert_eq!(cache.lock().pages.len(), 2);
+        assert_eq!(lock(&cache.0).pages.len(), 2);
     }
 }

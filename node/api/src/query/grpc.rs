@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use cybermesh_answers::{ms, optional, parse_scope, parse_subject};
+use cybermesh_api::pb;
 use cybermesh_api::pb::query_server::Query;
-use cybermesh_api::{pb, status};
 use cybermesh_model::chain::Topic;
 use cybermesh_proto::Refusal;
 use futures::stream::{self, BoxStream, StreamExt as _};
@@ -14,6 +14,7 @@ use super::Queries;
 use super::feed::FeedData;
 use super::watch::{Selection, Start, Step, Subscription};
 use crate::calls::{RpcResult, extension};
+use crate::runtime::refused;
 use crate::transport::budget::Account;
 
 type Records = BoxStream<'static, Result<pb::Record, Status>>;
@@ -57,28 +58,23 @@ service! {
     get_status(GetStatusRequest) -> Status;
 }
 
-fn selection(
-    topic: Topic,
-    pb::WatchRequest { tenant, subject, kind, .. }: &pb::WatchRequest,
-) -> Result<Selection, Refusal> {
+fn selection(topic: Topic, request: &pb::WatchRequest) -> Result<Selection, Refusal> {
+    let pb::WatchRequest { tenant, subject, kind, .. } = request;
     let subject =
         if subject.is_empty() && kind.is_empty() { None } else { Some(parse_subject(subject, kind)?) };
-    Ok(Selection {
-        topic: Some(topic),
-        scope: parse_scope(tenant)?.map(str::to_owned),
-        subject,
-        ..Selection::default()
-    })
+    let scope = parse_scope(tenant)?.map(str::to_owned);
+    Ok(Selection { topic: Some(topic), scope, subject, ..Selection::default() })
 }
 
 async fn watch(queries: &Queries, topic: Topic, request: Request<pb::WatchRequest>) -> RpcResult<Records> {
     let wanted = request.get_ref();
-    let selection = selection(topic, wanted).map_err(|refusal| status::from_refusal(&refusal))?;
+    let selection = selection(topic, wanted).map_err(refused)?;
     let start = match optional(&wanted.after) {
         Some(id) => Start::After(id),
         None if wanted.since.is_some() => Start::Since(ms(wanted.since)),
         None => Start::Next,
     };
+
     let account: Arc<Account> = extension(&request)?;
     let unread = account.charge(0);
     let subscription = Subscription::open(queries, extension(&request)?, account, selection, start).await?;
@@ -91,14 +87,13 @@ async fn watch(queries: &Queries, topic: Topic, request: Request<pb::WatchReques
         let step = subscription
             .next(&mut |_, data| {
                 if let FeedData::Message(record) = data {
-                    records.push(Ok(pb::Record {
-                        record: record.record.clone().filter(|_| with_proof),
-                        ..pb::Record::clone(record)
-                    }));
+                    let proof = record.record.clone().filter(|_| with_proof);
+                    records.push(Ok(pb::Record { record: proof, ..pb::Record::clone(record) }));
                     bytes += data.len();
                 }
             })
             .await;
+
         match step {
             Step::Entries => {}
             Step::Idle => records.push(Ok(pb::Record { record_id: subscription.id(), ..Default::default() })),

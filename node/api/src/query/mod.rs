@@ -20,10 +20,10 @@ use tokio::sync::watch::Receiver;
 use tonic::Status;
 
 use crate::access::Rights;
+use crate::agents::AgentFeed;
 use crate::calls::{PeerList, peer_reply};
-use crate::chain::decode_stored;
+use crate::chain::{CertifiedView, decode_stored};
 use crate::health::monitor::Monitor;
-use crate::metered::Protocol;
 use crate::program::PROGRAM;
 use crate::reads::visibility::Audience;
 use crate::reads::{ClientView, Cost, ReadPool, rows};
@@ -59,26 +59,18 @@ impl AnsweringNode {
 pub(crate) struct Queries {
     pub(crate) node: AnsweringNode,
     pub(crate) reads: Arc<ReadPool>,
-    feed: Arc<Feed>,
+    pub(crate) feed: Arc<Feed>,
+    pub(crate) agents: Arc<AgentFeed>,
     /// A flag that becomes true when the server shuts down.
     pub(crate) shutdown: Receiver<bool>,
 }
 
 /// Names a searched subject for the audit log.
-pub(crate) fn about(kind: &str, subject: &str) -> String {
+fn about(kind: &str, subject: &str) -> String {
     format!("{kind:.32} {}", rows::nameless(subject)).trim().to_owned()
 }
 
 impl Queries {
-    pub(crate) fn new(
-        node: AnsweringNode,
-        reads: Arc<ReadPool>,
-        protocol: Protocol,
-        shutdown: Receiver<bool>,
-    ) -> Self {
-        Self { node, feed: Arc::new(Feed::new(Arc::clone(&reads), protocol)), reads, shutdown }
-    }
-
     /// Answers a question about the state. The audit log gets the decision about the rows of `space` in a named tenant.
     async fn ask<Q: Question>(
         &self,
@@ -195,6 +187,7 @@ impl Queries {
             Ok((Block::new(decision, &proven, 0)?, proven))
         };
         let (block, proven) = self.reads.run(rights, cost, read).await?;
+
         let (height, proof) =
             self.reads.state(rights, 0, wants_proof, move |_, state| block.answer(state)).await?;
         Ok(pb::Height { proof: proof.map(|proof| pb::Proof { block: Some(proven), ..proof }), ..height })
@@ -206,7 +199,7 @@ impl Queries {
         request: pb::GetStatusRequest,
     ) -> Result<pb::Status, Status> {
         // A halted or removed node reports its status without reading the stores. So does a node that has no proof yet.
-        let mut status = self.reads.local_status();
+        let mut status = CertifiedView::now(&self.reads.engine).local_status();
         if request.proof && status.certified > 0 && self.reads.engine.status.borrow().refusal().is_none() {
             status = self.reads.run(rights, Cost::Rows, |view| view.status()).await?;
         }
@@ -231,17 +224,12 @@ impl Queries {
             let peers = peers();
             for (validator, member) in list.validators.iter_mut().zip(set.iter()) {
                 // The engine may be an epoch ahead of this view, and a client cannot verify that epoch yet.
-                let signed = view
-                    .engine
-                    .heartbeats
-                    .of(member)
-                    .filter(|signed| request.proof && signed.statement.epoch <= epoch);
-                let link =
-                    link(peers.iter().find(|peer| peer.key == member.libp2p), validator.name == list.node);
-                validator.link = Some(pb::ValidatorLink {
-                    heartbeat: signed.map(|signed| encode_canonical(&signed)),
-                    ..link
-                });
+                let signed = view.engine.heartbeats.of(member);
+                let signed = signed.filter(|signed| request.proof && signed.statement.epoch <= epoch);
+                let heartbeat = signed.map(|signed| encode_canonical(&signed));
+                let peer = peers.iter().find(|peer| peer.key == member.libp2p);
+                let link = link(peer, validator.name == list.node);
+                validator.link = Some(pb::ValidatorLink { heartbeat, ..link });
             }
             Ok(list)
         };

@@ -5,10 +5,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cybermesh_answers::{Error, Reads, Source, State, pb};
+use cybermesh_answers::{Error, Reads, Rows, State, pb};
 use cybermesh_executor::tree::{self, TreeView as _};
 use cybermesh_model::rows::Key;
 use cybermesh_model::view::View as _;
+use cybermesh_proto::refusal::ensure;
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::{scope_of, subtree_of};
 use cybermesh_proto::wire::encode_canonical;
@@ -84,10 +85,8 @@ impl Store<'_> {
         if !scope_of(key).is_some_and(|scope| self.version.tree().has_tenant(tenant_of(scope))) {
             return Err(unknown_tenant(key));
         }
-        self.reads_left = self
-            .reads_left
-            .checked_sub(1)
-            .ok_or(Refusal::new(Code::ApiFull, "too many rows; name a tenant"))?;
+        ensure(self.reads_left > 0, Code::ApiFull, "too many rows; name a tenant")?;
+        self.reads_left -= 1;
         Ok(())
     }
 
@@ -129,7 +128,7 @@ impl Store<'_> {
     }
 }
 
-impl Source for Store<'_> {
+impl Rows for Store<'_> {
     fn may_read(&mut self, subtree: &[u8]) -> bool {
         let may_read = self.view.sees(&Audience::of_subtree(subtree));
         if !may_read {

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_answers::argument;
-use cybermesh_api::status::from_refusal;
 use cybermesh_executor::context::outbound;
 use cybermesh_model::chain::Topic;
 use cybermesh_model::subject::Subject;
+use cybermesh_proto::refusal::ensure;
 use cybermesh_proto::scope::{binds, tenant_of};
 use cybermesh_proto::{Code, Height, Refusal};
 use cybermesh_state::ItemPosition;
@@ -25,6 +25,7 @@ use super::feed::{Feed, FeedCursor, FeedData, FeedEntry, FeedPage};
 use crate::access::Rights;
 use crate::reads::rows::{check_scope, nameless};
 use crate::reads::{ClientView, Cost, ReadPool};
+use crate::runtime::refused;
 use crate::search::filter::{parse_position, severity_rank};
 use crate::search::first_height;
 use crate::transport::budget::Account;
@@ -52,15 +53,11 @@ impl Selection {
     fn matches(&self, FeedEntry { topic, fields, .. }: &FeedEntry) -> bool {
         let same =
             |wanted: &Option<String>, found: &String| wanted.as_ref().is_none_or(|wanted| wanted == found);
+        let is_in_scope = |scope: &str| binds(scope, &fields.scope) || binds(&fields.scope, scope);
+        let is_about = |wanted: &Subject| fields.subject.iter().any(|found| wanted.finds(found));
         *topic == self.topic
-            && self
-                .scope
-                .as_deref()
-                .is_none_or(|scope| binds(scope, &fields.scope) || binds(&fields.scope, scope))
-            && self
-                .subject
-                .as_ref()
-                .is_none_or(|wanted| fields.subject.iter().any(|found| wanted.finds(found)))
+            && self.scope.as_deref().is_none_or(is_in_scope)
+            && self.subject.as_ref().is_none_or(is_about)
             && same(&self.correlation, &fields.correlation)
             && same(&self.user, &fields.user)
             && same(&self.r#type, &fields.r#type)
@@ -127,10 +124,11 @@ impl Subscription {
         let reads = Arc::clone(&queries.reads);
         check_running(&reads)?;
         rights.set_object(selection.describe());
+
         let oldest = reads.engine.state.oldest_journal().max(Height::new(1));
         let beginning = |height| ItemPosition { height, index: 0 };
         let next = match start {
-            Start::After(id) => resume(&reads, &id, oldest).map_err(|refusal| from_refusal(&refusal))?,
+            Start::After(id) => resume(&reads, &id, oldest).map_err(refused)?,
             Start::Since(time_ms) => beginning(first_height(&reads, &rights, time_ms).await?),
             Start::Oldest => beginning(oldest),
             Start::Next => beginning(reads.engine.certified.borrow().height.next()),
@@ -149,18 +147,11 @@ impl Subscription {
             };
             reads.run(&rights, Cost::Rows, check).await?;
         }
+
         let feed = Arc::clone(&queries.feed);
         let cursor = FeedCursor { account, pinned: None };
-        Ok(Self {
-            reads,
-            feed,
-            rights,
-            cursor,
-            selection,
-            next,
-            page_start: 0,
-            shutdown: queries.shutdown.clone(),
-        })
+        let shutdown = queries.shutdown.clone();
+        Ok(Self { reads, feed, rights, cursor, selection, next, page_start: 0, shutdown })
     }
 
     /// Returns the position just before the next entry. A client that resumes from this id sees no gap or duplicate.
@@ -187,16 +178,18 @@ impl Subscription {
                     tokio::task::yield_now().await;
                 }
             }
+
             if bytes > 0 {
                 return Step::Entries;
             }
             if Instant::now() >= until {
                 return check_running(&self.reads).map_or_else(Step::Failed, |()| Step::Idle);
             }
+
             tokio::select! {
                 changed = timeout_at(until, certified.changed()) => if let Ok(Err(_)) = changed { return Step::Stopped },
                 _ = self.shutdown.wait_for(|shutdown| *shutdown) => return Step::Stopped,
-                refusal = self.rights.ended() => return Step::Failed(from_refusal(&refusal)),
+                refusal = self.rights.ended() => return Step::Failed(refused(refusal)),
             }
         }
     }
@@ -204,11 +197,9 @@ impl Subscription {
     /// Emits the matching entries of the next page, until the chunk is full.
     async fn read_page(&mut self, bytes: &mut usize, emit: &mut Emit<'_>) -> Result<(), Status> {
         let height = self.next.height;
-        let page = self
-            .feed
-            .at(&self.rights, ItemPosition { height, index: self.page_start }, &mut self.cursor)
-            .await?;
-        let grants = self.rights.check().await.map_err(|refusal| from_refusal(&refusal))?.grants;
+        let start = ItemPosition { height, index: self.page_start };
+        let page = self.feed.at(&self.rights, start, &mut self.cursor).await?;
+        let grants = self.rights.check().await.map_err(refused)?.grants;
         let limit = self.chunk_bytes();
 
         for entry in page.entries.iter().skip(self.next.index.saturating_sub(self.page_start) as usize) {
@@ -231,11 +222,11 @@ impl Subscription {
     /// Moves beyond a page. A stream of decisions needs only the first page of a height.
     fn leave(&mut self, page: &FeedPage) {
         self.cursor.pinned = None;
-        (self.page_start, self.next) = match page.next {
-            Some(start) if self.selection.topic.is_some() => {
-                (start, ItemPosition { index: self.next.index.max(start), ..self.next })
-            }
-            _ => (0, ItemPosition { height: self.next.height.next(), index: 0 }),
+        let start = page.next.filter(|_| self.selection.topic.is_some());
+        self.page_start = start.unwrap_or(0);
+        self.next = match start {
+            Some(start) => ItemPosition { index: self.next.index.max(start), ..self.next },
+            None => ItemPosition { height: self.next.height.next(), index: 0 },
         };
     }
 
@@ -260,11 +251,7 @@ fn resume(reads: &ReadPool, id: &str, oldest: Height) -> Result<ItemPosition, Re
 }
 
 fn check_running(reads: &ReadPool) -> Result<(), Status> {
-    if reads.engine.status.borrow().refusal().is_some() {
-        return Err(from_refusal(&Refusal::new(
-            Code::NodeHalted,
-            "this node has halted or was removed; use another node",
-        )));
-    }
-    Ok(())
+    let is_running = reads.engine.status.borrow().refusal().is_none();
+    ensure(is_running, Code::NodeHalted, "this node has halted or was removed; use another node")
+        .map_err(refused)
 }

@@ -4,11 +4,13 @@
 //! A resent bundle costs its client nothing, so it never displaces the events that were new at their admission.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use cybermesh_engine::Admitted;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::{Digest, Height, ItemId};
+
+use crate::runtime::lock;
 
 /// A service remembers 65,536 new events and other items (12 MiB), which is several seconds at the highest rate.
 const NEW_MAX: usize = 64 * 1024;
@@ -34,9 +36,10 @@ pub(crate) struct RecentlyAdmitted(Mutex<Items>);
 impl RecentlyAdmitted {
     pub(crate) fn insert(&self, item: &Admitted, principal: &str, certified: Height) {
         let principal = sha256(&[principal.as_bytes()]);
-        let Items { admitted_at, new, known } = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Items { admitted_at, new, known } = &mut *lock(&self.0);
         let (order, max, height) =
             if item.known { (known, KNOWN_MAX, None) } else { (new, NEW_MAX, Some(certified)) };
+
         for &id in &item.ids {
             let newest = admitted_at.entry((id, principal)).or_insert_with(|| {
                 order.push_back((id, principal));
@@ -52,12 +55,12 @@ impl RecentlyAdmitted {
     /// Returns whether this principal has submitted the item.
     pub(crate) fn is_from(&self, id: ItemId, principal: &str) -> bool {
         let principal = sha256(&[principal.as_bytes()]);
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).admitted_at.contains_key(&(id, principal))
+        lock(&self.0).admitted_at.contains_key(&(id, principal))
     }
 
     /// Returns whether the item is so new that its outcome cannot be below `floor`.
     pub(crate) fn is_newer_than(&self, id: ItemId, floor: Height) -> bool {
-        let items = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let items = lock(&self.0);
         let mut submissions = items.admitted_at.range((id, Digest::ZERO)..=(id, Digest::new([u8::MAX; 32])));
         submissions.any(|(_, height)| height.is_some_and(|height| height.next() >= floor))
     }

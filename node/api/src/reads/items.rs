@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use cybermesh_api::{pb, status};
+use cybermesh_answers::argument;
+use cybermesh_api::pb;
 use cybermesh_engine::{Admitted, Dropped};
 use cybermesh_proto::access::{Label, Permission};
 use cybermesh_proto::consensus::{Item, ItemKind};
@@ -22,10 +23,13 @@ use super::visibility::{Audience, Submitted};
 use super::{ClientView, Cost, ReadPool};
 use crate::access::{ActiveGrant, AgentKey, Checked, Rights};
 use crate::chain::ReadError;
+use crate::runtime::refused;
 
 /// One call waits at most 30 s, which is below common proxy timeouts. A client can repeat the call to wait
 /// longer.
-pub(crate) const WAIT_MS_MAX: u32 = 30_000;
+const WAIT_MS_MAX: u32 = 30_000;
+/// A call of either API may take the longest wait for an outcome plus 10 s.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_millis(WAIT_MS_MAX as u64 + 10_000);
 
 pub(crate) async fn submit(
     reads: &ReadPool,
@@ -37,15 +41,10 @@ pub(crate) async fn submit(
         Some(Sent::Bundle(bytes)) => (ItemKind::Event, bytes),
         Some(Sent::Governance(bytes)) => (ItemKind::Governance, bytes),
         Some(Sent::Redrive(bytes)) => (ItemKind::Redrive, bytes),
-        None => {
-            return Err(status::from_refusal(&Refusal::new(
-                Code::ApiArgument,
-                "the request contains no item",
-            )));
-        }
+        None => return Err(refused(argument("the request contains no item"))),
     };
-    let received =
-        admit(reads, rights, kind, bytes).await.map_err(|refusal| status::from_refusal(&refusal))?;
+
+    let received = admit(reads, rights, kind, bytes).await.map_err(refused)?;
     let ids = received.ids.iter().map(|id| id.0.as_bytes().to_vec()).collect();
     Ok(pb::SubmitReply { ids, known: received.known })
 }
@@ -64,6 +63,7 @@ pub(crate) async fn admit(
     } else if let Some(id) = item.as_ref().and_then(|item| item.identity().ok()) {
         rights.set_object(format!("{} {id}", kind.name()));
     }
+
     let checked = rights.check().await?;
     let is_own = |agent| {
         bundle.is_some_and(|bundle| bundle.events().iter().all(|event| is_acknowledgement_of(agent, event)))
@@ -80,6 +80,7 @@ pub(crate) async fn admit(
             return Err(rights.refuse(checked.height, Refusal::new(Code::AuthzDenyPermission, note)));
         }
     }
+
     // Admission decodes the bundle again, and the memory budget does not cover this copy.
     drop(item);
     let certified = reads.engine.certified.borrow().height;
@@ -110,6 +111,7 @@ pub(crate) fn decide_all(
     let is_unlimited = checked.grants.allow(Permission::Submit, Label::Everything);
     let mut decisions = Vec::new();
     let mut lines: Vec<Line<'_>> = Vec::new();
+
     for bundle in bundles {
         let submitted = if is_unlimited {
             Submitted::ANY
@@ -124,6 +126,7 @@ pub(crate) fn decide_all(
             None => lines.push(Line { grant, first: submitted, bundles: vec![bundle] }),
         }
     }
+
     for line in lines {
         if is_unlimited && is_long_call {
             rights.set_object("further events".to_owned());
@@ -172,6 +175,7 @@ impl ClientView {
                 && transaction.event().is_some_and(|event| is_acknowledgement_of(agent, &event));
             return Ok(is_visible.then_some(Outcome { position, code, shows_item: true }));
         }
+
         let readers = Audience::of_transaction(&transaction);
         let submitters = readers.submitters();
         let is_reader = self.sees(&readers);
@@ -192,11 +196,12 @@ pub(crate) async fn find(
     rights: &Rights,
     request: &pb::ItemRequest,
 ) -> Result<(pb::ItemReply, bool), Status> {
-    let id = Digest::from_slice(&request.id).map(ItemId);
-    let id =
-        id.ok_or_else(|| status::from_refusal(&Refusal::new(Code::ApiArgument, "id: expected 32 bytes")))?;
+    let Some(id) = Digest::from_slice(&request.id).map(ItemId) else {
+        return Ok((complete(reads, rights, request.id.clone()).await?, false));
+    };
     rights.set_object(format!("item {id}"));
     let is_own = reads.admitted(rights).is_from(id, &rights.identity().principal);
+
     let wait = Duration::from_millis(request.wait_ms.min(WAIT_MS_MAX).into());
     let until = Instant::now() + wait;
     let mut certified = reads.engine.certified.clone();
@@ -213,12 +218,12 @@ pub(crate) async fn find(
         if !finished {
             tokio::select! {
                 changed = timeout_at(until, certified.changed()) => if matches!(changed, Ok(Ok(()))) { continue },
-                why = wait_dropped(&mut dropped, id), if may_follow => return Err(status::from_refusal(&why)),
+                why = wait_dropped(&mut dropped, id), if may_follow => return Err(refused(why)),
             }
         }
         if let Some(outcome) = found {
             let decided = Some(describe(reads, rights, request, outcome).await?);
-            return Ok((pb::ItemReply { certified: newest.get(), decided }, outcome.shows_item));
+            return Ok((pb::ItemReply { certified: newest.get(), decided, ids: vec![] }, outcome.shows_item));
         }
         // A pruned id leaves no trace, so the node cannot tell it from an unknown id. A client that waits
         // expects a new outcome, which pruning does not concern.
@@ -226,10 +231,35 @@ pub(crate) async fn find(
         let is_waiting = may_follow && reads.admitted(rights).is_newer_than(id, oldest);
         if wait.is_zero() && oldest > Height::new(1) && !is_waiting {
             let what = "the item is pruned, unknown or not decided yet (ask again for a new item)";
-            return Err(status::from_refusal(&reads.pruned(what, oldest)));
+            return Err(refused(reads.pruned(what, oldest)));
         }
-        return Ok((pb::ItemReply { certified: newest.get(), decided: None }, false));
+        return Ok((pb::ItemReply { certified: newest.get(), ..Default::default() }, false));
     }
+}
+
+/// Lists the items that the client may read, and whose IDs begin with these bytes.
+async fn complete(reads: &ReadPool, rights: &Rights, prefix: Vec<u8>) -> Result<pb::ItemReply, Status> {
+    if !(4..32).contains(&prefix.len()) {
+        return Err(refused(argument("id: expected 4 to 32 bytes")));
+    }
+    rights.set_object(format!("item {}", hex::encode(&prefix)));
+
+    let read = move |view: &ClientView| {
+        let mut ids = Vec::new();
+        for id in view.engine.state.ids_with_prefix(&prefix)? {
+            if view.outcome(&id, false)?.is_some_and(|outcome| outcome.shows_item) {
+                ids.push(id.0.as_bytes().to_vec());
+            }
+        }
+        Ok(pb::ItemReply { certified: view.certified.height.get(), decided: None, ids })
+    };
+    let reply = reads.run(rights, Cost::Block, read).await?;
+
+    let oldest = reads.engine.state.oldest_journal();
+    if reply.ids.is_empty() && oldest > Height::new(1) {
+        return Err(refused(reads.pruned("the item is pruned or unknown", oldest)));
+    }
+    Ok(reply)
 }
 
 async fn describe(
@@ -246,12 +276,8 @@ async fn describe(
         view.receipt(position, by_newest)
     };
     let receipt = if request.receipt { reads.run(rights, Cost::Block, read).await? } else { Vec::new() };
-    Ok(pb::ItemOutcome {
-        height: position.height.get(),
-        index: position.index,
-        outcome: code.into(),
-        receipt,
-    })
+    let ItemPosition { height, index } = position;
+    Ok(pb::ItemOutcome { height: height.get(), index, outcome: code.into(), receipt })
 }
 
 /// Waits until this node drops the item, or a bundle with this event, and returns the reason.

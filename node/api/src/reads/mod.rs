@@ -14,20 +14,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admitted::RecentlyAdmitted;
-use cybermesh_api::status;
 use cybermesh_engine::{EngineHandle, NodeState, Submitter};
 use cybermesh_executor::tree::Tree;
 use cybermesh_proto::access::{Label, Permission};
 use cybermesh_proto::{Code, Height, Refusal};
 use cybermesh_state::StateError;
 use queues::{Queues, Searches, Turn, at_low_priority};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 use tonic::Status;
 use visibility::Audience;
 
 use crate::access::{Checked, Rights};
 use crate::chain::{CertifiedView, ReadError};
+use crate::runtime::{blocking, refused, stopping};
 
 /// At most 16 row reads run at once. Point reads are short, and more concurrency would not make the disk
 /// faster.
@@ -146,8 +146,8 @@ impl ReadPool {
     /// Waits until the client may begin a search.
     pub(crate) async fn search_turn(&self, rights: &Rights) -> Result<Turn, Status> {
         let own = self.turn(rights, Cost::Search).await?;
-        let checked = rights.check().await.map_err(|refusal| status::from_refusal(&refusal))?;
-        self.searches.turn(own, &checked.grants).await.map_err(|_| stopping())
+        let checked = rights.check().await.map_err(refused)?;
+        self.searches.turn(own, &checked.grants).await.map_err(closed)
     }
 
     /// Runs one slice of a search at a low priority.
@@ -176,13 +176,10 @@ impl ReadPool {
         let permit = self.permit(cost).await?;
         // The check follows the view, so the rights are never older than the data.
         let chain = CertifiedView::now(&self.engine);
-        let checked = rights.check().await.map_err(|refusal| status::from_refusal(&refusal))?;
+        let checked = rights.check().await.map_err(refused)?;
         let view = ClientView { chain, rights: rights.clone(), checked };
-        let done = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            read(&view)
-        });
-        done.await.map_err(|_| stopping())?.map_err(|error| self.error_status(error))
+        let done = blocking(permit, move || read(&view)).await.map_err(refused)?;
+        done.map_err(|error| self.error_status(error))
     }
 
     /// Reads rows for a client that has shown a signature instead of rights.
@@ -191,14 +188,11 @@ impl ReadPool {
         client: Submitter,
         read: impl FnOnce(&CertifiedView) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, Status> {
-        let turn = self.share(client, Cost::Rows).acquire_owned().await.map_err(|_| stopping())?;
+        let turn = self.share(client, Cost::Rows).acquire_owned().await.map_err(closed)?;
         let permit = self.permit(Cost::Rows).await?;
         let view = CertifiedView::now(&self.engine);
-        let done = tokio::task::spawn_blocking(move || {
-            let _permits = (turn, permit);
-            read(&view)
-        });
-        done.await.map_err(|_| stopping())?.map_err(|error| self.error_status(error))
+        let done = blocking([turn, permit], move || read(&view)).await.map_err(refused)?;
+        done.map_err(|error| self.error_status(error))
     }
 
     /// Delays a read between the first start of consensus and the chain's first certificate.
@@ -221,16 +215,16 @@ impl ReadPool {
             Cost::Block => &self.trees,
             Cost::Search => &self.searches.places,
         };
-        let permit = Arc::clone(semaphore).acquire_owned().await.map_err(|_| stopping())?;
+        let permit = Arc::clone(semaphore).acquire_owned().await.map_err(closed)?;
         match self.engine.status.borrow().refusal() {
-            Some(refusal) => Err(status::from_refusal(&refusal)),
+            Some(refusal) => Err(refused(refusal)),
             None => Ok(permit),
         }
     }
 
     /// Waits in the client's own queue.
     pub(crate) async fn turn(&self, rights: &Rights, cost: Cost) -> Result<OwnedSemaphorePermit, Status> {
-        self.share(rights.client(), cost).acquire_owned().await.map_err(|_| stopping())
+        self.share(rights.client(), cost).acquire_owned().await.map_err(closed)
     }
 
     fn share(&self, client: Submitter, cost: Cost) -> Arc<Semaphore> {
@@ -240,11 +234,6 @@ impl ReadPool {
             Cost::Search => 1,
         };
         self.shares.of((client, cost), permits)
-    }
-
-    /// Returns the status without reading the stores, so the call also works on a halted node.
-    pub(crate) fn local_status(&self) -> cybermesh_api::pb::Status {
-        CertifiedView::now(&self.engine).local_status()
     }
 
     /// Returns `api.pruned` with the oldest kept height and its time.
@@ -281,10 +270,10 @@ impl ReadPool {
                 }
             },
         };
-        status::from_refusal(&refusal)
+        refused(refusal)
     }
 }
 
-fn stopping() -> Status {
-    status::from_refusal(&Refusal::new(Code::NodeStopping, "the node is stopping"))
+fn closed(_: AcquireError) -> Status {
+    refused(stopping())
 }

@@ -9,12 +9,13 @@
 //! wait for one slice of each other tenant at most.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use cybermesh_proto::{Code, Refusal};
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
 use crate::access::Grants;
+use crate::runtime::lock;
 
 /// A set of queues forgets the idle ones when it has 4,096, which is more than the connections of a service.
 const QUEUES_MAX: usize = 4096;
@@ -36,7 +37,7 @@ impl<K: Ord> Queues<K> {
 
     /// Returns the queue of a key, from which `permits` reads may run at once.
     pub(crate) fn of(&self, key: K, permits: usize) -> Arc<Semaphore> {
-        let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = lock(&self.0);
         if let Some(queue) = queues.get(&key).and_then(Weak::upgrade) {
             return queue;
         }

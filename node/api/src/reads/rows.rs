@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use cybermesh_answers::argument;
 use cybermesh_api::pb;
 use cybermesh_executor::tree;
 use cybermesh_executor::tree::TreeView as _;
@@ -41,9 +42,7 @@ impl ClientView {
     /// Proves the presence or absence of each named row. One refused key fails the whole request.
     pub(crate) fn rows_by_key(&self, request: &pb::RowsRequest) -> Result<pb::RowsReply, ReadError> {
         if request.keys.len() > ROWS_MAX {
-            return Err(
-                Refusal::new(Code::ApiArgument, format!("keys: at most {ROWS_MAX} are allowed")).into()
-            );
+            return Err(argument(format!("keys: at most {ROWS_MAX} are allowed")).into());
         }
         let version = self.version(request.height)?;
 
@@ -60,9 +59,7 @@ impl ClientView {
         let mut bytes = 0_usize;
         for key in &request.keys {
             if bytes >= PAGE_BYTES {
-                return Err(
-                    Refusal::new(Code::ApiArgument, "keys: the rows are too large; ask for fewer").into()
-                );
+                return Err(argument("keys: the rows are too large; ask for fewer").into());
             }
             let proof = prove(&version, key)?;
             bytes = bytes.saturating_add(proof.len());
@@ -79,7 +76,21 @@ impl ClientView {
             limit => limit.min(ROWS_MAX),
         };
         let version = self.version(request.height)?;
-        self.scan(&version, self.visible_ranges(&version, &request.from, &request.below), limit)
+
+        let mut page = pb::RowsReply { decision: Some(self.proven(version.height())?), ..Default::default() };
+        let mut bytes = 0_usize;
+        for (mut from, below) in self.visible_ranges(&version, &request.from, &request.below) {
+            while let Some((key, _)) = version.first(&from, &below)? {
+                if page.proofs.len() >= limit || bytes >= PAGE_BYTES {
+                    return Ok(pb::RowsReply { next: key, ..page });
+                }
+                let proof = prove(&version, &key)?;
+                bytes = bytes.saturating_add(proof.len());
+                page.proofs.push(proof);
+                from = keys::successor(&key);
+            }
+        }
+        Ok(page)
     }
 
     /// Cuts a range into the subtrees that the client may see, ascending. The time of a request therefore does not
@@ -103,59 +114,34 @@ impl ClientView {
         ranges
     }
 
-    /// Returns the first page of the rows in some ranges, all of which the client may see.
-    pub(crate) fn scan(
-        &self,
-        version: &Version,
-        ranges: impl IntoIterator<Item = Bounds>,
-        limit: usize,
-    ) -> Result<pb::RowsReply, ReadError> {
-        let mut page = pb::RowsReply { decision: Some(self.proven(version.height())?), ..Default::default() };
-        let mut bytes = 0_usize;
-        for (mut from, below) in ranges {
-            while let Some((key, _)) = version.first(&from, &below)? {
-                if page.proofs.len() >= limit || bytes >= PAGE_BYTES {
-                    return Ok(pb::RowsReply { next: key, ..page });
-                }
-                let proof = prove(version, &key)?;
-                bytes = bytes.saturating_add(proof.len());
-                page.proofs.push(proof);
-                from = keys::successor(&key);
-            }
-        }
-        Ok(page)
-    }
-
     /// Returns a page of a subtree, which has the limits of a snapshot's part.
     pub(crate) fn subtree(&self, request: &pb::SubtreeRequest) -> Result<pb::SubtreeReply, ReadError> {
         let id = request.subtree.as_slice();
-        let invalid =
-            || Refusal::new(Code::ApiArgument, "subtree: expected a space, a scope and a zero byte");
+        let invalid = || argument("subtree: expected a space, a scope and a zero byte");
         if subtree_of(id) != Some(id) {
             return Err(invalid().into());
         }
+
         let version = self.version(request.height)?;
         let mut wanted = PartRequest::all(version.height(), TreeName::new(id.to_vec()).ok_or_else(invalid)?);
         if !request.from.is_empty() {
-            let invalid = || Refusal::new(Code::ApiArgument, "from: a hashed key has 32 bytes");
+            let invalid = || argument("from: a hashed key has 32 bytes");
             wanted.from = Digest::from_slice(&request.from).ok_or_else(invalid)?;
         }
+
         self.decide(&Audience::of_subtree(id))?;
         let entry = tree::prove_entry(version.tree(), id).ok_or_else(|| unknown_tenant(id))?;
         let mut rows = Vec::new();
         for (key, value) in tree::part(&version, &wanted)?.iter().flat_map(|part| part.rows.iter()) {
             rows.push(pb::StateRow { key: key.as_slice().to_vec(), value: value.as_slice().to_vec() });
         }
-        Ok(pb::SubtreeReply {
-            decision: Some(self.proven(version.height())?),
-            entry: encode_canonical(&entry),
-            rows,
-        })
+        let decision = Some(self.proven(version.height())?);
+        Ok(pb::SubtreeReply { decision, entry: encode_canonical(&entry), rows })
     }
 }
 
 /// Returns the range of the subtrees of all paths below a tenant.
-pub(crate) fn paths_of(space: Space, tenant: &str) -> Bounds {
+fn paths_of(space: Space, tenant: &str) -> Bounds {
     let from = [&[space as u8], tenant.as_bytes(), b"/"].concat();
     let below = prefix_end(&from);
     (from, below)
@@ -164,7 +150,7 @@ pub(crate) fn paths_of(space: Space, tenant: &str) -> Bounds {
 /// Refuses a scope that is invalid, of an unknown tenant, or outside the client's grants.
 pub(crate) fn check_scope(view: &ClientView, version: &Version, scope: &str) -> Result<(), Refusal> {
     if !is_scope(scope) {
-        return Err(Refusal::new(Code::ApiArgument, "tenant: invalid name"));
+        return Err(argument("tenant: invalid name"));
     }
     let tenant = tenant_of(scope);
     if tenant == ALL_TENANTS {
@@ -186,7 +172,7 @@ pub(crate) fn tenants(
     let mut tenants = match named {
         None => view.scopes(Permission::Rules, version.tree()),
         Some(path) if path.contains('/') => {
-            return Err(Refusal::new(Code::ApiArgument, "tenant: expected a tenant, and not a path"));
+            return Err(argument("tenant: expected a tenant, and not a path"));
         }
         Some(tenant) => {
             check_scope(view, version, tenant)?;
@@ -244,7 +230,7 @@ fn check_row_key(key: &[u8], name: &str) -> Result<(), ReadError> {
     check_key(key, name)?;
     if scope_of(key).is_none() {
         let note = format!("{name}: expected a space, a scope and a zero byte");
-        return Err(Refusal::new(Code::ApiArgument, note).into());
+        return Err(argument(note).into());
     }
     Ok(())
 }
@@ -254,5 +240,5 @@ fn check_key(key: &[u8], name: &str) -> Result<(), ReadError> {
         return Ok(());
     }
     let note = format!("{name}: the key has {} bytes, but must have 1 to {STATE_KEY_BYTES_MAX}", key.len());
-    Err(Refusal::new(Code::ApiArgument, note).into())
+    Err(argument(note).into())
 }

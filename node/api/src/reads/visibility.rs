@@ -248,6 +248,7 @@ impl Submitted {
             let owner = redrive.map_or(CHAIN, |redrive| Audience::of_event(redrive.event()));
             return Self { owner, place: None };
         };
+
         let events = bundle.events();
         let is_covered =
             |event: &SignedEvent| grants.allow(Permission::Submit, Audience::of_event(event).label());

@@ -67,6 +67,7 @@ pub(super) fn describe(filter: &pb::Filter) -> String {
         let (name, value) = label.split_once('=').unwrap_or(("", label));
         format!("{name}={}", nameless(value))
     });
+
     let fields = [
         ("since", time(filter.since)),
         ("until", time(filter.until)),
@@ -125,6 +126,7 @@ impl ClientView {
         if owners.is_empty() {
             return Ok(kids);
         }
+
         let mut unknown = owners.clone();
         let state = self.engine.state.current();
         for row in state.rows_from(&keys::single(Space::Keys), Digest::ZERO)? {
@@ -135,9 +137,10 @@ impl ClientView {
                 unknown.retain(|name| *name != owner.as_str());
             }
         }
+
         match unknown.first() {
             Some(name) => Err(argument(format!(
-                "producer: no key has the owner `{name:.64}`; see `cybermesh producer list`, or select a detector with \
+                "producer: no key has the owner `{name:.64}`; see `cybermesh gateway list`, or select a detector with \
                  --label detector=NAME"
             )).into()),
             None => Ok(kids),
@@ -162,6 +165,7 @@ fn conditions(filter: &pb::Filter) -> Result<Vec<Condition>, Refusal> {
         )));
     }
     cybermesh_answers::check_kind(kind)?;
+
     let mut conditions = Vec::new();
     match (kind.is_empty(), subject.is_empty()) {
         (true, true) => {}
@@ -180,6 +184,7 @@ fn conditions(filter: &pb::Filter) -> Result<Vec<Condition>, Refusal> {
             conditions.push(Condition::one_of(events::SUBJECT, names));
         }
     }
+
     for (column, text) in [(events::CASE, &filter.correlation_id), (events::RESOURCE, &filter.resource)] {
         if !text.is_empty() {
             conditions.push(Condition::one_of(column, [text.as_str()]));
@@ -195,6 +200,7 @@ fn conditions(filter: &pb::Filter) -> Result<Vec<Condition>, Refusal> {
         let numbers: Result<Vec<_>, _> = outcomes.iter().map(|name| outcome_number(name)).collect();
         conditions.push(Condition::one_of(events::OUTCOME, numbers?));
     }
+
     match *severity {
         0 => {}
         least @ 1..=SEVERITY_MAX => {

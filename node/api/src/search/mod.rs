@@ -13,7 +13,7 @@ pub(crate) mod rules;
 use std::num::NonZeroU64;
 
 use cybermesh_answers::{argument, at, page_size};
-use cybermesh_api::{pb, status};
+use cybermesh_api::pb;
 use cybermesh_model::rows::{KeyRow, Space, keys, read};
 use cybermesh_proto::{Height, Refusal};
 use cybermesh_state::search::{Counted, GroupBy, Order, Paging, Query, SLICE_BYTES, events};
@@ -26,6 +26,7 @@ use crate::access::Rights;
 use crate::chain::{ReadError, missing_data, pruned};
 use crate::reads::visibility::Audience;
 use crate::reads::{ClientView, Cost, ReadPool};
+use crate::runtime::refused;
 use filter::{describe, format_cursor, parse_cursor};
 
 /// An answer has at most 1,000 events or groups.
@@ -42,8 +43,9 @@ pub(crate) async fn find(
 ) -> Result<pb::EventList, Status> {
     let filter = request.filter.unwrap_or_default();
     rights.set_object(describe(&filter));
-    let from = parse_cursor(&request.page_token).map_err(|refusal| status::from_refusal(&refusal))?;
+    let from = parse_cursor(&request.page_token).map_err(refused)?;
     let limit = page_size(request.page_size);
+
     let tenant = filter.tenant.clone();
     let case = filter.correlation_id.clone();
     let only_case =
@@ -54,6 +56,7 @@ pub(crate) async fn find(
             return Ok(page);
         }
     }
+
     let order = if request.oldest_first { Order::OldestFirst } else { Order::NewestFirst };
     let paging = Paging { order, from, limit, budget: SLICE_BYTES, columns: &[] };
     reads.run(rights, Cost::Search, move |view| view.scan_events(&filter, &paging)).await
@@ -66,14 +69,16 @@ pub(crate) async fn count(
     request: pb::CountEventsRequest,
     query_of: fn(&ClientView, &pb::Filter) -> Result<Query, ReadError>,
 ) -> Result<pb::Counts, Status> {
-    let (name, by, limit) = grouping(&request).map_err(|refusal| status::from_refusal(&refusal))?;
+    let (name, by, limit) = grouping(&request).map_err(refused)?;
     let filter = request.filter.unwrap_or_default();
     rights.set_object(format!("by {name} {}", describe(&filter)).trim_end().to_owned());
+
     let turn = reads.search_turn(rights).await?;
     let begin = move |view: &ClientView| {
         Ok((view.engine.state.count(&query_of(view, &filter)?, by, limit)?, view.searched(None)))
     };
     let (mut count, searched) = reads.run_slice(rights, &turn, begin).await?;
+
     loop {
         let searched = searched.clone();
         let step = move |view: &ClientView| match count.step(SLICE_BYTES)? {
@@ -138,14 +143,11 @@ impl ClientView {
         {
             return Err(StateError::Pruned { height: from.height, oldest }.into());
         }
+
         let positions = found.hits.iter().map(|hit| hit.place.position);
         let (events, next) = self.visible(positions, paging.limit)?;
-        let next = next.or(found.next).map(format_cursor);
-        Ok(pb::EventList {
-            as_of: Some(self.searched(found.complete_since_ms)),
-            events,
-            next_page_token: next,
-        })
+        let next_page_token = next.or(found.next).map(format_cursor);
+        Ok(pb::EventList { as_of: Some(self.searched(found.complete_since_ms)), events, next_page_token })
     }
 
     /// Reads a page of a case from its keys, which needs no scan. Returns `None` if the keys that one read may take do
@@ -165,21 +167,20 @@ impl ClientView {
             positions.extend(page.positions);
             unread = unread.into_iter().chain(page.next).min();
         }
+
         positions.retain(|position| position.height <= self.certified.height);
         positions.sort_unstable();
         if let Some(beyond) = positions.get(LIMIT_MAX) {
             unread = unread.into_iter().chain([*beyond]).min();
         }
         positions.retain(|position| unread.is_none_or(|unread| *position < unread));
+
         let (events, next) = self.visible(positions.into_iter(), limit)?;
         if next.is_none() && unread.is_some() {
             return Ok(None);
         }
-        Ok(Some(pb::EventList {
-            as_of: Some(self.searched(state.complete_since_ms(0)?)),
-            events,
-            next_page_token: next.map(format_cursor),
-        }))
+        let as_of = Some(self.searched(state.complete_since_ms(0)?));
+        Ok(Some(pb::EventList { as_of, events, next_page_token: next.map(format_cursor) }))
     }
 
     /// Returns a page of the events that the client may see, and the position of the next such event. The item decides
@@ -219,7 +220,7 @@ impl ClientView {
             transaction.event().ok_or_else(|| missing_data(format!("event {}", format_cursor(position))))?;
         let key: Option<KeyRow> = read(&state.current(), &keys::by_kid(Space::Keys, &signed.producer()))?;
         let producer_name = key.map(|key| key.subject.to_string());
-        let time_ms = state.time_of(height)?.get() / 1000;
+        let time_ms = state.time_of(height)?.ms();
         Ok(Some(pb::Item { producer_name, ..pb::Item::new(&transaction.leaf(), height.get(), time_ms) }))
     }
 
@@ -238,6 +239,7 @@ impl ClientView {
             bytes += key.len() + newest.as_ref().map_or(0, pb::Item::encoded_len);
             groups.push(pb::Counted { key, events: group.rows, newest });
         }
+
         let as_of = Some(pb::AsOf { complete_since: counted.complete_since_ms.and_then(at), ..searched });
         Ok(pb::Counts { as_of, groups, events: counted.rows })
     }

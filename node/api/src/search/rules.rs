@@ -8,7 +8,6 @@ use cybermesh_model::rows::{Space, keys};
 use cybermesh_state::search::{Order, Paging, Query, SLICE_BYTES, Table, rules};
 use tonic::Status;
 
-use super::count;
 use super::filter::{describe, format_cursor, parse_cursor, times};
 use crate::access::Rights;
 use crate::chain::ReadError;
@@ -26,6 +25,7 @@ pub(crate) async fn history(
         request;
     let filter = pb::Filter { since, until, tenant, kind, subject, ..pb::Filter::default() };
     rights.set_object(describe(&filter));
+
     let read = move |view: &ClientView| {
         let paging = Paging {
             order: Order::NewestFirst,
@@ -35,30 +35,16 @@ pub(crate) async fn history(
             columns: &rules::COLUMNS,
         };
         let found = view.engine.state.find(&query_of_changes(view, &filter)?, &paging)?;
+
         let mut changes = Vec::new();
         for hit in &found.hits {
-            changes.push(pb::RuleChange::new(
-                hit.place.position.height.get(),
-                hit.place.time_ms,
-                &rules::changed_rule(hit)?,
-            ));
+            let height = hit.place.position.height.get();
+            changes.push(pb::RuleChange::new(height, hit.place.time_ms, &rules::changed_rule(hit)?));
         }
         let as_of = Some(view.searched(found.complete_since_ms));
         Ok(pb::RuleChangeList { as_of, changes, next_page_token: found.next.map(format_cursor) })
     };
     reads.run(rights, Cost::Search, read).await
-}
-
-/// Counts the new rules that deny or quarantine, in intervals of time.
-pub(crate) async fn blocks(
-    reads: &ReadPool,
-    rights: &Rights,
-    filter: pb::Filter,
-    step_ms: u64,
-) -> Result<pb::Counts, Status> {
-    let request =
-        pb::CountEventsRequest { filter: Some(filter), by: pb::Group::Time.into(), limit: 0, step_ms };
-    count(reads, rights, request, query_of_blocks).await
 }
 
 /// Returns the query for the changes that the client may read. Only the times, tenant and subject of the filter count.
@@ -67,6 +53,7 @@ fn query_of_changes(view: &ClientView, filter: &pb::Filter) -> Result<Query, Rea
     if !filter.kind.is_empty() || !filter.subject.is_empty() {
         conditions.push(rules::about(&parse_subject(&filter.subject, &filter.kind)?));
     }
+
     let named = if filter.tenant.is_empty() { None } else { Some(filter.tenant.as_str()) };
     let tenants = tenants(view, &view.engine.state.current(), named)?;
     let readable = |space| -> Vec<String> {
@@ -83,7 +70,8 @@ fn query_of_changes(view: &ClientView, filter: &pb::Filter) -> Result<Query, Rea
     })
 }
 
-fn query_of_blocks(view: &ClientView, filter: &pb::Filter) -> Result<Query, ReadError> {
+/// Returns the query for the new rules that deny or quarantine.
+pub(crate) fn query_of_blocks(view: &ClientView, filter: &pb::Filter) -> Result<Query, ReadError> {
     let mut query = query_of_changes(view, filter)?;
     query.conditions.push(rules::new_blocks());
     Ok(query)

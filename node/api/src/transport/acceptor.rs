@@ -62,17 +62,13 @@ impl Acceptor {
             if acceptor.filter.blocks(from) {
                 continue;
             }
+
             let inner = Arc::clone(&acceptor);
             let accepted = accepted.clone();
             let evicted = handshakes.spawn(from, async move { inner.accept(socket, from, &accepted).await });
             if let Some(evicted) = evicted {
-                acceptor.refuse(
-                    evicted,
-                    Refusal::new(
-                        Code::ApiSilent,
-                        "newer connections evicted this one before its handshake finished",
-                    ),
-                );
+                let note = "newer connections evicted this one before its handshake finished";
+                acceptor.refuse(evicted, Refusal::new(Code::ApiSilent, note));
             }
         }
     }
@@ -106,6 +102,7 @@ impl Acceptor {
             }
             _ => None,
         };
+
         let (registration, evicted) = self.budget.open(self.listener, from);
         let info = ConnectionInfo {
             listener: self.listener,
@@ -116,6 +113,7 @@ impl Acceptor {
             registration,
             login: Mutex::default(),
         };
+
         let connection = Connection::new(socket, info, evicted);
         if let Some(identity) = granted {
             connection.info.count_for(&identity)?;
@@ -136,6 +134,7 @@ impl Acceptor {
         }
         let Some(tls) = &self.tls else { return Ok(Some((Box::new(socket), None))) };
         let connection = tls.accept(socket).await.map_err(|cause| handshake_refusal(&cause))?;
+
         let session = connection.get_ref().1;
         if let Some(group) = session.negotiated_key_exchange_group() {
             let name = format!("{:?}", group.name());

@@ -13,11 +13,11 @@ pub struct AddressFilter(Option<(AllowedIps, IntCounter)>);
 
 impl AddressFilter {
     /// Registers the counter of blocked connections. `listener` is the name of the listener's address setting.
-    pub fn new(listener: &str, allowed: &AllowedIps, registry: &Registry) -> prometheus::Result<Self> {
+    pub fn new(listener: &str, allowed: &AllowedIps, registry: &Registry) -> Self {
+        // Each listener registers its own counter under this name, which a row of a table cannot express.
         let about = Opts::new("cybermesh_api_blocked_total", "Connections from outside `allowed_ips`.");
-        let blocked = IntCounter::with_opts(about.const_label("listener", listener))?;
-        registry.register(Box::new(blocked.clone()))?;
-        Ok(Self(Some((allowed.clone(), blocked))))
+        let blocked = IntCounter::with_opts(about.const_label("listener", listener));
+        Self(Some((allowed.clone(), cybermesh_metrics::register(registry, blocked))))
     }
 
     /// Returns whether the operator has listed any address.

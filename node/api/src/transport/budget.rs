@@ -10,13 +10,14 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use cybermesh_engine::Submitter;
 use cybermesh_proto::{Code, Refusal};
 use futures::channel::oneshot;
 
 use crate::audit::Recorder;
+use crate::runtime::lock;
 
 /// All agents share 256 MiB, and so do all other clients.
 const BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -85,12 +86,10 @@ impl Budget {
     ) -> (Arc<Registration>, Evicted) {
         let id = CONNECTIONS.fetch_add(1, Ordering::Relaxed);
         let (open, evicted) = oneshot::channel();
-        self.lock().connections.insert(id, Usage { listener, from, bytes: BTreeMap::new(), _open: open });
+        lock(&self.ledger)
+            .connections
+            .insert(id, Usage { listener, from, bytes: BTreeMap::new(), _open: open });
         (Arc::new(Registration { budget: Arc::clone(self), id }), evicted)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Ledger> {
-        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -125,12 +124,8 @@ impl Ledger {
         let client = if self.bytes_of(client) > CLIENT_BYTES_MAX {
             client
         } else if self.totals[pool(client)] > BYTES_MAX {
-            *self
-                .clients
-                .iter()
-                .filter(|(other, _)| pool(**other) == pool(client))
-                .max_by_key(|(_, bytes)| **bytes)?
-                .0
+            let rivals = self.clients.iter().filter(|(other, _)| pool(**other) == pool(client));
+            *rivals.max_by_key(|(_, bytes)| **bytes)?.0
         } else {
             return None;
         };
@@ -154,13 +149,13 @@ impl Registration {
 
     /// Makes the connection fail at its next read or write.
     pub(crate) fn close(&self) {
-        self.budget.lock().remove(self.id);
+        lock(&self.budget.ledger).remove(self.id);
     }
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.budget.lock().connections.remove(&self.id);
+        lock(&self.budget.ledger).connections.remove(&self.id);
     }
 }
 
@@ -173,13 +168,13 @@ impl Account {
 
     /// Returns whether the connection still counts. The calls of an evicted connection must take no more memory.
     pub(crate) fn is_open(&self) -> bool {
-        self.connection.budget.lock().connections.contains_key(&self.connection.id)
+        lock(&self.connection.budget.ledger).connections.contains_key(&self.connection.id)
     }
 
     /// Returns whether the budget allows `bytes` of optional buffering. Calls stop reading ahead at three quarters of
     /// either limit, so that honest load slows down before a connection is closed.
     pub(crate) fn can_spare(&self, bytes: usize) -> bool {
-        let ledger = self.connection.budget.lock();
+        let ledger = lock(&self.connection.budget.ledger);
         let fits = |used: usize, limit: usize| used.saturating_add(bytes) <= limit / 4 * 3;
         fits(ledger.totals[pool(self.client)], BYTES_MAX)
             && fits(ledger.bytes_of(self.client), CLIENT_BYTES_MAX)
@@ -197,12 +192,14 @@ impl Charge {
         if before == bytes {
             return;
         }
+
         let Account { connection, client } = &*self.account;
-        let mut ledger = connection.budget.lock();
+        let mut ledger = lock(&connection.budget.ledger);
         // An evicted connection no longer counts, because its buffers are about to be freed.
         let Some(usage) = ledger.connections.get_mut(&connection.id) else { return };
         adjust(&mut usage.bytes, *client, before, bytes);
         ledger.adjust(*client, before, bytes);
+
         while let Some(usage) = ledger.evict(*client) {
             let used: usize = usage.bytes.values().sum();
             let note = format!(
@@ -236,7 +233,7 @@ mod tests {
         });
         let closed = all.each_mut().map(|(_, evicted)| evicted.try_recv().is_err());
         drop(all);
-        let ledger = budget.lock();
+        let ledger = lock(&budget.ledger);
         assert_eq!((ledger.totals, ledger.clients.len(), ledger.connections.len()), ([0; 2], 0, 0));
         closed
     }

@@ -5,7 +5,7 @@ use std::future::{Pending, pending};
 use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use tonic::transport::server::Connected;
 use super::budget::{Evicted, Registration};
 use super::slots::Slots;
 use crate::access::Identity;
+use crate::runtime::lock;
 
 /// A write fails after 60 s if the client does not read from its socket.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,16 +53,12 @@ impl ConnectionInfo {
 
     /// Returns the identity of a token, or of the certificate, if the newest login has used it.
     pub(crate) fn login(&self, token: Option<&str>) -> Option<Arc<Identity>> {
-        let (known, identity) = self.lock().clone()?;
+        let (known, identity) = lock(&self.login).clone()?;
         (known == hash(token)).then_some(identity)
     }
 
     pub(crate) fn set_login(&self, token: Option<&str>, identity: Arc<Identity>) {
-        *self.lock() = Some((hash(token), identity));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Login>> {
-        self.login.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.login) = Some((hash(token), identity));
     }
 }
 
@@ -97,15 +94,19 @@ impl Connection {
         }
     }
 
-    fn check_stalled<T>(
+    /// Polls an operation of the writing half, which fails after an eviction or a stall.
+    fn poll_guarded<T>(
         &mut self,
         context: &mut Context<'_>,
-        polled: Poll<io::Result<T>>,
+        operation: impl FnOnce(Pin<&mut Socket>, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
+        self.check_open(context)?;
+        let polled = operation(Pin::new(&mut self.socket), context);
         if polled.is_ready() {
             self.stalled = None;
             return polled;
         }
+
         let stalled = self.stalled.get_or_insert_with(|| Box::pin(timeout(STALL_TIMEOUT, pending())));
         stalled.as_mut().poll(context).map(|_late| Err(io::ErrorKind::TimedOut.into()))
     }
@@ -150,9 +151,7 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.check_open(context)?;
-        let polled = Pin::new(&mut self.socket).poll_write(context, bytes);
-        self.check_stalled(context, polled)
+        self.poll_guarded(context, |socket, context| socket.poll_write(context, bytes))
     }
 
     fn poll_write_vectored(
@@ -160,9 +159,7 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.check_open(context)?;
-        let polled = Pin::new(&mut self.socket).poll_write_vectored(context, parts);
-        self.check_stalled(context, polled)
+        self.poll_guarded(context, |socket, context| socket.poll_write_vectored(context, parts))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -170,14 +167,10 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.check_open(context)?;
-        let polled = Pin::new(&mut self.socket).poll_flush(context);
-        self.check_stalled(context, polled)
+        self.poll_guarded(context, |socket, context| socket.poll_flush(context))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.check_open(context)?;
-        let polled = Pin::new(&mut self.socket).poll_shutdown(context);
-        self.check_stalled(context, polled)
+        self.poll_guarded(context, |socket, context| socket.poll_shutdown(context))
     }
 }

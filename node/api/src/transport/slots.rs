@@ -14,7 +14,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cybermesh_proto::peer::address_range;
@@ -22,12 +22,13 @@ use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::limiter::oldest_of_busiest;
 use prometheus::IntGauge;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
 use super::budget::Registration;
 use super::metrics::Metrics;
 use crate::access::{Identity, LOCAL, TableCache};
 use crate::audit::Recorder;
+use crate::runtime::{lock, ticker};
 
 /// A connection may be pending for 10 s, enough to show a token or to read a refusal.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -125,11 +126,8 @@ impl Slots {
             if !has_slot {
                 let others = all.agents.iter().rev().filter(|(_, slot)| is_same(slot));
                 let oldest = others.map(|(id, _)| *id).nth(AGENT_CONNECTIONS_MAX - 1);
-                self.evict(
-                    all,
-                    oldest,
-                    Refusal::new(Code::ApiFull, "the agent has opened newer connections"),
-                );
+                let note = "the agent has opened newer connections";
+                self.evict(all, oldest, Refusal::new(Code::ApiFull, note));
             }
             all.agents.insert(id, (entry, Arc::clone(identity)));
         });
@@ -142,11 +140,10 @@ impl Slots {
 
     /// Takes the slots from principals without a grant, and closes connections that were pending for too long.
     pub(crate) async fn watch(self: Arc<Self>, table: Arc<TableCache>) {
-        let mut ticks = interval(CHECK_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticks = ticker(CHECK_INTERVAL);
         loop {
             ticks.tick().await;
-            let granted = self.lock().identities();
+            let granted = lock(&self.connections).identities();
             for (id, identity) in granted {
                 match table.has_grant(&identity).await {
                     Ok(true) => {}
@@ -180,8 +177,9 @@ impl Slots {
 
     /// Applies a change that adds at most one connection to each map, and then restores the limits.
     fn change<T>(&self, change: impl FnOnce(&mut Connections) -> T) -> T {
-        let mut all = self.lock();
+        let mut all = lock(&self.connections);
         let result = change(&mut all);
+
         if all.pending.len() > self.limits.pending {
             let id = oldest_of_busiest(
                 all.pending.iter().map(|(id, (entry, _))| (address_range(entry.from), *id)),
@@ -201,6 +199,7 @@ impl Slots {
             let note = "all slots of agents were in use, and this connection's tenant had the most";
             self.evict(&mut all, id, Refusal::new(Code::ApiFull, note));
         }
+
         self.agents_gauge.set(all.agents.len() as i64);
         self.pending_gauge.set(all.pending.len() as i64);
         self.granted_gauge.set(all.granted.len() as i64);
@@ -212,20 +211,13 @@ impl Slots {
         entry.registration.close();
         self.recorder.refused(self.limits.setting, entry.from, reason);
     }
-
-    fn lock(&self) -> MutexGuard<'_, Connections> {
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Connections {
     /// Lists the connections that have a slot.
     fn identities(&self) -> Vec<(u64, Arc<Identity>)> {
-        self.granted
-            .iter()
-            .chain(&self.agents)
-            .map(|(id, (_, identity))| (*id, Arc::clone(identity)))
-            .collect()
+        let slots = self.granted.iter().chain(&self.agents);
+        slots.map(|(id, (_, identity))| (*id, Arc::clone(identity))).collect()
     }
 
     fn remove(&mut self, id: u64) -> Option<Entry> {
@@ -243,7 +235,7 @@ mod tests {
 
     fn slots() -> Slots {
         let limits = ServiceLimits { setting: "api.listen", slots: 8, agents: 6, pending: 3, protocols: &[] };
-        Slots::new(limits, Recorder::default(), &Metrics::new().unwrap())
+        Slots::new(limits, Recorder::default(), &Metrics::new(&prometheus::Registry::new()))
     }
 
     fn key(name: &str) -> Arc<Identity> {

@@ -84,11 +84,8 @@ impl Follower {
     pub(crate) fn height(&mut self, request: Fields<'_>) -> Result<Value, Refusal> {
         let question: pb::GetHeightRequest = request.parse("question")?;
         let proof: pb::ProvenBlock = request.get("reply").get("proof").parse("block")?;
-        let block = Block::new(
-            self.decision(proof.decision.as_ref(), question.height)?,
-            &proof,
-            question.first_item()?,
-        )?;
+        let decision = self.decision(proof.decision.as_ref(), question.height)?;
+        let block = Block::new(decision, &proof, question.first_item()?)?;
         self.rebuild(request, 0, &mut |state| Ok(proven(&block.decision, &json!(block.answer(state)?))))
     }
 

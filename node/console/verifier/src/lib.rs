@@ -49,7 +49,7 @@ impl Session {
             Ok(request) => self.run(Fields(&request), bytes),
             Err(_) => Err(Refusal::new(Code::WireMalformed, "the request is not valid JSON")),
         };
-        let needs_epoch = self.follower.as_mut().is_some_and(|one| std::mem::take(&mut one.needs_epoch));
+        let needs_epoch = self.follower.as_mut().is_some_and(|open| std::mem::take(&mut open.needs_epoch));
         let mut answer = match result {
             Ok(value) => json!({ "ok": true, "value": value }),
             Err(refusal) => {
@@ -89,12 +89,12 @@ fn run_on_chain(follower: &mut Follower, operation: &str, request: Fields<'_>) -
             Ok(Value::Null)
         }
         "GetSubject" => {
-            let rule = Some(answers::title_of(request.get("reply").get("rule")));
+            let rule = Some(answers::title_of(reply.get("rule")));
             follower.ask::<pb::GetSubjectRequest>(request, Some(pb::Subject { rule, ..Default::default() }))
         }
         "GetRow" => follower.ask::<pb::GetRowRequest>(request, None),
         "ListRules" => {
-            let rules = request.get("reply").list("rules").map(answers::title_of).collect();
+            let rules = reply.list("rules").map(answers::title_of).collect();
             follower.ask::<pb::ListRulesRequest>(request, Some(pb::RuleList { rules, ..Default::default() }))
         }
         "ListPendingRules" => follower.ask::<pb::ListPendingRulesRequest>(request, None),

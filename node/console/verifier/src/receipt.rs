@@ -4,7 +4,7 @@ use cybermesh_answers::pb;
 use cybermesh_proto::consensus::{Item, ValidatorSet};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::keys::KeyList;
-use cybermesh_proto::receipt::{DecisionProof, Receipt};
+use cybermesh_proto::receipt::Receipt;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{ChainId, Epoch, Refusal};
 use cybermesh_verify::{
@@ -41,6 +41,7 @@ pub(crate) fn report(request: Fields<'_>, bytes: &[u8]) -> Result<Value, Refusal
             (Err(refusal), Steps { failure })
         }
     };
+
     let mut report = match result {
         Ok((verified, memory)) => facts(bytes, &verified, &memory)?,
         Err(refusal) => {
@@ -51,6 +52,7 @@ pub(crate) fn report(request: Fields<'_>, bytes: &[u8]) -> Result<Value, Refusal
         let (state, code) = labels(steps.state(step));
         json!({ "step": step.number(), "name": step.name(), "state": state, "code": code })
     };
+
     let stage = |(name, members): (&str, &[Step])| {
         // The steps after a failed one are not reached, so the first step that did not pass decides.
         let open = members.iter().map(|step| steps.state(*step)).find(|state| *state != StepState::Passed);
@@ -72,10 +74,7 @@ fn labels(state: StepState) -> (&'static str, Option<&'static str>) {
 
 fn facts(bytes: &[u8], verified: &VerifiedReceipt, memory: &EpochMemory) -> Result<Value, Refusal> {
     let receipt: Receipt = decode_canonical(bytes)?;
-    let certificate = match &receipt.decision_proof {
-        DecisionProof::Certificate(certificate) => certificate,
-        DecisionProof::History(proof) => &proof.certificate,
-    };
+    let certificate = receipt.decision_proof.certificate();
     let set = validators(&receipt, verified.certified_epoch);
     let signers = set.iter().enumerate().map(|(index, validator)| {
         let signed = certificate.attestations.signers.iter().any(|signer| signer.as_usize() == index);
@@ -85,6 +84,7 @@ fn facts(bytes: &[u8], verified: &VerifiedReceipt, memory: &EpochMemory) -> Resu
         Item::Event(bytes) => Some(SignedEvent::read_in_leaf(&bytes.share())?),
         other => other.event(),
     };
+
     let item = receipt.leaf.item.bytes();
     let item_start = bytes.windows(item.len().max(1)).position(|window| window == item).unwrap_or_default();
     let retired_epoch = match verified.assurance {
@@ -96,6 +96,7 @@ fn facts(bytes: &[u8], verified: &VerifiedReceipt, memory: &EpochMemory) -> Resu
         ProducerCheck::OtherKeys => "other keys",
         ProducerCheck::Valid => "holds",
     };
+
     Ok(json!({
         "ok": true,
         "code": Value::Null,

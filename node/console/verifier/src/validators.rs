@@ -36,22 +36,20 @@ pub(crate) fn presence(follower: &mut Follower, request: Fields<'_>) -> Result<V
     let light_client = &follower.light_client;
     let set = &light_client.committee().set;
     let heartbeat = |validator: &Validator| {
-        let entry =
-            reply.list("validators").find(|one| one.optional_text("name") == Some(validator.name.as_str()));
-        let Some(entry) =
-            entry.map(|entry| entry.get("link")).filter(|one| !one.get("heartbeat").0.is_null())
-        else {
-            return Ok(None);
-        };
-        check_heartbeat(&entry.bytes("heartbeat")?, validator, light_client, &PureRust).map(Some)
+        let is_own = |entry: &Fields<'_>| entry.optional_text("name") == Some(validator.name.as_str());
+        let link = reply.list("validators").find(is_own).map(|entry| entry.get("link"));
+        let Some(link) = link.filter(|link| !link.get("heartbeat").0.is_null()) else { return Ok(None) };
+        check_heartbeat(&link.bytes("heartbeat")?, validator, light_client, &PureRust).map(Some)
     };
+
     let heartbeats: Vec<Result<_, Refusal>> = set.iter().map(heartbeat).collect();
     let times: Vec<u64> = heartbeats.iter().flatten().flatten().map(time_ms).collect();
     let window = presence_window(&times, set.f(), now_ms);
     let is_present = |time_ms: u64| window.contains(&time_ms);
     let newest_ms = times.iter().filter(|time_ms| is_present(**time_ms)).max();
+
     // A client without the permission `node` gets no heartbeats, so presence is unknown.
-    let is_known = reply.list("validators").any(|one| one.0.get("link").is_some());
+    let is_known = reply.list("validators").any(|entry| entry.0.get("link").is_some());
     let validators = heartbeats.iter().map(|result| {
         let heartbeat = result.as_ref().ok().and_then(Option::as_ref);
         json!({
@@ -64,6 +62,7 @@ pub(crate) fn presence(follower: &mut Follower, request: Fields<'_>) -> Result<V
             "failure": result.as_ref().err().map(crate::failure),
         })
     });
+
     let value = json!({
         "validators": validators.collect::<Value>(),
         "newest_age_ms": newest_ms.and_then(|time_ms| now_ms.checked_signed_diff(*time_ms)),
@@ -104,20 +103,20 @@ pub(crate) fn epochs(follower: &mut Follower, reply: Fields<'_>) -> Result<Value
             "from_height": committee.root.height.next().get(),
             "quorum": set.q(),
             "validators": names(set, &|_| true),
-            "joined": names(set, &|one| namesake(before, one).is_none()),
-            "left": names(before, &|one| namesake(set, one).is_none()),
-            "new_keys": names(set, &|one| namesake(before, one).is_some_and(|old| old != one)),
+            "joined": names(set, &|member| namesake(before, member).is_none()),
+            "left": names(before, &|member| namesake(set, member).is_none()),
+            "new_keys": names(set, &|member| namesake(before, member).is_some_and(|old| old != member)),
         }));
     }
     Ok(proven(&decision, &epochs.into()))
 }
 
 fn names(set: &ValidatorSet, is_wanted: &dyn Fn(&Validator) -> bool) -> Value {
-    set.iter().filter(|one| is_wanted(one)).map(|one| one.name.as_str()).collect()
+    set.iter().filter(|member| is_wanted(member)).map(|member| member.name.as_str()).collect()
 }
 
 fn namesake<'a>(set: &'a ValidatorSet, validator: &Validator) -> Option<&'a Validator> {
-    set.iter().find(|one| one.name == validator.name)
+    set.iter().find(|member| member.name == validator.name)
 }
 
 #[cfg(test)]

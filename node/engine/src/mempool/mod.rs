@@ -14,8 +14,9 @@ use cybermesh_consensus::retention::HEIGHTS_MIN;
 use cybermesh_keys::sign_statement;
 use cybermesh_mempool::{
     Admission, BatchDraft, BatchMachine, BlockSummary, DroppedItem, Effect, Input, ItemOutcome, PoolSettings,
-    Rechecked, Source, Start,
+    Provider, Rechecked, Start,
 };
+use cybermesh_metrics::clamped;
 use cybermesh_model::rows::keys;
 use cybermesh_model::view::View as _;
 use cybermesh_proto::consensus::{Batch, BatchHeader, Block, Evidence, Item, ItemKind, Signed, SyncRequest};
@@ -29,7 +30,8 @@ use crate::admission::refuse;
 use crate::clock;
 use crate::committees::validator_index;
 use crate::finality::{Finality, seconds_between};
-use crate::handle::{AdmissionReply, Admitted, BlockOutcomes, Dropped, EngineHandle};
+use crate::handle::{AdmissionReply, Admitted, BlockOutcomes, Dropped};
+use crate::locks::lock;
 use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, MempoolMsg, PayloadWrite, WorkerTask};
 use crate::registry::StateRegistry;
@@ -45,7 +47,6 @@ const OLDEST_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct MempoolTask {
     shared: Arc<Shared>,
     machine: BatchMachine,
-    handle: EngineHandle,
     /// The submitters of the items that the machine is admitting, each with the ids of its transactions.
     submitters: Vec<(Vec<ItemId>, AdmissionReply)>,
     /// The last value of `Input::Unsettled` that consensus received.
@@ -55,11 +56,10 @@ pub(crate) struct MempoolTask {
 
 impl MempoolTask {
     /// Starts the machine from the stores.
-    pub(crate) fn new(shared: Arc<Shared>, handle: EngineHandle) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>) -> Self {
         let (machine, effects) = BatchMachine::start(recover(&shared));
-        let submitters = Vec::new();
         let finality = Finality::default();
-        let mut task = Self { shared, machine, handle, submitters, unsettled: false, finality };
+        let mut task = Self { shared, machine, submitters: Vec::new(), unsettled: false, finality };
         task.perform_all(effects);
         task
     }
@@ -79,10 +79,12 @@ impl MempoolTask {
             while let Some(message) = self.shared.mempool.try_take() {
                 self.handle(message);
             }
+
             self.step(Input::Poll);
             let shared = &self.shared;
             let now = clock::monotonic();
             self.finality.on_certified(shared.certified_height(), now, &shared.metrics.finality);
+
             if Instant::now() >= next_oldest {
                 next_oldest = Instant::now() + OLDEST_INTERVAL;
                 let oldest = self.machine.oldest_admission().unwrap_or(now);
@@ -117,7 +119,7 @@ impl MempoolTask {
             }
             MempoolMsg::Requested(id, peer) => {
                 // The batch may have arrived since the worker looked for it.
-                let is_unwritten = self.shared.unwritten.lock().contains_key(&id);
+                let is_unwritten = lock(&self.shared.unwritten).contains_key(&id);
                 if is_unwritten || self.is_stored(&id) == Some(true) {
                     self.shared.offer_task(peer, WorkerTask::SendBatch(peer, id));
                 } else {
@@ -133,6 +135,7 @@ impl MempoolTask {
         for batch in block.batches.iter() {
             self.shared.batch_cache.take(&batch.id);
         }
+
         let items = &timed.items;
         let outcomes = ItemOutcome::of_block(&timed.batches, items);
         let admitted =
@@ -142,15 +145,17 @@ impl MempoolTask {
             items.iter().zip(admitted).map(|(item, at)| item.search_keys.as_ref().and(at)).collect();
         self.finality.on_applied(block.header.height, timed.admitted.iter().flatten().copied());
         self.step(Input::Applied(BlockSummary::new(block), outcomes));
+
         // This thread also answers the submitters, so no outcome overtakes the admission of its item.
-        if self.handle.outcomes.receiver_count() > 0 {
+        if self.shared.handle.outcomes.receiver_count() > 0 {
             // The first outcome of a duplicate overwrites the later ones.
             let finals = items.iter().rev().filter(|item| is_final(item.outcome));
             let mut outcomes = BTreeMap::new();
             outcomes.extend(finals.map(|item| (item.id, item.outcome)));
             let outcomes = BlockOutcomes { height: block.header.height, outcomes };
-            drop(self.handle.outcomes.send(Arc::new(outcomes)));
+            drop(self.shared.handle.outcomes.send(Arc::new(outcomes)));
         }
+
         clock::to_wall(timed.admitted.iter_mut().flatten());
         self.shared.timed.offer(timed);
     }
@@ -181,12 +186,12 @@ impl MempoolTask {
             Effect::Dropped(DroppedItem { id, ids, reason }) => {
                 tracing::debug!(event = "item_dropped", id = %id, refusal = %reason);
                 // The channel may have no subscriber.
-                drop(self.handle.dropped.send(Dropped { id, ids, reason }));
+                drop(self.shared.handle.dropped.send(Dropped { id, ids, reason }));
             }
             Effect::Check(batch) => shared.workers.send(WorkerTask::CheckBatch(batch)),
             Effect::Reload(id) => shared.workers.send(WorkerTask::Reload(id)),
             Effect::Write(id, batch) => {
-                shared.unwritten.lock().insert(id, batch.clone());
+                lock(&shared.unwritten).insert(id, batch.clone());
                 shared.payload_writer.send_quietly(PayloadWrite::Batch(id, batch));
             }
             Effect::Flush(id) => shared.payload_writer.send(PayloadWrite::Flush(id)),
@@ -199,25 +204,21 @@ impl MempoolTask {
                 let bytes = shared.or_halt(shared.payload.batch(&id))??;
                 shared.network.send(Destination::All, Kind::Batch, bytes.into());
             }
-            Effect::Request(id, source) => {
+            Effect::Request(id, provider) => {
                 let request = encode_canonical(&SyncRequest::Batch(id));
-                shared.network.send(self.destination(source)?, Kind::SyncRequest, request.into());
+                shared.network.send(self.destination(provider)?, Kind::SyncRequest, request.into());
             }
             Effect::Serve(id, peer) => shared.offer_task(peer, WorkerTask::SendBatch(peer, id)),
-            Effect::BatchesAvailable(block) => {
-                shared.consensus.send(ConsensusInput::BatchesAvailable(block).into())
-            }
+            Effect::BatchesAvailable(block) => shared.consensus.send(ConsensusInput::BatchesAvailable(block)),
             Effect::BlockRefused(block, refusal) => {
                 shared.metrics.refused.with_label_values(&["block", refusal.code.name()]).inc();
                 tracing::warn!(event = "block_refused", height = %block.header.height, refusal = %refusal);
             }
             Effect::Built(epoch, view, batches) => {
-                shared.consensus.send(ConsensusInput::Built(epoch, view, batches).into())
+                shared.consensus.send(ConsensusInput::Built(epoch, view, batches))
             }
-            Effect::PayloadAvailable(any) => {
-                shared.consensus.send(ConsensusInput::PayloadAvailable(any).into())
-            }
-            Effect::Urgent(is_urgent) => shared.consensus.send(ConsensusInput::Urgent(is_urgent).into()),
+            Effect::PayloadAvailable(any) => shared.consensus.send(ConsensusInput::PayloadAvailable(any)),
+            Effect::Urgent(is_urgent) => shared.consensus.send(ConsensusInput::Urgent(is_urgent)),
             Effect::WakeExecutor => shared.apply.send(ApplyMsg::PayloadStored),
         }
         None
@@ -227,11 +228,11 @@ impl MempoolTask {
         self.shared.or_halt(self.shared.payload.contains_batch(id))
     }
 
-    fn destination(&self, source: Source) -> Option<Destination> {
+    fn destination(&self, provider: Provider) -> Option<Destination> {
         let committees = &self.shared.committees;
-        match source {
-            Source::Peer(peer) => Some(Destination::Peer(peer)),
-            Source::Validator { index, rotation } => {
+        match provider {
+            Provider::Peer(peer) => Some(Destination::Peer(peer)),
+            Provider::Validator { index, rotation } => {
                 let key = committees.current()?.set.get(index).ok()?.libp2p;
                 Some(committees.destination_for(key, rotation))
             }
@@ -253,11 +254,13 @@ impl MempoolTask {
         if self.shared.needed_protocol.get().is_some() {
             return Input::Signed { batch: None, refused: Vec::new() };
         }
+
         let now = clock::monotonic();
         for item in &draft.items {
             let waited = seconds_between(self.machine.admitted_at(item.id()).unwrap_or(now), now);
             self.shared.metrics.lane_wait.with_label_values(&[item.lane().name()]).observe(waited);
         }
+
         let registry = StateRegistry::new(&self.shared);
         match registry.checker().recheck(draft, number) {
             Ok(Rechecked { unsigned, refused }) => {
@@ -319,13 +322,15 @@ impl MempoolTask {
             ("apply", shared.apply.depth()),
         ];
         for (queue, depth) in depths {
-            shared.metrics.depth.with_label_values(&[queue]).set(i64::try_from(depth).unwrap_or(i64::MAX));
+            shared.metrics.depth.with_label_values(&[queue]).set(clamped(depth));
         }
+
         let load = self.machine.load();
         for (lane, (items, _)) in &load.lanes {
             let depth = shared.metrics.lane_depth.with_label_values(&[lane.name()]);
-            depth.set(i64::try_from(*items).unwrap_or(i64::MAX));
+            depth.set(clamped(*items));
         }
+
         let items = load.lanes.values().map(|(items, _)| items).sum();
         let contents = [
             ("items", items),
@@ -334,12 +339,13 @@ impl MempoolTask {
             ("open_batches", load.open_batches as u64),
         ];
         for (label, value) in contents {
-            shared.metrics.pool.with_label_values(&[label]).set(i64::try_from(value).unwrap_or(i64::MAX));
+            shared.metrics.pool.with_label_values(&[label]).set(clamped(value));
         }
+
         // Consensus keeps up the fast pace of blocks while items are in flight.
         if self.unsettled != (items > 0) {
             self.unsettled = items > 0;
-            shared.consensus.send(ConsensusInput::Unsettled(self.unsettled).into());
+            shared.consensus.send(ConsensusInput::Unsettled(self.unsettled));
         }
         shared.status.send_if_modified(|status| {
             status.waiting = items;
@@ -358,6 +364,7 @@ fn recover(shared: &Shared) -> Start {
     for batch in applied.iter().flat_map(|block| &block.batches) {
         stored.remove(&batch.id);
     }
+
     let read_batch = |id| decode_canonical::<Batch>(&shared.or_halt(shared.payload.batch(id))??).ok();
     let mut unordered = Vec::new();
     let mut final_items = Vec::new();
@@ -371,6 +378,7 @@ fn recover(shared: &Shared) -> Start {
         }
         unordered.push(batch.header);
     }
+
     Start {
         settings: PoolSettings::new(shared.chain.limits),
         key: shared.key,

@@ -15,7 +15,7 @@ use super::*;
 use crate::test_node::TestNode;
 
 fn start(node: &TestNode) -> MempoolTask {
-    MempoolTask::new(Arc::clone(&node.shared), node.shared.handle())
+    MempoolTask::new(Arc::clone(&node.shared))
 }
 
 /// Returns evidence that a validator gave one number to two batches.

@@ -194,8 +194,7 @@ impl Cluster {
         let (home, owner) = (self.home(index), self.owner(index));
         let first = GenesisState::new(&self.genesis).unwrap();
         let block = self.genesis.genesis().first_header().id();
-        let first =
-            InitialState { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };
+        let first = InitialState { writes: &first.writes, tree: &first.tree, block };
         StateStore::create(&home.join("state"), &owner, &memory(), &first).unwrap();
     }
 

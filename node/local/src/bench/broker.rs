@@ -5,27 +5,23 @@
 //! figure depends on the validators' clocks.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
 use std::thread::park_timeout;
 use std::time::{Duration, Instant};
 
-use cybermesh_kafka::{Connection, KafkaError, Polled, REQUEST_TIMEOUT, Reader, TopicPartition};
+use cybermesh_kafka::source::Record;
+use cybermesh_kafka::{Connection, KafkaError, Polled, Reader, Sender, TopicPartition};
 use cybermesh_proto::event::Bundle;
 use cybermesh_proto::message::pb::control::v1::{ControlRecord, EventRecord};
 use cybermesh_proto::{Digest, ItemId};
 use cybermesh_service::Failure;
 use cybermesh_service::time::now_us;
 use prost::Message as _;
-use rdkafka::ClientContext;
-use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _, ProducerContext};
 
 use super::Stats;
 use super::schedule::ScheduledBundle;
 
 const SOURCE_TOPIC: &str = "ai.anomalies.v1";
 const EVENTS_TOPIC: &str = "control.events.v1";
-/// The time for which the producer gathers a batch, as Kafka's clients do by default.
-const LINGER_MS: &str = "5";
 /// The timeout of a poll. A record ends the reader's poll at once, so the timeout adds no latency.
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -47,15 +43,17 @@ impl BrokerRound {
         let mut writers = Vec::new();
         let mut scheduled_at = BTreeMap::new();
         for schedule in schedules {
-            let mut bundles = Vec::new();
+            let mut records = Vec::new();
             for scheduled in schedule {
                 let bundle = Bundle::decode(scheduled.bytes.clone())
                     .map_err(|refusal| Failure::refused("the options give an invalid bundle", refusal))?;
                 let ids = bundle.events().iter().map(|event| event.id());
                 scheduled_at.extend(ids.zip(scheduled.events_at.iter().copied()));
-                bundles.push((bundle.first().producer().0, scheduled));
+                let key = Some(bundle.first().producer().0.as_bytes().to_vec());
+                records
+                    .push((scheduled.at, Record { key, value: Some(scheduled.bytes), ..Record::default() }));
             }
-            writers.push(Writer::connect(connection, bundles)?);
+            writers.push(Writer { sender: Sender::for_load(connection, SOURCE_TOPIC)?, records });
         }
 
         let reader = Reader::new(connection, "cybermesh-cli", false)?;
@@ -67,6 +65,7 @@ impl BrokerRound {
                 "start a bridge, and check the ACLs of the Kafka principal",
             ));
         }
+
         // All ends come first, because a request would wait behind the fetch of an assigned partition.
         let mut ends = Vec::new();
         for partition in partitions {
@@ -113,7 +112,11 @@ impl BrokerRound {
         })?;
 
         if !scheduled_at.is_empty() {
-            writers.iter().try_for_each(Writer::check_deliveries)?;
+            // A missing ACL must not look like a slow cluster.
+            writers
+                .iter()
+                .flat_map(|writer| writer.sender.delivery_reports())
+                .try_for_each(|(_, sent)| sent)?;
         }
         Ok(stats)
     }
@@ -121,39 +124,20 @@ impl BrokerRound {
 
 /// One connection to the brokers, with its schedule.
 struct Writer {
-    producer: BaseProducer<FirstError>,
-    /// Each bundle has its producer's key id as the record key.
-    bundles: Vec<(Digest, ScheduledBundle)>,
+    sender: Sender,
+    /// The time of each bundle, and its record with the producer's key id as the key.
+    records: Vec<(Duration, Record)>,
 }
 
 impl Writer {
-    fn connect(connection: &Connection, bundles: Vec<(Digest, ScheduledBundle)>) -> Result<Self, KafkaError> {
-        let mut config = connection.producer();
-        config.set("linger.ms", LINGER_MS);
-        // An idempotent client busy-waits for a slow broker. One request at a time keeps the order, too.
-        config.set("enable.idempotence", "false").set("max.in.flight", "1");
-        // Without reports of success, the client needs no polling during the round.
-        config.set("delivery.report.only.error", "true");
-        let producer: BaseProducer<FirstError> = config.create_with_context(FirstError::default())?;
-        producer.client().fetch_metadata(Some(SOURCE_TOPIC), REQUEST_TIMEOUT)?;
-        Ok(Self { producer, bundles })
-    }
-
     fn send(&self, start: Instant) -> Result<(), KafkaError> {
-        for (key, bundle) in &self.bundles {
-            while let Some(wait) = (start + bundle.at).checked_duration_since(Instant::now()) {
+        for (at, record) in &self.records {
+            while let Some(wait) = (start + *at).checked_duration_since(Instant::now()) {
                 park_timeout(wait);
             }
-            let record =
-                BaseRecord::<[u8], [u8]>::to(SOURCE_TOPIC).key(key.as_bytes()).payload(&bundle.bytes);
-            self.producer.send(record).map_err(|(error, _)| error)?;
+            self.sender.send(SOURCE_TOPIC, record, 0)?;
         }
         Ok(())
-    }
-
-    fn check_deliveries(&self) -> Result<(), KafkaError> {
-        self.producer.poll(POLL_TIMEOUT);
-        self.producer.context().0.get().cloned().map_or(Ok(()), Err)
     }
 }
 
@@ -161,20 +145,4 @@ fn decode(value: &[u8]) -> Option<(ItemId, EventRecord)> {
     let leaf = ControlRecord::decode(value).ok()?.leaf?;
     let event = EventRecord::decode(leaf.value.as_slice()).ok()?;
     Some((ItemId(Digest::from_slice(&event.event_id)?), event))
-}
-
-/// The first failed delivery, so that a missing ACL does not look like a slow cluster.
-#[derive(Default)]
-struct FirstError(OnceLock<KafkaError>);
-
-impl ClientContext for FirstError {}
-
-impl ProducerContext for FirstError {
-    type DeliveryOpaque = ();
-
-    fn delivery(&self, result: &DeliveryResult<'_>, (): ()) {
-        if let Err((error, _)) = result {
-            self.0.get_or_init(|| error.clone().into());
-        }
-    }
 }

@@ -30,11 +30,13 @@ pub(super) async fn run(
 ) -> Result<Stats, ClientError> {
     let schedule: Vec<_> = bundles.iter_mut().map(|bundle| std::mem::take(&mut bundle.events_at)).collect();
     let until = start + bundles.last().map_or(Duration::ZERO, |last| last.at) + timeout;
+
     let (messages, stream) = mpsc::channel(QUEUED_MESSAGES_MAX);
     let name = client.name().to_owned();
     let failed = |status: tonic::Status| ClientError::from_status(&name, &status);
     let sending = tokio::spawn(send(bundles, start, messages));
     let mut answers = client.raw().load(ReceiverStream::new(stream)).await.map_err(failed)?.into_inner();
+
     let sent = schedule.iter().map(|events| events.len() as u64).sum();
     let scheduled_at = |number: u64| {
         let index = usize::try_from(number).ok();
@@ -45,6 +47,7 @@ pub(super) async fn run(
         let Some(reply) = answer.map_err(failed)? else { break };
         stats.on_reply(&reply, start.elapsed(), scheduled_at);
     }
+
     sending.abort();
     stats.sent = sent;
     Ok(stats)
@@ -54,6 +57,7 @@ async fn send(bundles: Vec<ScheduledBundle>, start: Instant, messages: mpsc::Sen
     let mut ticker = interval_at(start, SEND_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut bundles = bundles.into_iter().peekable();
+
     while bundles.peek().is_some() {
         ticker.tick().await;
         let now = start.elapsed();

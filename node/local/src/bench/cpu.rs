@@ -9,6 +9,7 @@ use std::fs;
 use std::net::ToSocketAddrs;
 use std::time::{Duration, Instant};
 
+use cybermesh_client::Endpoint;
 use cybermesh_keys::{Fast, Signer as _};
 use cybermesh_proto::event::{Bundle, Demand, Signer, verify_batch};
 
@@ -24,31 +25,16 @@ pub(super) const VERIFY_BATCH: usize = 256;
 /// Duration of the signature measurement: 50 clock ticks.
 const MEASURE_FOR: Duration = Duration::from_millis(500);
 
-/// A node. Only `dev` knows the ids of its processes, which also give the time of each thread.
-#[derive(Clone)]
-pub struct Process {
-    /// The name in the report.
-    pub name: String,
-    /// The id of the process, if it runs on this machine.
-    pub pid: Option<u32>,
-    /// The address of the node's metrics.
-    pub admin: Option<String>,
-}
-
-impl Process {
-    fn used(&self) -> Option<CpuTime> {
-        if let Some(pid) = self.pid {
-            return used(pid);
-        }
-        let metrics = self
-            .admin
-            .as_ref()?
-            .to_socket_addrs()
-            .ok()?
-            .find_map(|address| admin::get(address, "/metrics").ok())?;
-        let seconds = metrics.lines().find_map(|line| line.strip_prefix("process_cpu_seconds_total "))?;
-        Some(CpuTime { us: (seconds.parse::<f64>().ok()? * 1e6) as u64, threads: BTreeMap::new() })
+/// Only `dev` knows the ids of its processes, which also give the time of each thread.
+fn used_by(node: &Endpoint) -> Option<CpuTime> {
+    if let Some(pid) = node.pid {
+        return used(pid);
     }
+
+    let mut addresses = node.admin.as_ref()?.to_socket_addrs().ok()?;
+    let metrics = addresses.find_map(|address| admin::get(address, "/metrics").ok())?;
+    let seconds = metrics.lines().find_map(|line| line.strip_prefix("process_cpu_seconds_total "))?;
+    Some(CpuTime { us: (seconds.parse::<f64>().ok()? * 1e6) as u64, threads: BTreeMap::new() })
 }
 
 /// The CPU time that a process has used.
@@ -61,24 +47,29 @@ pub struct CpuTime {
 }
 
 /// Measures the CPU time of the nodes and of this process.
-pub struct CpuMeter {
-    nodes: Vec<(Process, CpuTime)>,
+pub(super) struct CpuMeter {
+    nodes: Vec<(Endpoint, CpuTime)>,
     own_us: u64,
 }
 
 impl CpuMeter {
     /// Starts the measurement.
-    pub fn start(nodes: &[Process]) -> Self {
-        let nodes = nodes.iter().filter_map(|node| Some((node.clone(), node.used()?))).collect();
+    pub(super) fn start(nodes: &[Endpoint]) -> Self {
+        let nodes = nodes.iter().filter_map(|node| Some((node.clone(), used_by(node)?))).collect();
         Self { nodes, own_us: own_us() }
     }
 
-    /// Returns the CPU time since the start for each node, and for this process in µs. Nodes that have exited
-    /// are omitted.
-    pub fn read(&self) -> (Vec<(String, CpuTime)>, u64) {
-        let since =
-            |(node, before): &(Process, CpuTime)| Some((node.name.clone(), node.used()?.since(before)));
-        (self.nodes.iter().filter_map(since).collect(), own_us().saturating_sub(self.own_us))
+    /// Returns the CPU time of each node since the start. Nodes that have exited are omitted.
+    pub(super) fn nodes(&self) -> Vec<(String, CpuTime)> {
+        self.nodes
+            .iter()
+            .filter_map(|(node, before)| Some((node.name.clone(), used_by(node)?.since(before))))
+            .collect()
+    }
+
+    /// Returns the CPU time of this process since the start, in µs.
+    pub(super) fn own_us(&self) -> u64 {
+        own_us().saturating_sub(self.own_us)
     }
 }
 
@@ -125,7 +116,8 @@ fn time(file: &str) -> Option<(String, u64)> {
 fn parse(stat: &str) -> Option<(String, u64)> {
     let (head, fields) = stat.rsplit_once(')')?;
     let mut fields = fields.split_whitespace().skip(11);
-    let (user, system): (u64, u64) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+    let user: u64 = fields.next()?.parse().ok()?;
+    let system = fields.next()?.parse().ok()?;
     let name = head.split_once('(')?.1.to_owned();
     Some((name, user.saturating_add(system).saturating_mul(TICK_US)))
 }
@@ -142,6 +134,7 @@ pub(super) fn signature_ns<'a>(bundles: impl Iterator<Item = &'a [u8]>, producer
         Some((bundle, Signer { key_list, demand: Demand::Ed25519 }))
     };
     let bundles: Vec<_> = bundles.filter_map(with_signer).take(VERIFY_BATCH).collect();
+
     let begin = Instant::now();
     let before = own_us();
     let mut valid = 0;

@@ -18,9 +18,8 @@ mod schedule;
 mod stats;
 mod workload;
 
-pub use cpu::processor_us;
-pub use cpu::{CpuMeter, CpuTime, Process};
-pub use rounds::{Round, highest, round};
+pub use cpu::{CpuTime, processor_us};
+pub use rounds::{Bench, Round, highest, round};
 pub use schedule::Load;
 pub use stats::Stats;
 pub use workload::Subjects;

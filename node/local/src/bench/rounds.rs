@@ -3,7 +3,7 @@
 use std::thread::available_parallelism;
 use std::time::Duration;
 
-use cybermesh_client::{Backoff, Client};
+use cybermesh_client::{Backoff, Client, Endpoint};
 use cybermesh_kafka::Connection;
 use cybermesh_service::Failure;
 use cybermesh_service::process::blocking;
@@ -11,8 +11,9 @@ use futures::future::try_join_all;
 use tokio::time::Instant;
 
 use super::broker::BrokerRound;
+use super::cpu::{self, CpuMeter, CpuTime};
 use super::schedule::{self, Load, ScheduledBundle};
-use super::{CpuMeter, CpuTime, Process, Stats, connection, cpu};
+use super::{Stats, connection};
 use crate::produce::Producer;
 
 /// Delay between signing and the first event, so that all connections are open.
@@ -25,6 +26,18 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 const SUSTAINED_P99_US: u64 = 1_000_000;
 /// The search stops when its interval is 1/64 of the rate, which gives the result to about 1 %.
 const BISECTIONS: u32 = 6;
+
+/// The cluster under load, and the producers of the load.
+pub struct Bench {
+    /// The nodes.
+    pub nodes: Vec<Endpoint>,
+    /// One connection to each node.
+    pub clients: Vec<Client>,
+    /// The brokers, if the events go through Kafka.
+    pub broker: Option<Connection>,
+    /// The registered producers.
+    pub producers: Vec<Producer>,
+}
 
 /// The results of a round.
 pub struct Round {
@@ -59,33 +72,26 @@ impl Round {
 
 /// Runs one round, through the broker if there is one. All events of a producer go to the same node or partition, so
 /// that they arrive in order.
-pub async fn round(
-    clients: &mut [Client],
-    broker: Option<&Connection>,
-    producers: &mut [Producer],
-    load: Load,
-    nodes: &[Process],
-) -> Result<Round, Failure> {
+pub async fn round(bench: &mut Bench, load: Load) -> Result<Round, Failure> {
+    let Bench { nodes, clients, broker, producers } = bench;
     let connections = schedule::sign(clients.len(), producers, load)?;
     let per_sample = cpu::VERIFY_BATCH.div_ceil(connections.len().max(1));
-    let bundles = connections
-        .iter()
-        .flat_map(|connection| connection.iter().take(per_sample))
-        .map(|due| due.bytes.as_slice());
-    let signature_ns = cpu::signature_ns(bundles, producers);
+    let samples = connections.iter().flat_map(|connection| connection.iter().take(per_sample));
+    let signature_ns = cpu::signature_ns(samples.map(|due| due.bytes.as_slice()), producers);
 
-    let (meter, stats) = if let Some(broker) = broker {
+    let meter;
+    let stats = if let Some(broker) = broker {
         let prepared = BrokerRound::prepare(broker, connections)?;
-        let empty = stats()?;
-        let meter = CpuMeter::start(nodes);
+        let empty = Stats::new()?;
+        meter = CpuMeter::start(nodes);
         let start = Instant::now().into_std() + START_DELAY;
-        (meter, blocking(move || prepared.run(start, OUTCOME_TIMEOUT, empty)).await??)
+        blocking(move || prepared.run(start, OUTCOME_TIMEOUT, empty)).await??
     } else {
-        (CpuMeter::start(nodes), send_to_nodes(clients, connections).await?)
+        meter = CpuMeter::start(nodes);
+        send_to_nodes(clients, connections).await?
     };
-    let (nodes, own_us) = meter.read();
 
-    let round = Round { load, stats, nodes, own_us, signature_ns };
+    let round = Round { load, stats, nodes: meter.nodes(), own_us: meter.own_us(), signature_ns };
     // A backlog would slow the next round down, and the next command would use its sequence numbers again.
     if !round.is_sustained() {
         wait_until_drained(clients).await?;
@@ -99,17 +105,13 @@ async fn send_to_nodes(
 ) -> Result<Stats, Failure> {
     let start = Instant::now() + START_DELAY;
     let work = clients.iter_mut().zip(connections).map(async |(client, bundles)| {
-        Ok::<_, Failure>(connection::run(client, bundles, start, OUTCOME_TIMEOUT, stats()?).await?)
+        Ok::<_, Failure>(connection::run(client, bundles, start, OUTCOME_TIMEOUT, Stats::new()?).await?)
     });
-    let mut sum = stats()?;
+    let mut sum = Stats::new()?;
     for stats in &try_join_all(work).await? {
         sum.add(stats).map_err(|error| Failure::usage(error.to_string(), ""))?;
     }
     Ok(sum)
-}
-
-fn stats() -> Result<Stats, Failure> {
-    Stats::new().map_err(|error| Failure::usage(error.to_string(), ""))
 }
 
 /// Waits until no node has a backlog, for at most [`DRAIN_TIMEOUT`].
@@ -132,19 +134,14 @@ async fn wait_until_drained(clients: &mut [Client]) -> Result<(), Failure> {
 
 /// Searches for the highest sustained rate: doubles the rate until a round fails, then bisects. The function
 /// returns all rounds.
-pub async fn highest(
-    clients: &mut [Client],
-    broker: Option<&Connection>,
-    producers: &mut [Producer],
-    load: Load,
-    nodes: &[Process],
-) -> Result<Vec<Round>, Failure> {
+pub async fn highest(bench: &mut Bench, load: Load) -> Result<Vec<Round>, Failure> {
     let mut sustained = 0;
     let mut failed = None::<u64>;
     let mut rate = load.rate;
     let mut rounds = Vec::new();
+
     for _ in 0..BISECTIONS + 10 {
-        let round = round(clients, broker, producers, Load { rate, ..load }, nodes).await?;
+        let round = round(bench, Load { rate, ..load }).await?;
         if round.is_sustained() {
             sustained = rate;
         } else {

@@ -20,19 +20,31 @@ const BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
 const EVENT_BYTES: u64 = 250;
 
 /// The parameters of a round.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, clap::Args)]
 pub struct Load {
     /// Events per second.
+    ///
+    /// With --highest, the search starts at this rate.
+    #[arg(long, default_value_t = 1000)]
     pub rate: u64,
-    /// The length of the round.
+    /// Duration of a round, in seconds.
+    #[arg(long, default_value_t = 10)]
     pub seconds: u64,
-    /// The bytes of each payload.
+    /// Bytes of payload in each event.
+    #[arg(long, default_value_t = 512)]
     pub payload: usize,
-    /// The subjects that the events name.
+    /// Subjects: `new`, `uniform:N` or `zipf:N`.
+    ///
+    /// Each event has a new subject, or one among the first N.
+    #[arg(long, default_value = "new")]
     pub subjects: Subjects,
-    /// The fixed number of events in a bundle, or `None` to bundle the events as they come.
+    /// Events in each bundle, as far as they fit 128 KiB.
+    ///
+    /// By default, a producer gathers its events for at most 5 ms, and a critical event closes the bundle.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=256))]
     pub bundle: Option<u64>,
-    /// The signatures of each bundle.
+    /// Signatures.
+    #[arg(long = "signatures", value_name = "MODE", value_enum, default_value_t = SignatureMode::Hybrid)]
     pub signature_mode: SignatureMode,
 }
 
@@ -57,6 +69,7 @@ pub(super) fn sign(
         let what = "the events of one round would need more than 4 GiB of memory";
         return Err(Failure::usage(what, "lower --seconds or --rate"));
     }
+
     // The numbers continue those of earlier rounds and runs, so that a new subject is new to the chain.
     let first = producers.iter().map(|producer| producer.seq.saturating_sub(1)).fold(0, u64::wrapping_add);
     let start_ms = now_ms();
@@ -65,6 +78,7 @@ pub(super) fn sign(
         let at_ms = start_ms.saturating_add(u64::try_from(at.as_millis()).unwrap_or(u64::MAX));
         (at, workload::finding(load.subjects, first.wrapping_add(nth), at_ms, load.payload))
     };
+
     let mut schedules: Vec<Vec<ScheduledBundle>> = (0..connections).map(|_| Vec::new()).collect();
     std::thread::scope(|scope| {
         let mut threads = Vec::new();
@@ -80,6 +94,7 @@ pub(super) fn sign(
         }
         Ok::<(), Failure>(())
     })?;
+
     for schedule in &mut schedules {
         schedule.sort_by_key(|bundle| bundle.at);
     }
@@ -111,16 +126,15 @@ fn bundle(
     let kid = producer.keys.key_list().kid();
     let mut waiting: Vec<(Duration, UnsignedEvent)> = Vec::new();
     let mut bundles: Vec<ScheduledBundle> = Vec::new();
+
     loop {
         for (at, event) in arrivals.by_ref().take(BUNDLE_EVENTS_MAX + 1 - waiting.len()) {
             let seq = producer.seq;
             let event = UnsignedEvent::new(producer.complete(event), kid, BENCH_STREAM, seq);
             let event =
                 event.map_err(|refusal| Failure::refused("--payload gives an invalid event", refusal))?;
-            waiting.push((
-                at,
-                if fixed.is_some() { UnsignedEvent { place: Place::Any, ..event } } else { event },
-            ));
+            let place = if fixed.is_some() { Place::Any } else { event.place };
+            waiting.push((at, UnsignedEvent { place, ..event }));
         }
         let Some(&(first_at, _)) = waiting.first() else { return Ok(bundles) };
         let until = bundles.last().map_or(first_at, |last| first_at.max(last.at + GATHER_MAX));

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use cybermesh_api::pb;
 use cybermesh_proto::Code;
+use cybermesh_service::Failure;
 use hdrhistogram::Histogram;
 
 /// Latencies are capped at 10 minutes.
@@ -28,13 +29,12 @@ pub struct Stats {
 
 impl Stats {
     /// Creates empty statistics.
-    pub fn new() -> Result<Self, hdrhistogram::CreationError> {
-        let histogram = || Histogram::new_with_bounds(1, LATENCY_US_MAX, 3);
-        let decided = histogram()?;
-        let certified = histogram()?;
+    pub(super) fn new() -> Result<Self, Failure> {
+        let empty = Histogram::<u64>::new_with_bounds(1, LATENCY_US_MAX, 3);
+        let empty = empty.map_err(|error| Failure::usage(error.to_string(), ""))?;
         Ok(Self {
-            decided,
-            certified,
+            decided: empty.clone(),
+            certified: empty,
             by_code: BTreeMap::new(),
             sent: 0,
             uncertified: BTreeMap::new(),
@@ -61,10 +61,12 @@ impl Stats {
                 self.uncertified.entry(applied.height).or_default().push(scheduled_at);
             }
         }
+
         for refused in &reply.refused {
             let decided = self.outcomes_by_bundle.remove(&refused.number).unwrap_or_default();
             self.count(refused.code, scheduled_at(refused.number).len().saturating_sub(decided) as u64);
         }
+
         if reply.certified > 0 {
             let later = self.uncertified.split_off(&reply.certified.saturating_add(1));
             for scheduled_at in std::mem::replace(&mut self.uncertified, later).into_values().flatten() {

@@ -76,6 +76,7 @@ pub fn finding(subjects: Subjects, number: u64, at_ms: u64, payload_bytes: usize
         90..98 => 4,
         _ => 5,
     };
+
     Event {
         r#type: "Anomaly.Load.v1".into(),
         created_at_ms: at_ms,

@@ -1,49 +1,14 @@
-//! The two lanes of a link, and the framing of their messages: `kind u8 ‖ length u32, big-endian ‖ bytes`.
+//! The framing of the messages on a lane: `kind u8 ‖ length u32, big-endian ‖ bytes`.
 //!
 //! The reader checks the length against the limit of the kind before it reads the body. The buffer grows only
 //! as bytes arrive, so a peer cannot exhaust memory by claiming a large length.
 
 use std::io;
 
-use cybermesh_proto::peer::{Kind, Transport};
+use cybermesh_proto::peer::Kind;
 use futures::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// One of the two streams that each side of a connection writes.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) enum Lane {
-    /// Consensus messages, including gossiped kinds that are sent directly.
-    Small,
-    /// Batches and blocks.
-    Payload,
-}
-
-impl Lane {
-    pub(crate) const ALL: [Self; 2] = [Self::Small, Self::Payload];
-
-    /// Returns the lane for direct messages of this kind.
-    pub(crate) const fn of(kind: Kind) -> Self {
-        match kind.transport() {
-            Transport::Gossip | Transport::Direct => Self::Small,
-            Transport::Payload => Self::Payload,
-        }
-    }
-
-    /// Returns the name of the lane in metrics.
-    pub(crate) const fn name(self) -> &'static str {
-        match self {
-            Self::Small => "small",
-            Self::Payload => "payload",
-        }
-    }
-
-    /// Returns the libp2p protocol id of the lane.
-    pub(super) const fn protocol(self) -> &'static str {
-        match self {
-            Self::Small => "/cybermesh/small/1",
-            Self::Payload => "/cybermesh/payload/1",
-        }
-    }
-}
+use crate::lane::Lane;
 
 /// The reader allocates 64 KiB before the body arrives, and doubles the buffer each time it is full.
 const AHEAD_MAX: usize = 64 * 1024;
@@ -81,6 +46,7 @@ pub(super) async fn read<S: AsyncRead + Unpin>(
     stream.read_exact(&mut head).await?;
     let [number, length @ ..] = head;
     let length = u32::from_be_bytes(length);
+
     let Some(kind) = Kind::from_number(number) else {
         if !is_newer || length > UNKNOWN_BYTES_MAX {
             return Err(Violation::Kind(number).into());
@@ -88,6 +54,7 @@ pub(super) async fn read<S: AsyncRead + Unpin>(
         futures::io::copy(stream.take(length.into()), &mut futures::io::sink()).await?;
         return Ok(None);
     };
+
     if Lane::of(kind) != lane {
         return Err(Violation::Lane(kind).into());
     }
@@ -95,6 +62,7 @@ pub(super) async fn read<S: AsyncRead + Unpin>(
     if wanted > kind.bytes_max() {
         return Err(Violation::Length { kind, length }.into());
     }
+
     let mut bytes = Vec::new();
     while bytes.len() < wanted {
         let received = bytes.len();

@@ -11,17 +11,13 @@ use std::task::{Context, Poll};
 use libp2p::core::transport::PortUse;
 use libp2p::core::upgrade::{InboundUpgrade, OutboundUpgrade, UpgradeInfo};
 use libp2p::core::{Endpoint, Multiaddr};
-use libp2p::swarm::handler::{
-    ConnectionEvent, ConnectionHandler, ConnectionHandlerEvent, FullyNegotiatedInbound,
-    FullyNegotiatedOutbound,
-};
+use libp2p::swarm::handler::{ConnectionEvent, ConnectionHandler, ConnectionHandlerEvent};
 use libp2p::swarm::{
-    ConnectionDenied, ConnectionId, FromSwarm, NetworkBehaviour, SubstreamProtocol, THandler,
-    THandlerInEvent, THandlerOutEvent, ToSwarm,
+    ConnectionDenied, ConnectionId, FromSwarm, NetworkBehaviour, SubstreamProtocol, ToSwarm,
 };
 use libp2p::{PeerId, Stream};
 
-use super::Lane;
+use crate::lane::Lane;
 
 /// The result of negotiating a stream.
 #[derive(Debug)]
@@ -48,21 +44,11 @@ pub(crate) struct Event {
 pub(crate) struct Lanes(&'static [Lane]);
 
 impl UpgradeInfo for Lanes {
-    type Info = LaneName;
-    type InfoIter = std::iter::Map<std::slice::Iter<'static, Lane>, fn(&Lane) -> LaneName>;
+    type Info = Lane;
+    type InfoIter = std::iter::Copied<std::slice::Iter<'static, Lane>>;
 
     fn protocol_info(&self) -> Self::InfoIter {
-        self.0.iter().map(|lane| LaneName(*lane))
-    }
-}
-
-/// A lane as libp2p negotiates it.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct LaneName(Lane);
-
-impl AsRef<str> for LaneName {
-    fn as_ref(&self) -> &str {
-        self.0.protocol()
+        self.0.iter().copied()
     }
 }
 
@@ -71,8 +57,8 @@ impl InboundUpgrade<Stream> for Lanes {
     type Error = Infallible;
     type Future = Ready<Result<Self::Output, Infallible>>;
 
-    fn upgrade_inbound(self, stream: Stream, name: LaneName) -> Self::Future {
-        ready(Ok((name.0, stream)))
+    fn upgrade_inbound(self, stream: Stream, lane: Lane) -> Self::Future {
+        ready(Ok((lane, stream)))
     }
 }
 
@@ -81,8 +67,8 @@ impl OutboundUpgrade<Stream> for Lanes {
     type Error = Infallible;
     type Future = Ready<Result<Self::Output, Infallible>>;
 
-    fn upgrade_outbound(self, stream: Stream, name: LaneName) -> Self::Future {
-        ready(Ok((name.0, stream)))
+    fn upgrade_outbound(self, stream: Stream, lane: Lane) -> Self::Future {
+        ready(Ok((lane, stream)))
     }
 }
 
@@ -139,19 +125,15 @@ impl ConnectionHandler for Handler {
 
     fn on_connection_event(&mut self, event: ConnectionEvent<'_, Lanes, Lanes>) {
         match event {
-            ConnectionEvent::FullyNegotiatedInbound(FullyNegotiatedInbound {
-                protocol: (lane, stream),
-                ..
-            }) => {
+            ConnectionEvent::FullyNegotiatedInbound(negotiated) => {
+                let (lane, stream) = negotiated.protocol;
                 if let Some(index) = self.offered.iter().position(|offered| *offered == lane) {
                     self.offered.swap_remove(index);
                     self.events.push_back(HandlerEvent::Inbound(lane, stream));
                 }
             }
-            ConnectionEvent::FullyNegotiatedOutbound(FullyNegotiatedOutbound {
-                protocol: (lane, stream),
-                ..
-            }) => {
+            ConnectionEvent::FullyNegotiatedOutbound(negotiated) => {
+                let (lane, stream) = negotiated.protocol;
                 self.events.push_back(HandlerEvent::Outbound(lane, stream));
             }
             ConnectionEvent::DialUpgradeError(_) => self.events.push_back(HandlerEvent::Refused),
@@ -177,7 +159,7 @@ impl NetworkBehaviour for Streams {
         _: PeerId,
         _: &Multiaddr,
         _: &Multiaddr,
-    ) -> Result<THandler<Self>, ConnectionDenied> {
+    ) -> Result<Handler, ConnectionDenied> {
         Ok(Handler::new())
     }
 
@@ -188,22 +170,17 @@ impl NetworkBehaviour for Streams {
         _: &Multiaddr,
         _: Endpoint,
         _: PortUse,
-    ) -> Result<THandler<Self>, ConnectionDenied> {
+    ) -> Result<Handler, ConnectionDenied> {
         Ok(Handler::new())
     }
 
     fn on_swarm_event(&mut self, _: FromSwarm<'_>) {}
 
-    fn on_connection_handler_event(
-        &mut self,
-        peer: PeerId,
-        connection: ConnectionId,
-        event: THandlerOutEvent<Self>,
-    ) {
+    fn on_connection_handler_event(&mut self, peer: PeerId, connection: ConnectionId, event: HandlerEvent) {
         self.events.push_back(Event { peer, connection, event });
     }
 
-    fn poll(&mut self, _: &mut Context<'_>) -> Poll<ToSwarm<Event, THandlerInEvent<Self>>> {
+    fn poll(&mut self, _: &mut Context<'_>) -> Poll<ToSwarm<Event, Infallible>> {
         self.events.pop_front().map_or(Poll::Pending, |event| Poll::Ready(ToSwarm::GenerateEvent(event)))
     }
 }

@@ -17,7 +17,8 @@ use libp2p::swarm::ConnectionId;
 use libp2p::{PeerId, Stream};
 use tokio::sync::oneshot;
 
-use super::{Lane, StreamKey, Writer};
+use super::{StreamKey, Writer};
+use crate::lane::Lane;
 use crate::send_queue::SendQueue;
 use crate::{KeyExchange, PeerRole};
 
@@ -87,20 +88,17 @@ impl Link {
         key_exchange: KeyExchange,
         send_queue: Arc<SendQueue>,
     ) -> Self {
-        let since = SystemTime::now();
-        let subscriptions = BTreeSet::new();
-        let connections = Vec::new();
         Self {
             peer,
             number,
             role,
             key_exchange,
-            since,
+            since: SystemTime::now(),
             round_trip: None,
             send_queue,
-            subscriptions,
+            subscriptions: BTreeSet::new(),
             gossiped: 0,
-            connections,
+            connections: Vec::new(),
         }
     }
 
@@ -137,8 +135,7 @@ impl Link {
     /// Stops the writers of all other connections, and returns the writers to start on the chosen connection.
     pub(crate) fn assign_writers(&mut self) -> Vec<Writer> {
         let Some(chosen) = self.chosen().map(|connection| connection.id) else { return Vec::new() };
-        let peer = self.peer;
-        let send_queue = self.send_queue.clone();
+
         let mut writers = Vec::new();
         for connection in &mut self.connections {
             let id = connection.id;
@@ -147,8 +144,8 @@ impl Link {
                 *writer = match std::mem::replace(writer, WriterState::Unavailable) {
                     WriterState::Idle(stream) if id == chosen => {
                         let (stopper, stop) = oneshot::channel();
-                        let key = StreamKey { peer, connection: id, lane };
-                        writers.push(Writer { key, stream, send_queue: send_queue.clone(), stop });
+                        let key = StreamKey { peer: self.peer, connection: id, lane };
+                        writers.push(Writer { key, stream, send_queue: self.send_queue.clone(), stop });
                         WriterState::Writing { _stop: stopper }
                     }
                     WriterState::Writing { .. } if id != chosen => WriterState::Unavailable,
@@ -175,7 +172,7 @@ mod tests {
     use crate::metrics::Metrics;
 
     fn link() -> Link {
-        let metrics = Metrics::new(&prometheus::Registry::new()).unwrap();
+        let metrics = Metrics::new(&prometheus::Registry::new());
         let send_queue = Arc::new(SendQueue::new(&metrics));
         Link::new(PeerId::random(), Peer(1), PeerRole::Member, KeyExchange::X25519MlKem768, send_queue)
     }

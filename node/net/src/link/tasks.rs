@@ -12,9 +12,9 @@ use libp2p::{PeerId, Stream};
 use tokio::sync::oneshot;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::frame::{self, FrameError};
-use super::{Lane, Violation};
+use super::frame::{self, FrameError, Violation};
 use crate::events::EventSender;
+use crate::lane::Lane;
 use crate::metrics::Metrics;
 use crate::send_queue::SendQueue;
 
@@ -102,12 +102,13 @@ impl Reader {
         let mut stream = BufReader::with_capacity(BUFFER, stream);
         let mut unknown = interval(UNKNOWN_EVERY);
         unknown.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             match frame::read(&mut stream, key.lane, is_newer).await {
                 Ok(None) => _ = unknown.tick().await,
                 Ok(Some((kind, bytes))) => {
                     metrics.received(kind, bytes.len());
-                    if sender.put(key.lane, number, kind, bytes).await.is_err() {
+                    if !sender.put(number, kind, bytes).await {
                         return StreamEnd::Broken(key);
                     }
                 }

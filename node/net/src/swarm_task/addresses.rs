@@ -101,6 +101,7 @@ impl AddressExchange {
         if self.is_saved || self.saving.as_ref().is_some_and(|saving| !saving.is_finished()) {
             return;
         }
+
         let file = file.clone();
         let bytes = self.book.save();
         self.is_saved = true;
@@ -130,7 +131,7 @@ impl SwarmTask {
     pub(super) fn on_announcements(&mut self, event: Event<Vec<u8>, ()>) {
         let Event::Message { peer, message: Message::Request { request, .. }, .. } = event else { return };
         for outcome in self.addresses.book.receive(peer, &request, now_ms()) {
-            self.metrics.announcement(outcome.name());
+            self.metrics.announcements.with_label_values(&[outcome.name()]).inc();
             if let Outcome::Accepted(author) = outcome {
                 self.learn(&author);
             } else if outcome.is_penalized() {
@@ -168,6 +169,7 @@ impl SwarmTask {
         let changes = exchange.book.tick(&own, now_ms());
         exchange.is_saved &= changes.is_none();
         exchange.save();
+
         exchange.turn = exchange.turn.wrapping_add(1);
         let turn = exchange.turn.checked_rem(self.links.len());
         let peers: Vec<_> = self.links.keys().copied().collect();

@@ -107,8 +107,7 @@ impl Transport for ConnectionLimiter {
     ) -> Poll<TransportEvent<Self::ListenerUpgrade, io::Error>> {
         Pin::new(&mut self.inner).poll(context).map(|event| match event {
             TransportEvent::Incoming { listener_id, upgrade, local_addr, send_back_addr } => {
-                let from =
-                    socket_address(&send_back_addr).map_or(Ipv4Addr::UNSPECIFIED.into(), |one| one.ip());
+                let from = socket_address(&send_back_addr).map_or(Ipv4Addr::UNSPECIFIED.into(), |at| at.ip());
                 if !self.allowed_ips.allows(from) {
                     self.metrics.refused("allowed_ips", "us");
                     let upgrade: Self::ListenerUpgrade =

@@ -1,6 +1,5 @@
 //! The swarm task's handlers for connections, streams, dials and penalties.
 
-use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
@@ -21,6 +20,10 @@ use crate::score::{BAD_MESSAGE, BAD_STREAM, PeerScore};
 use crate::send_queue::SendQueue;
 use crate::settings::HostPort;
 use crate::{LinkError, PeerRole};
+
+/// The node remembers 1,024 closed links. To escape a penalty, a peer must reconnect that often while its
+/// message is verified.
+const PAST_PEERS_MAX: usize = 1024;
 
 impl SwarmTask {
     pub(super) fn on_connection(&mut self, event: SwarmEvent<BehaviourEvent>) {
@@ -70,10 +73,12 @@ impl SwarmTask {
             self.swarm.close_connection(id);
             return;
         }
+
         let now = Instant::now();
         let by_lower = endpoint.is_dialer() == (self.own < peer);
         let remote = endpoint.get_remote_address();
         let remote = socket_address(remote).map_or_else(|| remote.to_string(), |address| address.to_string());
+
         if !self.links.contains_key(&peer) {
             let number = Peer(self.next);
             self.next = self.next.wrapping_add(1);
@@ -87,9 +92,11 @@ impl SwarmTask {
             self.directory.add(number, Entry { key, role, send_queue });
             tracing::info!(event = "linked", %peer, remote, role = role.name(), key_exchange = key_exchange.name());
         }
+
         if let Some(link) = self.links.get_mut(&peer) {
             link.add(Connection::new(id, by_lower, now, remote));
         }
+
         self.update_gossip_score(&peer, now);
         self.dialer.linked(&peer, now);
         self.send_addresses(&peer);
@@ -107,13 +114,16 @@ impl SwarmTask {
             self.assign_writers(peer);
             return;
         }
+
         if let Some(link) = self.links.remove(peer) {
             self.directory.remove(link.number);
-            self.past_peers.insert(link.number, *peer);
+            self.past_peers.truncate(PAST_PEERS_MAX - 1);
+            self.past_peers.push_front((link.number, *peer));
             self.metrics.link(link.key_exchange, link.role, -1);
             self.sender.disconnected(link.number);
             tracing::info!(event = "link_lost", %peer);
         }
+
         self.dialer.lost(peer, Instant::now());
         self.publish_peer_table();
     }
@@ -200,6 +210,7 @@ impl SwarmTask {
         if self.links.contains_key(&peer) {
             return;
         }
+
         let addresses = self.dialer.addresses(&peer, &self.listening);
         let (addresses, refused): (Vec<_>, Vec<_>) =
             addresses.into_iter().partition(|address| self.allowed_ips.allows(address.ip()));
@@ -210,6 +221,7 @@ impl SwarmTask {
                 self.allowlist.record_failure(peer, LinkError::AddressNotAllowed);
             }
         }
+
         // Each dial uses a new port. Two peers that dial each other from their listen ports could cause a TCP
         // simultaneous open, in which neither side is the listener.
         let dial = DialOpts::peer_id(peer)
@@ -233,42 +245,10 @@ impl SwarmTask {
         self.dialer.failed(&peer, is_refused);
         self.publish_peer_table();
     }
-}
 
-/// Converts a multiaddr to a socket address. The function returns `None` unless the multiaddr is TCP over IP.
-pub(super) fn socket_address(address: &Multiaddr) -> Option<SocketAddr> {
-    let mut parts = address.iter();
-    let host: IpAddr = match parts.next()? {
-        Protocol::Ip4(host) => host.into(),
-        Protocol::Ip6(host) => host.into(),
-        _ => return None,
-    };
-    match parts.next()? {
-        Protocol::Tcp(port) => Some(SocketAddr::new(host, port)),
-        _ => None,
-    }
-}
-
-/// The node remembers 1,024 closed links. To escape a penalty, a peer must reconnect that often while its
-/// message is verified.
-const PAST_PEERS_MAX: usize = 1024;
-
-/// The peers of closed links, newest first. A penalty can arrive after its link has closed, and still applies
-/// to the peer.
-#[derive(Default)]
-pub(crate) struct PastPeers(VecDeque<(Peer, PeerId)>);
-
-impl PastPeers {
-    pub(super) fn insert(&mut self, number: Peer, peer: PeerId) {
-        self.0.truncate(PAST_PEERS_MAX - 1);
-        self.0.push_front((number, peer));
-    }
-}
-
-impl SwarmTask {
     pub(super) fn penalize_link(&mut self, number: Peer) {
         let present = self.links.values().map(|link| (link.number, link.peer));
-        let peer = present.chain(self.past_peers.0.iter().copied()).find(|(other, _)| *other == number);
+        let peer = present.chain(self.past_peers.iter().copied()).find(|(other, _)| *other == number);
         if let Some((_, peer)) = peer {
             self.penalize(peer, BAD_MESSAGE);
         }
@@ -278,9 +258,11 @@ impl SwarmTask {
         let now = Instant::now();
         let Some(score) = self.scores.get_mut(&peer) else { return };
         let ban = score.penalize(points, now);
-        self.metrics.penalized(ban.is_some());
+        self.metrics.penalties.inc();
         tracing::warn!(event = "peer_penalized", %peer, points = score.penalty(now), ban_s = ban.map(|ban| ban.as_secs()));
+
         if let Some(ban) = ban {
+            self.metrics.bans.inc();
             self.allowlist.ban(peer, now + ban);
             self.close(&peer);
             self.dialer.retry(&peer, now + ban);
@@ -308,5 +290,19 @@ impl SwarmTask {
 
     pub(super) fn is_graylisted(&self, peer: &PeerId, now: Instant) -> bool {
         self.scores.get(peer).is_some_and(|score| score.is_graylisted(now))
+    }
+}
+
+/// Converts a multiaddr to a socket address. The function returns `None` unless the multiaddr is TCP over IP.
+pub(super) fn socket_address(address: &Multiaddr) -> Option<SocketAddr> {
+    let mut parts = address.iter();
+    let host: IpAddr = match parts.next()? {
+        Protocol::Ip4(host) => host.into(),
+        Protocol::Ip6(host) => host.into(),
+        _ => return None,
+    };
+    match parts.next()? {
+        Protocol::Tcp(port) => Some(SocketAddr::new(host, port)),
+        _ => None,
     }
 }

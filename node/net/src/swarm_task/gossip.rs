@@ -4,7 +4,7 @@
 //! copy with a corrupt signature would suppress the valid copy as a duplicate. The gossipsub envelope is
 //! anonymous, because the messages carry their own signatures.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -66,30 +66,15 @@ pub(crate) struct PendingValidations {
 }
 
 impl PendingValidations {
-    fn insert(&mut self, message: gossipsub::MessageId, source: PeerId) -> MessageId {
+    fn insert(&mut self, message: gossipsub::MessageId, from: PeerId) -> MessageId {
         let gossip_id = MessageId(self.next);
         self.next = self.next.wrapping_add(1);
-        self.pending.insert(gossip_id, (message, source));
+        self.pending.insert(gossip_id, (message, from));
         if self.pending.len() > VALIDATIONS_MAX {
             self.pending.pop_first();
         }
         gossip_id
     }
-}
-
-/// The ids that this node has published. Gossipsub would refuse each duplicate with a warning.
-#[derive(Default)]
-pub(crate) struct PublishedIds(VecDeque<gossipsub::MessageId>);
-
-impl PublishedIds {
-    fn insert(&mut self, id: gossipsub::MessageId) {
-        self.0.truncate(PUBLISHED_MAX - 1);
-        self.0.push_front(id);
-    }
-}
-
-fn message_id(message: &Message) -> gossipsub::MessageId {
-    id(&message.topic, &message.data)
 }
 
 pub(super) fn id(topic: &TopicHash, bytes: &[u8]) -> gossipsub::MessageId {
@@ -112,10 +97,11 @@ pub(super) fn behaviour(members: usize) -> Result<Gossip, NetError> {
         .max_transmit_size(GOSSIP_BYTES_MAX + TRANSMIT_MARGIN)
         .validation_mode(ValidationMode::Anonymous)
         .validate_messages()
-        .message_id_fn(message_id)
+        .message_id_fn(|message: &Message| id(&message.topic, &message.data))
         .connection_handler_queue_len(PEER_QUEUE_MAX)
         .prune_backoff(PRUNE_BACKOFF)
         .flood_publish(members <= FLOOD_MAX);
+
     for topic in Kind::ALL.iter().filter_map(|kind| kind.relayed()).map(|kind| topic(kind).hash()) {
         config.mesh_n_low_for_topic(RELAY_MESH, topic.clone()).mesh_n_for_topic(RELAY_MESH, topic.clone());
         config.mesh_n_high_for_topic(RELAY_MESH, topic.clone()).mesh_outbound_min_for_topic(0, topic);
@@ -125,6 +111,7 @@ pub(super) fn behaviour(members: usize) -> Result<Gossip, NetError> {
         // mesh.
         config.mesh_outbound_min(1).mesh_n_low(2).mesh_n(3).mesh_n_high(6);
     }
+
     let config = config.build().map_err(|error| invalid(error.to_string()))?;
     let gossip = Gossip::new_with_subscription_filter_and_transform(
         MessageAuthenticity::Anonymous,
@@ -133,6 +120,7 @@ pub(super) fn behaviour(members: usize) -> Result<Gossip, NetError> {
         TopicFilter,
     );
     let mut gossip = gossip.map_err(|error| invalid(error.into()))?;
+
     // Only the application score counts. The built-in scores would punish peers that are quiet or share an
     // address.
     let score = PeerScoreParams {
@@ -149,6 +137,7 @@ pub(super) fn behaviour(members: usize) -> Result<Gossip, NetError> {
         ..PeerScoreThresholds::default()
     };
     gossip.with_peer_score(score, thresholds).map_err(invalid)?;
+
     for kind in gossiped() {
         gossip.subscribe(&topic(kind)).map_err(|error| invalid(error.to_string()))?;
     }
@@ -176,12 +165,13 @@ impl SwarmTask {
     /// Publishes a message, and returns whether gossipsub accepted it.
     fn gossip(&mut self, kind: Kind, bytes: &[u8]) -> bool {
         let topic = topic(kind).hash();
-        if self.published.0.contains(&id(&topic, bytes)) {
+        if self.published.contains(&id(&topic, bytes)) {
             return false;
         }
         match self.swarm.behaviour_mut().gossip.publish(topic, bytes) {
             Ok(id) => {
-                self.published.insert(id);
+                self.published.truncate(PUBLISHED_MAX - 1);
+                self.published.push_front(id);
                 self.metrics.sent(kind, bytes.len());
                 true
             }
@@ -219,52 +209,48 @@ impl SwarmTask {
         link.gossiped > PER_MEMBER_MAX * self.allowlist.members()
     }
 
-    fn on_message(&mut self, source: PeerId, id: gossipsub::MessageId, message: Message) {
-        self.links.entry(source).and_modify(|link| link.gossiped += 1);
-        let (Some(kind), Some(link)) = (kind_of(&message.topic), self.links.get(&source)) else {
-            self.report(&id, &source, gossipsub::MessageAcceptance::Ignore);
-            return;
+    fn on_message(&mut self, from: PeerId, id: gossipsub::MessageId, message: Message) {
+        self.links.entry(from).and_modify(|link| link.gossiped += 1);
+        let (Some(kind), Some(link)) = (kind_of(&message.topic), self.links.get(&from)) else {
+            return self.report(&id, from, MessageAcceptance::Ignore);
         };
+
         let number = link.number;
         self.metrics.received(kind, message.data.len());
         if self.floods(link) {
             self.metrics.dropped(kind, "gossip_flood");
-            self.report(&id, &source, gossipsub::MessageAcceptance::Ignore);
-            return self.update_gossip_score(&source, Instant::now());
+            self.report(&id, from, MessageAcceptance::Ignore);
+            return self.update_gossip_score(&from, Instant::now());
         }
         if message.data.len() > kind.bytes_max() {
-            self.report(&id, &source, gossipsub::MessageAcceptance::Reject);
-            self.penalize(source, BAD_MESSAGE);
-            return;
+            return self.report(&id, from, MessageAcceptance::Reject);
         }
-        let gossip_id = self.validations.insert(id.clone(), source);
+
+        let gossip_id = self.validations.insert(id.clone(), from);
         if !self.sender.put_gossip(number, kind, message.data, gossip_id) {
             self.metrics.dropped(kind, "receiver_busy");
             self.validations.pending.remove(&gossip_id);
-            self.report(&id, &source, gossipsub::MessageAcceptance::Ignore);
+            self.report(&id, from, MessageAcceptance::Ignore);
         }
     }
 
     pub(super) fn report_validation(&mut self, gossip_id: MessageId, acceptance: MessageAcceptance) {
-        let Some((id, source)) = self.validations.pending.remove(&gossip_id) else { return };
-        match acceptance {
-            MessageAcceptance::Accept => self.report(&id, &source, gossipsub::MessageAcceptance::Accept),
-            MessageAcceptance::Ignore => self.report(&id, &source, gossipsub::MessageAcceptance::Ignore),
-            MessageAcceptance::Reject => {
-                self.report(&id, &source, gossipsub::MessageAcceptance::Reject);
-                self.penalize(source, BAD_MESSAGE);
-            }
-        }
+        let Some((id, from)) = self.validations.pending.remove(&gossip_id) else { return };
+        self.report(&id, from, acceptance);
     }
 
-    fn report(
-        &mut self,
-        id: &gossipsub::MessageId,
-        source: &PeerId,
-        acceptance: gossipsub::MessageAcceptance,
-    ) {
-        if !self.swarm.behaviour_mut().gossip.report_message_validation_result(id, source, acceptance) {
-            tracing::debug!(event = "gossip_validated_late", peer = %source);
+    /// Tells gossipsub whether to forward a message, and penalizes the sender of a rejected one.
+    fn report(&mut self, id: &gossipsub::MessageId, from: PeerId, acceptance: MessageAcceptance) {
+        let result = match acceptance {
+            MessageAcceptance::Accept => gossipsub::MessageAcceptance::Accept,
+            MessageAcceptance::Ignore => gossipsub::MessageAcceptance::Ignore,
+            MessageAcceptance::Reject => gossipsub::MessageAcceptance::Reject,
+        };
+        if !self.swarm.behaviour_mut().gossip.report_message_validation_result(id, &from, result) {
+            tracing::debug!(event = "gossip_validated_late", peer = %from);
+        }
+        if matches!(acceptance, MessageAcceptance::Reject) {
+            self.penalize(from, BAD_MESSAGE);
         }
     }
 }

@@ -41,15 +41,18 @@ impl Config {
             return Err(Failure::setup(Code::ConfigField, what, format!("the file has {size} bytes")));
         }
         let text = std::io::read_to_string(opened).map_err(failed)?;
+
         let variables = std::env::vars_os().filter_map(|(name, value)| {
             // A value that is not UTF-8 becomes a placeholder, so the variable is not silently ignored.
             Some((name.into_string().ok()?, value.into_string().unwrap_or_else(|_| "\u{fffd}".into())))
         });
         let variables = Vec::from_iter(variables);
+
         let config = Self::layered(&text, variables.clone(), flags)?;
         config.check_idle_pause()?;
         config.check_size_limit()?;
         config.check_advertised()?;
+
         let is_owned = [0, rustix::process::geteuid().as_raw()].contains(&metadata.uid());
         let is_trusted = (is_owned && metadata.mode() & 0o022 == 0)
             || Self::layered("", variables, flags).is_ok_and(|own| own.keys.passphrase_command.is_some());
@@ -122,6 +125,7 @@ impl Config {
                 section = key.section;
                 text.push_str(&format!("{gap}[{section}]\n"));
             }
+
             for line in key.meaning.lines() {
                 text.push_str(&format!("# {}\n", line.trim()));
             }
@@ -148,6 +152,7 @@ fn file_assignments(text: &str) -> Result<Vec<Assignment>, Failure> {
         let line = before.matches('\n').count() + 1;
         Failure::setup(Code::ConfigField, format!("config.toml, line {line}"), "invalid TOML")
     })?;
+
     let mut assignments = Vec::new();
     for (section, value) in table {
         let Value::Table(keys) = value else {
@@ -169,6 +174,7 @@ fn environment_assignments(variables: BTreeMap<String, String>) -> Vec<Assignmen
             assignments.push(Assignment { name: name.to_owned(), text: text.clone(), origin });
         }
     }
+
     for (variable, text) in variables {
         if let Some((section, key)) = variable.strip_prefix(PREFIX).and_then(|rest| rest.split_once("__")) {
             let name = format!("{section}.{key}").to_lowercase();
@@ -181,7 +187,7 @@ fn environment_assignments(variables: BTreeMap<String, String>) -> Vec<Assignmen
 fn unknown(name: &str, written: &str) -> Failure {
     let note = match nearest(name, KEYS.iter().map(|key| key.name)) {
         Some(known) => format!("did you mean {known}?"),
-        None => "`cybermesh config show` lists all settings".to_owned(),
+        None => "`cybermesh node config` lists all settings".to_owned(),
     };
     // The name is truncated, because a long name may be a misplaced value.
     let written: String = written.chars().take(80).collect();
@@ -211,8 +217,9 @@ pub(crate) fn file_text(settings: &[(String, String)]) -> Result<String, Failure
             return Err(unknown(name, name));
         }
     }
+
     let mut text =
-        String::from("# Settings of a CyberMesh node; `cybermesh config show` lists all of them.\n");
+        String::from("# Settings of a CyberMesh node; `cybermesh node config` lists all of them.\n");
     let mut section = "";
     for key in KEYS {
         // The last value of a repeated setting wins.

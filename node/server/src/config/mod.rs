@@ -14,7 +14,7 @@
 //! `docs/reference/configuration.md` lists every key, and a test compares the list with [`Config::example`].
 
 mod layers;
-pub mod nearest;
+mod nearest;
 mod pqc;
 mod replaced;
 mod schema;

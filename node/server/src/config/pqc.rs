@@ -1,7 +1,7 @@
 //! The values of the section `[pqc]`.
 
 use cybermesh_proto::keys::Scheme;
-use cybermesh_service::tls::{Kem, PqcMode};
+use cybermesh_service::tls::PqcMode;
 use serde_json::{Value, json};
 
 use super::value::Setting;
@@ -26,20 +26,6 @@ impl Setting for PqcMode {
 
     fn schema() -> Value {
         json!({ "enum": [true, false, "require"] })
-    }
-}
-
-impl Setting for Kem {
-    fn form() -> String {
-        "ML-KEM-768 or ML-KEM-1024".into()
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        match text {
-            "ML-KEM-768" => Some(Self::MlKem768),
-            "ML-KEM-1024" => Some(Self::MlKem1024),
-            _ => None,
-        }
     }
 }
 

@@ -34,6 +34,7 @@ pub(super) fn check_variables<'a>(variables: impl Iterator<Item = &'a String>) -
             uses.push(format!("{variable}: {replacement}"));
         }
     }
+
     if uses.is_empty() {
         return Ok(());
     }

@@ -18,6 +18,7 @@ impl Config {
                 keys.insert(name.to_owned(), property(key));
             }
         }
+
         let mut schema = object(sections);
         schema["$schema"] = "https://json-schema.org/draft/2020-12/schema".into();
         schema["title"] = "Settings of a CyberMesh node".into();

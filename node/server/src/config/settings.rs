@@ -148,7 +148,7 @@ settings! {
         listen: SocketAddr = "127.0.0.1:7403";
         /// The IP addresses and prefixes that may connect to this port. Without a list, all may,
         /// and a port outside loopback serves no metric with the label `tenant`.
-        /// `cybermesh health` needs the node's own address.
+        /// `cybermesh node doctor --ready` needs the node's own address.
         allowed_ips: AllowedIps = "";
     }
     /// The log on standard error.
@@ -158,8 +158,6 @@ settings! {
         level: Levels = "info";
         /// The format: `json`, or human-readable `text`.
         format: LogFormat = "json";
-        /// A file that records the raw consensus messages of peers, for cluster tests.
-        capture: Option<PathBuf> = "";
     }
     /// The node's audit log, `data/audit`.
     audit: Audit {

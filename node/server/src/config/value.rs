@@ -12,6 +12,8 @@ use cybermesh_net::AllowedIps;
 use cybermesh_proto::{ChainId, Code, Digest};
 use cybermesh_service::Failure;
 use cybermesh_service::logs::{Levels, LogFormat};
+use cybermesh_service::time::duration_ms;
+use cybermesh_service::tls::Kem;
 use serde_json::{Value, json};
 
 /// A type that a setting can have.
@@ -121,17 +123,65 @@ impl<const MIN: u64, const MAX: u64> Setting for Bounded<MIN, MAX> {
     }
 }
 
-impl Setting for Window {
-    fn form() -> String {
-        "a duration, such as 90s, 30m, 12h or 7d, or forever".into()
-    }
+/// Gives each type its form and its parser. In TOML the type is a string, or is written like the type after `as`.
+macro_rules! parsers {
+    ($($type:ty $(as $like:ty)? = $form:literal, |$text:ident| $parse:expr;)+) => {
+        $(impl Setting for $type {
+            fn form() -> String {
+                $form.into()
+            }
 
-    fn parse(text: &str) -> Option<Self> {
-        if text == "forever" {
-            return Some(Self(None));
-        }
-        cybermesh_service::time::duration_ms(text).ok().map(|ms| Self(Some(Duration::from_millis(ms))))
-    }
+            fn parse($text: &str) -> Option<Self> {
+                $parse
+            }
+
+            $(fn toml(text: &str) -> String {
+                <$like>::toml(text)
+            }
+
+            fn schema() -> Value {
+                <$like>::schema()
+            })?
+        })+
+    };
+}
+
+parsers! {
+    SocketAddr = "an address with its port, such as 127.0.0.1:7400", |text| text.parse().ok();
+    PathBuf = "a file path, absolute or relative to the home", |text| (!text.is_empty()).then(|| text.into());
+    ChainId = "a hash of 64 hex digits", |text| Digest::from_hex(text).map(Self);
+    Hex32 = "a key of 64 hex digits", |text| Digest::from_hex(text).map(|digest| Self(*digest.as_bytes()));
+    ShellCommand = "a shell command", |text| (!text.contains('\u{fffd}')).then(|| Self(text.to_owned()));
+    Levels = "a level, such as info, or info,cybermesh_net=debug", |text| Self::from_text(text);
+    String = "a name without spaces",
+        |text| (!text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic())).then(|| text.into());
+    jsonwebtoken::Algorithm = "an algorithm of JWT, such as RS256, PS256, ES256 or EdDSA",
+        |text| text.parse().ok();
+    AllowedIps as Vec<String> = "a list, each an IP address or a prefix without host bits, such as 10.0.0.0/8",
+        |text| text.parse().ok();
+
+    Host = "a host with its port, such as 10.0.0.1:7400", |text| {
+        let (host, port) = text.rsplit_once(':')?;
+        (!host.is_empty() && port.parse::<u16>().is_ok()).then(|| Self(text.to_owned()))
+    };
+    Peers as Pairs = "addresses by name, such as node-1 = \"10.0.0.1:7400\"", |text| {
+        let Pairs(peers) = Pairs::parse(text)?;
+        peers.values().all(|address| Host::parse(address).is_some()).then_some(Self(peers))
+    };
+    Window = "a duration, such as 90s, 30m, 12h or 7d, or forever", |text| match text {
+        "forever" => Some(Self(None)),
+        _ => duration_ms(text).ok().map(|ms| Self(Some(Duration::from_millis(ms)))),
+    };
+    LogFormat = "json or text", |text| match text {
+        "json" => Some(Self::Json),
+        "text" => Some(Self::Text),
+        _ => None,
+    };
+    Kem = "ML-KEM-768 or ML-KEM-1024", |text| match text {
+        "ML-KEM-768" => Some(Self::MlKem768),
+        "ML-KEM-1024" => Some(Self::MlKem1024),
+        _ => None,
+    };
 }
 
 impl Setting for bool {
@@ -149,66 +199,6 @@ impl Setting for bool {
 
     fn schema() -> Value {
         json!({ "type": "boolean" })
-    }
-}
-
-impl Setting for String {
-    fn form() -> String {
-        "a name without spaces".into()
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        (!text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic())).then(|| text.into())
-    }
-}
-
-impl Setting for jsonwebtoken::Algorithm {
-    fn form() -> String {
-        "an algorithm of JWT, such as RS256, PS256, ES256 or EdDSA".into()
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        text.parse().ok()
-    }
-}
-
-impl Setting for SocketAddr {
-    fn form() -> String {
-        "an address with its port, such as 127.0.0.1:7400".into()
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        text.parse().ok()
-    }
-}
-
-impl Setting for PathBuf {
-    fn form() -> String {
-        "a file path, absolute or relative to the home".into()
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        (!text.is_empty()).then(|| text.into())
-    }
-}
-
-impl Setting for ChainId {
-    fn form() -> String {
-        "a hash of 64 hex digits".into()
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        Digest::from_hex(text).map(Self)
-    }
-}
-
-impl Setting for Hex32 {
-    fn form() -> String {
-        "a key of 64 hex digits".into()
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        Digest::from_hex(text).map(|digest| Self(*digest.as_bytes()))
     }
 }
 
@@ -251,64 +241,6 @@ impl<T: Setting> Setting for Vec<T> {
     }
 }
 
-impl Setting for ShellCommand {
-    fn form() -> String {
-        "a shell command".into()
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        (!text.contains('\u{fffd}')).then(|| Self(text.to_owned()))
-    }
-}
-
-impl Setting for Host {
-    fn form() -> String {
-        "a host with its port, such as 10.0.0.1:7400".into()
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        let (host, port) = text.rsplit_once(':')?;
-        (!host.is_empty() && port.parse::<u16>().is_ok()).then(|| Self(text.to_owned()))
-    }
-}
-
-impl Setting for AllowedIps {
-    fn form() -> String {
-        "a list, each an IP address or a prefix without host bits, such as 10.0.0.0/8".into()
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        text.parse().ok()
-    }
-
-    fn toml(text: &str) -> String {
-        Vec::<String>::toml(text)
-    }
-
-    fn schema() -> Value {
-        Vec::<String>::schema()
-    }
-}
-
-impl Setting for Peers {
-    fn form() -> String {
-        "addresses by name, such as node-1 = \"10.0.0.1:7400\"".into()
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        let Pairs(peers) = Pairs::parse(text)?;
-        peers.values().all(|address| Host::parse(address).is_some()).then_some(Self(peers))
-    }
-
-    fn toml(text: &str) -> String {
-        Pairs::toml(text)
-    }
-
-    fn schema() -> Value {
-        Pairs::schema()
-    }
-}
-
 impl Setting for Pairs {
     fn form() -> String {
         "values by name, such as corp = \"https://login.example\"".into()
@@ -333,30 +265,6 @@ impl Setting for Pairs {
 
     fn schema() -> Value {
         json!({ "type": "object", "additionalProperties": { "type": "string" } })
-    }
-}
-
-impl Setting for Levels {
-    fn form() -> String {
-        "a level, such as info, or info,cybermesh_net=debug".into()
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        Self::from_text(text)
-    }
-}
-
-impl Setting for LogFormat {
-    fn form() -> String {
-        "json or text".into()
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        match text {
-            "json" => Some(Self::Json),
-            "text" => Some(Self::Text),
-            _ => None,
-        }
     }
 }
 

@@ -4,59 +4,46 @@ use std::collections::BTreeMap;
 
 use cybermesh_model::rows::{AgentRow, Row, SourceRow};
 use cybermesh_node_api::health::sample::{SILENT_AGENTS, SILENT_SOURCES};
-use cybermesh_state::StateReader;
-use prometheus::{IntGauge, IntGaugeVec, Opts, Registry};
+use cybermesh_state::store::Version;
+use prometheus::IntGaugeVec;
 
 use super::memory::for_each_row;
 
 const SILENT: [&str; 2] = ["stale", "unreachable"];
 
-/// The gauges of agents, or of sources.
-struct Gauges {
-    by_state: IntGaugeVec,
-    silent: IntGauge,
-    /// The states that are not silent.
-    alive: &'static [&'static str],
+cybermesh_metrics::metrics! {
+    pub(super) struct Gauges("") {
+        agents: IntGaugeVec = "cybermesh_agents" by ["reachability"], "Enrolled agents";
+        silent_agents: IntGauge = SILENT_AGENTS, "Agents that are stale or unreachable";
+        sources: IntGaugeVec = "cybermesh_sources" by ["state"], "Sources of gateways";
+        silent_sources: IntGauge = SILENT_SOURCES, "Sources that are stale or unreachable";
+    }
 }
 
 impl Gauges {
-    fn update<R: Row>(&self, state: &StateReader, state_of: impl Fn(&R) -> Option<&'static str>) {
-        let mut counts = BTreeMap::<_, i64>::new();
-        let counted =
-            for_each_row(&state.current(), |_, row: R| *counts.entry(state_of(&row)).or_default() += 1);
-        // On an error the gauges keep their values. The engine handles failed stores.
-        if counted.is_ok() {
-            for name in self.alive.iter().copied().chain(SILENT) {
-                self.by_state.with_label_values(&[name]).set(counts.get(&Some(name)).copied().unwrap_or(0));
-            }
-            self.silent.set(SILENT.into_iter().filter_map(|name| counts.get(&Some(name))).sum::<i64>());
+    pub(super) fn update(&self, version: &Version) {
+        let reachability = |agent: &AgentRow| Some(agent.reachability.name());
+        if let Some(silent) = count(version, &self.agents, &["healthy"], reachability) {
+            self.silent_agents.set(silent);
+        }
+        if let Some(silent) = count(version, &self.sources, &["healthy", "behind"], SourceRow::state) {
+            self.silent_sources.set(silent);
         }
     }
 }
 
-/// Registers the gauges, and returns the function that updates them.
-pub(super) fn counter(
-    state: &StateReader,
-    registry: &Registry,
-) -> prometheus::Result<impl Fn() + Send + Sync + use<>> {
-    let agents = Gauges {
-        by_state: IntGaugeVec::new(Opts::new("cybermesh_agents", "Enrolled agents"), &["reachability"])?,
-        silent: IntGauge::new(SILENT_AGENTS, "Agents that are stale or unreachable")?,
-        alive: &["healthy"],
-    };
-    let sources = Gauges {
-        by_state: IntGaugeVec::new(Opts::new("cybermesh_sources", "Sources of gateways"), &["state"])?,
-        silent: IntGauge::new(SILENT_SOURCES, "Sources that are stale or unreachable")?,
-        alive: &["healthy", "behind"],
-    };
-    for gauges in [&agents, &sources] {
-        registry.register(Box::new(gauges.by_state.clone()))?;
-        registry.register(Box::new(gauges.silent.clone()))?;
-    }
+/// Sets the gauges of the `alive` and of the silent states, and returns the number of silent rows.
+fn count<R: Row>(
+    version: &Version,
+    by_state: &IntGaugeVec,
+    alive: &[&'static str],
+    state_of: impl Fn(&R) -> Option<&'static str>,
+) -> Option<i64> {
+    let mut counts = BTreeMap::<_, i64>::new();
+    for_each_row(version, |_, row: R| *counts.entry(state_of(&row)).or_default() += 1).ok()?;
 
-    let state = state.clone();
-    Ok(move || {
-        agents.update(&state, |agent: &AgentRow| Some(agent.reachability.name()));
-        sources.update(&state, SourceRow::state);
-    })
+    for name in alive.iter().copied().chain(SILENT) {
+        by_state.with_label_values(&[name]).set(counts.get(&Some(name)).copied().unwrap_or(0));
+    }
+    Some(SILENT.into_iter().filter_map(|name| counts.get(&Some(name))).sum())
 }

@@ -1,4 +1,4 @@
-//! The checks of a home and its machine. A running node and `cybermesh doctor` both use them.
+//! The checks of a home and its machine. A running node and `cybermesh node doctor` both use them.
 
 use std::time::Duration;
 
@@ -64,9 +64,11 @@ impl HomeChecks {
             Ok(reading) => rate_free_space(reading),
             Err(error) => Check::failed("disk", error, "check the disk and its permissions", FREE_SPACE),
         });
+
         let limits = self.state.as_ref().and_then(TreeLimits::read);
         let limits = limits.as_ref().unwrap_or(&self.first_limits);
         results.extend(available_bytes().map(|available| limits.check(self.cache_bytes, available)));
+
         results.extend(check_open_files());
         results.extend(self.certificate.as_ref().map(check_certificate));
         results.extend([self.access.clone(), self.encryption.clone()]);
@@ -102,12 +104,8 @@ fn check_access(home: &Home) -> Check {
     match home.config.access.settings(&home.folder).local_role {
         Some(role) if !has_tls => {
             let seen = format!("every process on this machine has the role {}", role.as_str());
-            Check::warning(
-                "access",
-                seen,
-                "set access.local_role to `none`, and give clients a token",
-                SETTINGS,
-            )
+            let remedy = "set access.local_role to `none`, and give clients a token";
+            Check::warning("access", seen, remedy, SETTINGS)
         }
         _ => Check::passed("access", "every client needs a credential"),
     }

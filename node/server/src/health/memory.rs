@@ -26,8 +26,10 @@ const ROWS_PER_RULE: u64 = 17;
 const ROWS_PER_PATH: u64 = 5;
 /// An agent has four rows for its key, its own row, its record and its deadline.
 const ROWS_PER_AGENT: u64 = 7;
-/// The agents' budget in the API and their feed take up to 704 MiB, and 512 KiB for each agent of a smaller fleet.
-const FLEET_BYTES: (u64, u64) = (704 << 20, 512 << 10);
+/// The agents' budget in the API and their feed take up to 704 MiB.
+const FLEET_BYTES_MAX: u64 = 704 << 20;
+/// A smaller fleet takes 512 KiB for each agent.
+const AGENT_BYTES: u64 = 512 << 10;
 /// Queues, buffers and the program take up to 512 MiB beside the tree and the caches.
 const OTHER_BYTES: u64 = 512 << 20;
 
@@ -60,6 +62,7 @@ impl TreeLimits {
         // The list of scopes includes `*`.
         let scopes = version.tree().entry(&keys::single(Space::Tenants))?.rows;
         let mut keys = version.tree().entry(&keys::single(Space::Keys)).map_or(0, |entry| entry.rows);
+
         let mut agents = 0;
         let add = |_: &str, ticket: TicketRow| {
             keys = keys.saturating_sub(1 + u64::from(ticket.used));
@@ -84,8 +87,7 @@ impl TreeLimits {
 
     /// Warns if a node with caches of `cache_bytes` can outgrow the `available` bytes.
     pub(super) fn check(&self, cache_bytes: u64, available: u64) -> Check {
-        let (most, each) = FLEET_BYTES;
-        let others = OTHER_BYTES + most.min(self.agents * each);
+        let others = OTHER_BYTES + FLEET_BYTES_MAX.min(self.agents * AGENT_BYTES);
         let needed = self.bytes().saturating_add(cache_bytes).saturating_add(others);
         let need = size(needed);
         let have = size(available);
@@ -102,6 +104,7 @@ pub(super) fn available_bytes() -> Option<u64> {
     let info = read_to_string("/proc/meminfo").ok()?;
     let total = info.lines().find_map(|line| line.strip_prefix("MemTotal:")?.strip_suffix("kB"))?;
     let total = total.trim().parse::<u64>().ok()?.saturating_mul(1024);
+
     let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
     let group = groups.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or_default();
     // A group without a limit has the text `max`.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! metrics ─▶ sampler ─▶ Tracker: alerts, history ─┐
-//! disk    ─▶ sampler ─▶ checks ───────────────────┴▶ Monitor ─▶ HTTP port, admin port ─▶ cybermesh doctor
+//! disk    ─▶ sampler ─▶ checks ───────────────────┴▶ Monitor ─▶ HTTP port, admin port ─▶ cybermesh node doctor
 //! ```
 //!
 //! **Guarantees.** A request reads only memory, so a halted node and a node with a slow disk still
@@ -20,3 +20,4 @@ mod policies;
 mod readers;
 mod rules;
 pub(crate) mod sampler;
+pub mod stopped;

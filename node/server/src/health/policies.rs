@@ -4,10 +4,10 @@
 //! All nodes show the same numbers. Only the tenants of [`TenantLabels`] have series, and no label names a producer.
 
 use std::collections::BTreeMap;
-use std::sync::OnceLock;
 
 use cybermesh_answers::DOUBTED_BELOW_BP;
 use cybermesh_executor::tree::TreeView;
+use cybermesh_metrics::clamped;
 use cybermesh_model::policy::PolicyId;
 use cybermesh_model::rows::{
     Activity, Conduct, KeyRow, Mode, Policies, Revision, Space, Usage, decode, keys, read,
@@ -15,23 +15,24 @@ use cybermesh_model::rows::{
 use cybermesh_model::view::ViewError;
 use cybermesh_node_api::health::sample::{DOUBTED_KEYS, HELD_BACK, QUOTA_USED};
 use cybermesh_proto::Digest;
-use cybermesh_service::metrics::added;
 use cybermesh_state::store::Version;
-use prometheus::{IntCounter, IntGauge, IntGaugeVec, Opts, Registry};
+use prometheus::IntGaugeVec;
 
 use super::memory::for_each_row;
 use crate::telemetry::{OTHER, TenantLabels};
 
-/// The metrics.
-pub(super) struct Gauges {
-    matches: IntGaugeVec,
-    rules: IntGaugeVec,
-    usage: IntGaugeVec,
-    usage_max: IntGauge,
-    doubted: IntGauge,
-    held_back: IntCounter,
-    /// The chain's count at the first reading, so that a restart raises no alert.
-    held_back_before: OnceLock<u64>,
+cybermesh_metrics::metrics! {
+    pub(super) struct Gauges("") {
+        matches: IntGaugeVec = "cybermesh_policy_matches" by ["tenant", "policy", "clause"],
+            "Events that matched in this revision";
+        rules: IntGaugeVec = "cybermesh_policy_rules" by ["tenant", "policy", "result"],
+            "Automatic rules that were asked for";
+        usage: IntGaugeVec = "cybermesh_quota_usage_percent" by ["tenant", "policy", "quota"],
+            "The highest usage of a quota";
+        usage_max: IntGauge = QUOTA_USED, "The highest usage of all quotas";
+        doubted: IntGauge = DOUBTED_KEYS, "Keys with over a third of their recent rules refuted";
+        held_back: IntCounter = HELD_BACK, "Automatic rules that a limit left pending";
+    }
 }
 
 /// The rows of all tenants. The activity and the usage come with the tenant of their events.
@@ -53,6 +54,7 @@ impl Rows {
         })?;
         for_each_row(version, |tenant, row| rows.activity.push((tenant.into(), row)))?;
         for_each_row(version, |tenant, row| rows.usage.push((tenant.into(), row)))?;
+
         for tenant in version.tree().tenants() {
             for row in version.rows_from(&keys::subtree(Space::Conduct, tenant), Digest::ZERO)? {
                 let (key, value) = row?;
@@ -70,7 +72,7 @@ impl Rows {
 
     /// Raises a gauge to at least this value, and returns the value. The first label is the tenant.
     fn raise(&self, list: &IntGaugeVec, labels: [&str; 3], value: u64) -> i64 {
-        let value = i64::try_from(value).unwrap_or(i64::MAX);
+        let value = clamped(value);
         if self.labels.get(labels[0]) != OTHER {
             let gauge = list.with_label_values(&labels);
             gauge.set(gauge.get().max(value));
@@ -80,33 +82,17 @@ impl Rows {
 }
 
 impl Gauges {
-    pub(super) fn new(registry: &Registry) -> prometheus::Result<Self> {
-        let by = |name, help, label| {
-            added(registry, IntGaugeVec::new(Opts::new(name, help), &["tenant", "policy", label])?)
-        };
-        let gauge = |name, help| added(registry, IntGauge::new(name, help)?);
-        Ok(Self {
-            matches: by("cybermesh_policy_matches", "Events that matched in this revision", "clause")?,
-            rules: by("cybermesh_policy_rules", "Automatic rules that were asked for", "result")?,
-            usage: by("cybermesh_quota_usage_percent", "The highest usage of a quota", "quota")?,
-            usage_max: gauge(QUOTA_USED, "The highest usage of all quotas")?,
-            doubted: gauge(DOUBTED_KEYS, "Keys with over a third of their recent rules refuted")?,
-            held_back: added(
-                registry,
-                IntCounter::new(HELD_BACK, "Automatic rules that a limit left pending")?,
-            )?,
-            held_back_before: OnceLock::new(),
-        })
-    }
-
-    pub(super) fn set(&self, rows: &Rows, now_ms: u64) {
+    /// `held_back_before` keeps the chain's count at the first reading, so that a restart raises no alert.
+    pub(super) fn set(&self, rows: &Rows, now_ms: u64, held_back_before: &mut Option<u64>) {
         for list in [&self.matches, &self.rules, &self.usage] {
             list.reset();
         }
+
         let mut held_back = 0_u64;
         for (tenant, activity) in &rows.activity {
             let Activity { blocks, late, too_wide, too_many, .. } = *activity;
             held_back = held_back.saturating_add(too_wide).saturating_add(too_many);
+
             let Some(current) = rows.policies.get(&activity.policy) else { continue };
             let policy = activity.policy.to_string();
             for (result, count) in
@@ -120,9 +106,10 @@ impl Gauges {
                 }
             }
         }
+
         self.doubted
             .set(rows.conduct.iter().filter(|conduct| conduct.bp(now_ms) < DOUBTED_BELOW_BP).count() as i64);
-        let since_start = held_back.saturating_sub(*self.held_back_before.get_or_init(|| held_back));
+        let since_start = held_back.saturating_sub(*held_back_before.get_or_insert(held_back));
         self.held_back.inc_by(since_start.saturating_sub(self.held_back.get()));
         self.usage_max.set(self.set_usage(rows, now_ms));
     }

@@ -3,7 +3,6 @@
 //! The state has no such counts, so a count reads every rule.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use cybermesh_executor::tree::TreeView as _;
@@ -12,41 +11,31 @@ use cybermesh_model::view::ViewError;
 use cybermesh_proto::Digest;
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::scope_of;
-use cybermesh_state::StateReader;
 use cybermesh_state::store::Version;
-use prometheus::{IntGaugeVec, Opts, Registry};
 
 use crate::telemetry::{TenantLabels, rule_kinds};
 
 /// The next count waits 100 times as long as the last one took, so counting takes at most 1 % of a core.
 const PAUSE_FACTOR: u32 = 100;
 
-/// Registers the gauge, and returns the function that updates it.
-pub(super) fn counter(
-    state: &StateReader,
-    registry: &Registry,
-) -> prometheus::Result<impl Fn() + Send + Sync + use<>> {
-    let rules =
-        IntGaugeVec::new(Opts::new("cybermesh_rules", "Rules in force"), &["tenant", "action", "origin"])?;
-    registry.register(Box::new(rules.clone()))?;
-    let state = state.clone();
-    let due = Mutex::new(Instant::now());
-    Ok(move || {
-        let mut due = due.lock().unwrap_or_else(PoisonError::into_inner);
+cybermesh_metrics::metrics! {
+    pub(super) struct Gauges("cybermesh_") {
+        rules: IntGaugeVec = "rules" by ["tenant", "action", "origin"], "Rules in force";
+    }
+}
+
+impl Gauges {
+    /// Counts the rules, and returns the earliest time of the next count.
+    pub(super) fn update(&self, version: &Version) -> Instant {
         let begin = Instant::now();
-        if begin < *due {
-            return;
-        }
-        // On an error the gauge keeps its values. The engine handles failed stores.
-        let version = state.current();
-        if let Ok(counts) = count(&version, &TenantLabels::of(&version)) {
-            rules.reset();
+        if let Ok(counts) = count(version, &TenantLabels::of(version)) {
+            self.rules.reset();
             for ((tenant, action, origin), count) in counts {
-                rules.with_label_values(&[tenant, action.name(), origin.name()]).set(count);
+                self.rules.with_label_values(&[tenant, action.name(), origin.name()]).set(count);
             }
         }
-        *due = begin + begin.elapsed() * PAUSE_FACTOR;
-    })
+        begin + begin.elapsed() * PAUSE_FACTOR
+    }
 }
 
 type Counts<'a> = BTreeMap<(&'a str, RuleAction, Origin), i64>;
@@ -56,6 +45,7 @@ fn count<'a>(version: &'a Version, labels: &'a TenantLabels) -> Result<Counts<'a
     for tenant in labels.names() {
         counts.extend(rule_kinds().map(|(action, origin)| ((tenant, action, origin), 0)));
     }
+
     for (subtree, _) in version.tree().entries() {
         let (Some(Space::Rules), Some(scope)) = (Space::of(subtree), scope_of(subtree)) else { continue };
         let tenant = labels.get(tenant_of(scope));

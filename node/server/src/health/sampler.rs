@@ -1,7 +1,6 @@
 //! The tasks that feed the [`Monitor`] until the node stops.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cybermesh_node_api::health::monitor::Monitor;
 use cybermesh_service::time::now_ms;
@@ -15,7 +14,7 @@ use super::policies::{Gauges, Rows};
 use super::{fleet, readers, rules};
 
 /// The metrics are read once a second, which is far below the shortest duration of an alert.
-pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The home is checked every 5 s. The metrics report a full disk sooner.
 const HOME_INTERVAL: Duration = Duration::from_secs(5);
 /// The metrics of agents and quotas read a row for each, so they are updated only every 5 s.
@@ -45,37 +44,41 @@ pub(crate) fn count_rows(
     state: &StateReader,
     registry: &Registry,
     stopped: watch::Receiver<bool>,
-) -> prometheus::Result<impl Future<Output = Result<(), String>> + use<>> {
-    let count_rules = rules::counter(state, registry)?;
-    let count_readers = readers::counter(state, registry)?;
-    let count_agents = fleet::counter(state, registry)?;
-    let gauges = Gauges::new(registry)?;
+) -> impl Future<Output = Result<(), String>> + use<> {
+    let rules = rules::Gauges::new(registry);
+    let readers = readers::Gauges::new(registry);
+    let fleet = fleet::Gauges::new(registry);
+    let policies = Gauges::new(registry);
+
     let state = state.clone();
-    Ok(repeat(ROWS_INTERVAL, stopped, move || {
-        count_agents();
-        count_rules();
-        count_readers();
-        // On an error the gauges keep their values. The engine handles failed stores.
-        if let Ok(rows) = Rows::read(&state.current()) {
-            gauges.set(&rows, now_ms());
+    let mut rules_due = Instant::now();
+    let mut held_back_before = None;
+    // After a failed read the gauges keep their values. The engine handles failed stores.
+    repeat(ROWS_INTERVAL, stopped, move || {
+        fleet.update(&state.current());
+        if Instant::now() >= rules_due {
+            rules_due = rules.update(&state.current());
         }
-    }))
+        readers.update(&state.current(), now_ms());
+        if let Ok(rows) = Rows::read(&state.current()) {
+            policies.set(&rows, now_ms(), &mut held_back_before);
+        }
+    })
 }
 
 /// Runs `measure` on a blocking thread after each pause. A slow call delays only its own next call.
-pub(crate) async fn repeat(
+async fn repeat(
     pause: Duration,
     mut stopped: watch::Receiver<bool>,
-    measure: impl Fn() + Send + Sync + 'static,
+    mut measure: impl FnMut() + Send + 'static,
 ) -> Result<(), String> {
-    let measure = Arc::new(measure);
-    loop {
-        // A closed channel also means that the node has stopped.
-        let stop = async { stopped.wait_for(|stop| *stop).await.map(drop).unwrap_or_default() };
-        if timeout(pause, stop).await.is_ok() {
-            return Ok(());
-        }
-        let measure = Arc::clone(&measure);
-        tokio::task::spawn_blocking(move || measure()).await.map_err(|error| error.to_string())?;
+    // A closed channel also means that the node has stopped.
+    while timeout(pause, stopped.wait_for(|stop| *stop)).await.is_err() {
+        let measured = tokio::task::spawn_blocking(move || {
+            measure();
+            measure
+        });
+        measure = measured.await.map_err(|error| error.to_string())?;
     }
+    Ok(())
 }

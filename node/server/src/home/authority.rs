@@ -18,15 +18,16 @@ use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::Failure;
 use cybermesh_service::time::now_ms;
 use cybermesh_service::tls::TlsSettings;
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKey, PublicKeyData,
+    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, PublicKey, PublicKeyData,
 };
 use rustls::pki_types::ServerName;
 use x509_parser::pem::parse_x509_pem;
 use zeroize::Zeroizing;
 
-use super::layout::{self, Readers};
+use super::layout::{self, Readers, bad_home};
 use super::make::in_new_folder;
 use super::plan::{KeyProtection, NodePlan};
 
@@ -94,11 +95,7 @@ impl Authority {
         let same_key = pem.parse_x509().map_err(failed)?.public_key().raw == key.subject_public_key_info();
         if !same_key {
             let what = format!("{} is the certificate of another key", certificate_file.display());
-            return Err(Failure::setup(
-                Code::ConfigHome,
-                what,
-                "the key and the certificate of a CA must match",
-            ));
+            return Err(bad_home(what, "the key and the certificate of a CA must match"));
         }
         Ok(Self { issuer: Issuer::from_ca_cert_pem(&certificate, key).map_err(failed)?, certificate })
     }
@@ -149,9 +146,7 @@ impl Authority {
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        let client = ExtendedKeyUsagePurpose::ClientAuth;
-        let node = ExtendedKeyUsagePurpose::ServerAuth;
-        params.extended_key_usages = vec![if hosts.is_empty() { client } else { node }];
+        params.extended_key_usages = vec![if hosts.is_empty() { ClientAuth } else { ServerAuth }];
         Ok(params.signed_by(key, &self.issuer).map_err(failed)?.pem())
     }
 }
@@ -208,11 +203,9 @@ fn certificate_params(
 
 fn read_text(file: &Path) -> Result<String, Failure> {
     let text = String::from_utf8(layout::read(file, PEM_BYTES_MAX)?);
-    text.map_err(|_| {
-        Failure::setup(Code::ConfigHome, format!("{} is not a PEM file", file.display()), "invalid UTF-8")
-    })
+    text.map_err(|_| bad_home(format!("{} is not a PEM file", file.display()), "invalid UTF-8"))
 }
 
 fn failed(cause: impl std::fmt::Display) -> Failure {
-    Failure::setup(Code::ConfigHome, "cannot create a certificate", cause.to_string())
+    bad_home("cannot create a certificate", cause.to_string())
 }

@@ -120,11 +120,10 @@ impl Card {
         let bytes = layout::read(file, CARD_BYTES_MAX)?;
         let card: CardFile = serde_json::from_slice(&bytes).map_err(malformed)?;
         if card.version != VERSION {
-            return Err(invalid(&format!(
-                "the card has version {}, but this program reads {VERSION}",
-                card.version
-            )));
+            let note = format!("the card has version {}, but this program reads {VERSION}", card.version);
+            return Err(invalid(&note));
         }
+
         let statement = card.statement().map_err(malformed)?;
         let signatures = card.signatures.iter().map(hex::decode).collect::<Result<Vec<_>, _>>();
         if !signatures.is_ok_and(|signatures| card.keys.are_possessed(&statement, &signatures)) {
@@ -132,6 +131,7 @@ impl Card {
         }
         let tls_key = authority::requested_key(&card.tls_request, &card.keys.kid);
         let tls_key = tls_key.ok_or_else(|| invalid("the TLS key has not signed for this validator"))?;
+
         let node = card.node.node().map_err(|error| invalid(error.note()))?;
         let validator = card.keys.validator(&node.name).map_err(|error| invalid(&error.to_string()))?;
         if card.node.network != network {
@@ -177,6 +177,7 @@ pub fn make_card(
         layout::replace_public(&home.join(UNUSED), b"the keys of this home have never signed\n")?;
         keys
     };
+
     let unusable = |error| Failure::key_file(&file, error);
     let unwritable = |error: serde_json::Error| Failure::home_file(out, &error.into());
     let public = PublicKeys::of(&keys).map_err(unusable)?;
@@ -185,36 +186,32 @@ pub fn make_card(
         CardFile { version: VERSION, node: plan.clone(), keys: public, tls_request, signatures: Vec::new() };
     let signatures = keys.prove_possession(&card.statement().map_err(unwritable)?).map_err(unusable)?;
     card.signatures = signatures.iter().map(hex::encode).collect();
-    layout::replace_public(
-        out,
-        (serde_json::to_string_pretty(&card).map_err(unwritable)? + "\n").as_bytes(),
-    )?;
+
+    let text = serde_json::to_string_pretty(&card).map_err(unwritable)? + "\n";
+    layout::replace_public(out, text.as_bytes())?;
     Card::read(out, &plan.network)
 }
 
-/// Makes a chain of these cards in a folder that is missing or empty. The nodes, administrators and producers of
-/// `plan` do not count. A failure leaves no files behind.
+/// Makes a chain of these cards in a folder that is missing or empty. `plan` must have the nodes of the cards, and its
+/// administrators and producers do not count. A failure leaves no files behind.
 pub fn combine_cards(
     folder: &Path,
-    plan: ClusterPlan,
+    plan: &ClusterPlan,
     cards: &[Card],
     administrators: Vec<KeyList>,
     producers: Vec<(KeyList, ProducerPlan)>,
 ) -> Result<TrustedGenesis, Failure> {
     check_distinct(cards)?;
-    let plan = ClusterPlan { nodes: cards.iter().map(|card| card.node.clone()).collect(), ..plan };
     let validators = cards.iter().map(|card| card.validator.clone()).collect();
     let public = folder.join(PUBLIC);
     in_new_folder(folder, || {
         let (genesis, authority) =
-            found_chain(folder, &plan, Founders { validators, administrators, producers })?;
+            found_chain(folder, plan, Founders { validators, administrators, producers })?;
         let authority = authority.ok_or_else(|| invalid_genesis("no card was given"))?;
         in_new_folder(&public, || {
             layout::replace_public(&public.join(GENESIS), &encode_canonical(genesis.genesis()))?;
-            layout::replace_public(
-                &TlsSettings::in_directory(&public).authority,
-                authority.certificate.as_bytes(),
-            )?;
+            let certificate = TlsSettings::in_directory(&public).authority;
+            layout::replace_public(&certificate, authority.certificate.as_bytes())?;
             cards.iter().try_for_each(|card| card.publish(&public, &authority))
         })?;
         Ok(genesis)
@@ -255,6 +252,7 @@ pub fn certify_card(
         let note = format!("{} has other keys in {}", card.node.name, earlier.display());
         return Err(refused(file, Code::CardDuplicate, note));
     }
+
     let unreadable = |error| Failure::home_file(public, &error);
     let mut others = Vec::new();
     for entry in fs::read_dir(public).map_err(unreadable)? {

@@ -33,9 +33,7 @@ use cybermesh_service::time::now_us;
 use super::authority::Authority;
 use super::layout::{self, GENESIS, KEY, Readers, TLS};
 use super::make::{HomePlan, in_new_folder, new_keys, write_home};
-use super::plan::{
-    ClientPlan, Cluster, ClusterPlan, CreatedNode, FirstClient, KeyProtection, NodePlan, ProducerPlan,
-};
+use super::plan::{ClientPlan, Cluster, ClusterPlan, CreatedNode, FirstClient, KeyProtection, ProducerPlan};
 
 /// Above 64 validators the event size limit is halved, so that a block can contain one batch of each
 /// validator.
@@ -57,66 +55,64 @@ pub fn make_cluster(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, Failur
 
 /// Writes the files of a cluster into existing or new folders, and overwrites none. After a failure, the caller must remove them.
 pub fn write_cluster(folder: &Path, plan: &ClusterPlan) -> Result<Cluster, Failure> {
-    let mut validators = Vec::new();
-    let home = |node: &NodePlan| folder.join(&node.name);
+    let (genesis, authority) = found_chain(folder, plan, new_founders(folder, plan)?)?;
+
+    let peers = &Vec::from_iter(plan.nodes.iter().map(|node| (node.name.clone(), node.address.clone())));
+    let mut settings = plan.settings.clone();
+    if plan.first_client == FirstClient::Local {
+        settings.insert(0, ("access.local_role".to_owned(), ADMINISTRATOR.to_owned()));
+    }
+
+    let mut nodes = Vec::new();
+    for node in &plan.nodes {
+        let home = folder.join(&node.name);
+        let home_plan = HomePlan { genesis: &genesis, node, peers, settings: &settings, is_first_boot: true };
+        write_home(&home, &home_plan, &plan.protection)?;
+        if let (Some(authority), true) = (&authority, node.serves_others()) {
+            authority.issue(&home.join(TLS), &node.name, &node.hosts())?;
+        }
+        nodes.push(CreatedNode { home, node: node.clone() });
+    }
+
+    let producers = plan.producers.iter().map(|producer| folder.join(producer.file())).collect();
+    Ok(Cluster { genesis, nodes, administrators: plan.administrator_files(folder), producers })
+}
+
+/// Writes the keys of all validators, administrators and producers.
+fn new_founders(folder: &Path, plan: &ClusterPlan) -> Result<Founders, Failure> {
+    let mut founders = Founders::default();
     for node in &plan.nodes {
         check_file_name(&node.name)?;
-        let file = home(node).join(KEY);
+        let file = folder.join(&node.name).join(KEY);
         let (keys, _) = new_keys(&file, KeyRole::Validator, Algorithm::MlDsa44, &plan.protection)?;
-        validators.push(keys.validator(&node.name).map_err(|error| Failure::key_file(&file, error))?);
+        let validator = keys.validator(&node.name).map_err(|error| Failure::key_file(&file, error))?;
+        founders.validators.push(validator);
     }
-    let mut founders = Founders { validators, administrators: Vec::new(), producers: Vec::new() };
-    let mut administrators = Vec::new();
-    for number in 1..=plan.administrators.count {
-        let file = folder.join(format!("administrators/admin-{number}.key"));
+
+    for file in plan.administrator_files(folder) {
         let keys = new_key_list(&file, KeyRole::Administrator, &plan.administrators_protection)?;
         founders.administrators.push(keys);
-        administrators.push(file);
     }
-    let mut producers = Vec::new();
+
     for producer in &plan.producers {
         check_file_name(&producer.name)?;
-        let file = folder.join(format!("producers/{}.key", producer.name));
-        let keys = new_key_list(&file, KeyRole::Producer, &plan.protection)?;
+        let keys = new_key_list(&folder.join(producer.file()), KeyRole::Producer, &plan.protection)?;
         founders.producers.push((keys, producer.clone()));
-        producers.push(file);
     }
     if let Some(tenant) = &plan.operator_tenant {
         let keys = new_key_list(&folder.join(OPERATOR_KEY), KeyRole::Producer, &plan.protection)?;
         founders.producers.push((keys, ProducerPlan::operator(tenant)));
     }
-    let (genesis, authority) = found_chain(folder, plan, founders)?;
-    let bytes = encode_canonical(genesis.genesis());
-    let peers: Vec<_> = plan.nodes.iter().map(|node| (node.name.clone(), node.address.clone())).collect();
-    let mut settings = Vec::new();
-    if plan.first_client == FirstClient::Local {
-        settings.push(("access.local_role".to_owned(), ADMINISTRATOR.to_owned()));
-    }
-    settings.extend_from_slice(&plan.settings);
-    for node in &plan.nodes {
-        let chain = genesis.chain();
-        let home_plan = HomePlan {
-            genesis: &bytes,
-            chain,
-            node,
-            peers: &peers,
-            settings: &settings,
-            is_first_boot: true,
-        };
-        write_home(&home(node), &home_plan, &plan.protection)?;
-        if let (Some(authority), true) = (&authority, node.serves_others()) {
-            authority.issue(&home(node).join(TLS), &node.name, &node.hosts())?;
-        }
-    }
-    let nodes = plan.nodes.iter().map(|node| CreatedNode { home: home(node), node: node.clone() }).collect();
-    Ok(Cluster { genesis, nodes, administrators, producers, client: authority.map(|_| CLIENT.into()) })
+    Ok(founders)
 }
 
-fn new_key_list(file: &Path, role: KeyRole, protection: &KeyProtection) -> Result<KeyList, Failure> {
+/// Creates a key file, and returns its public keys.
+pub fn new_key_list(file: &Path, role: KeyRole, protection: &KeyProtection) -> Result<KeyList, Failure> {
     Ok(new_keys(file, role, Algorithm::MlDsa44, protection)?.0.key_list().clone())
 }
 
 /// The public keys with which a chain begins.
+#[derive(Default)]
 pub(super) struct Founders {
     pub(super) validators: Vec<Validator>,
     pub(super) administrators: Vec<KeyList>,
@@ -131,17 +127,19 @@ pub(super) fn found_chain(
     founders: Founders,
 ) -> Result<(TrustedGenesis, Option<Authority>), Failure> {
     let principals = first_principals(folder, plan)?;
-    let (nonce, authority) = if plan.nodes.iter().any(NodePlan::serves_others) {
-        let authority =
-            Authority::make(&folder.join(AUTHORITY), &plan.network, &plan.administrators_protection)?;
-        authority.issue(&folder.join(CLIENT), CLIENT, &[])?;
+
+    let mut nonce = Fixed(new_nonce()?);
+    let mut authority = None;
+    if plan.has_certificates() {
+        let made = Authority::make(&folder.join(AUTHORITY), &plan.network, &plan.administrators_protection)?;
+        made.issue(&folder.join(CLIENT), CLIENT, &[])?;
         for ClientPlan { name, .. } in &plan.clients {
-            authority.issue(&folder.join(name).join(CLIENT), name, &[])?;
+            made.issue(&folder.join(name).join(CLIENT), name, &[])?;
         }
-        (bind_authority(new_nonce()?, authority.certificate.as_bytes()), Some(authority))
-    } else {
-        (Fixed(new_nonce()?), None)
-    };
+        nonce = bind_authority(nonce.0, made.certificate.as_bytes());
+        authority = Some(made);
+    }
+
     let refused = |refusal| Failure::caused("the genesis would be invalid", refusal);
     let genesis = genesis(plan, founders, principals, nonce)?;
     let genesis = TrustedGenesis::from_local(genesis, &Fast).map_err(refused)?;
@@ -168,12 +166,14 @@ fn genesis(
     let registry = founders.producers.into_iter().map(|(keys, producer)| registered(keys, &producer));
     let mut registry = registry.collect::<Result<Vec<_>, _>>()?;
     registry.sort_by_key(|key| key.key_list.kid());
+
     let protected = plan.protected.iter().map(|(kind, value)| {
         Ok(Protected { kind: text(kind, "a protected kind")?, value: text(value, "a protected subject")? })
     });
     let mut protected = protected.collect::<Result<Vec<_>, Failure>>()?;
     protected.sort();
     protected.dedup();
+
     let limits = plan.limits.unwrap_or_else(|| default_limits(validators.n()));
     Ok(Genesis {
         version: Genesis::VERSION,
@@ -200,17 +200,17 @@ fn genesis(
 /// The further clients get their own roles.
 fn first_principals(folder: &Path, plan: &ClusterPlan) -> Result<Vec<FirstPrincipal>, Failure> {
     let mut principals = Vec::new();
-    let has_certificates = plan.nodes.iter().any(NodePlan::serves_others);
     for ClientPlan { name, role } in &plan.clients {
         check_file_name(name)?;
-        if has_certificates {
+        if plan.has_certificates() {
             principals.push(principal(&format!("cert:{name}"), role, Vec::new())?);
         } else {
             layout::make_folder(&folder.join(name))?;
             principals.push(write_api_key(&folder.join(name), name, role)?);
         }
     }
-    if has_certificates {
+
+    if plan.has_certificates() {
         principals.push(principal(&format!("cert:{CLIENT}"), ADMINISTRATOR, Vec::new())?);
     }
     if plan.first_client == FirstClient::Token {
@@ -236,7 +236,8 @@ fn principal(name: &str, role: &str, api_keys: Vec<Digest>) -> Result<FirstPrinc
 }
 
 fn registered(key_list: KeyList, plan: &ProducerPlan) -> Result<RegisteredKey, Failure> {
-    let mut types = plan.types.iter().map(|one| text(one, "an event type")).collect::<Result<Vec<_>, _>>()?;
+    let mut types =
+        plan.types.iter().map(|name| text(name, "an event type")).collect::<Result<Vec<_>, _>>()?;
     types.sort();
     let mut groups = plan.groups.iter().map(|group| text(group, "a group")).collect::<Result<Vec<_>, _>>()?;
     groups.sort();

@@ -9,7 +9,7 @@ use cybermesh_service::listen::ApiSettings;
 use cybermesh_service::tls::{Certificate, PqcMode, TlsSettings};
 
 use super::Home;
-use super::layout::ADDRESSES;
+use super::layout::{ADDRESSES, bad_home};
 
 impl Home {
     /// The validators of the genesis.
@@ -22,9 +22,10 @@ impl Home {
     pub fn network_settings(&self) -> Result<Settings, Failure> {
         let network = &self.config.network;
         let seed = self.keys.network_seed().ok_or_else(|| {
-            let note = "create validator keys with `cybermesh init`";
-            Failure::setup(Code::ConfigHome, "the key file has no network key", note)
+            let note = "create validator keys with `cybermesh cluster init`";
+            bad_home("the key file has no network key", note)
         })?;
+
         Ok(Settings {
             chain: self.genesis.chain(),
             program: PROGRAM.clone(),
@@ -40,9 +41,7 @@ impl Home {
             require_post_quantum: network.require_post_quantum,
         })
     }
-}
 
-impl Home {
     /// Returns the configured TLS files of the API, or `None` if the API runs without TLS.
     pub fn tls(&self) -> Result<Option<TlsSettings>, Failure> {
         let api = &self.config.api;
@@ -55,11 +54,8 @@ impl Home {
             (None, None, None) if self.config.pqc.enabled == PqcMode::Require => {
                 let note =
                     "set api.tls_certificate, api.tls_key and api.client_ca, or set pqc.enabled to true";
-                Err(Failure::setup(
-                    Code::ConfigUnsafe,
-                    "pqc.enabled is `require`, but the API has no TLS",
-                    note,
-                ))
+                let what = "pqc.enabled is `require`, but the API has no TLS";
+                Err(Failure::setup(Code::ConfigUnsafe, what, note))
             }
             (None, None, None) => Ok(None),
             _ => {

@@ -7,10 +7,9 @@ use std::fs::{self, File};
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
-use cybermesh_proto::Code;
 use cybermesh_service::Failure;
 
-use super::layout::{AUDIT, Data};
+use super::layout::{AUDIT, Data, bad_home};
 use crate::config::Config;
 
 /// The search follows 16 layers of devices. Partitions, RAID and LVM together need about six.
@@ -25,7 +24,7 @@ pub(super) fn require(home: &Path, config: &Config) -> Result<(), Failure> {
     }
     check_encryption(home).map_err(|cause| {
         let note = format!("{cause}; move the data to dm-crypt, as docs/operating/storage.md shows");
-        Failure::setup(Code::ConfigHome, "storage.require_encryption is set, but not met", note)
+        bad_home("storage.require_encryption is set, but not met", note)
     })
 }
 
@@ -35,8 +34,7 @@ pub(crate) fn check_encryption(home: &Path) -> Result<(), String> {
     let folder = if folder.exists() { folder } else { home.to_owned() };
     let parts = [safety, payload, state, home.join(AUDIT)];
     for path in [folder].into_iter().chain(parts.into_iter().filter(|part| part.exists())) {
-        let found = mount_of(&path).and_then(|mount| check_mount(Path::new("/sys"), &mount));
-        let found = found.unwrap_or_else(|| Err("an unknown file system".into()));
+        let found = check_mount(Path::new("/sys"), &mount_of(&path).unwrap_or_default());
         found.map_err(|place| format!("{} is on {place}, without dm-crypt", path.display()))?;
     }
     Ok(())
@@ -51,12 +49,14 @@ fn mount_of(path: &Path) -> Option<String> {
     String::from_utf8_lossy(&mounts).lines().find(|line| line.split(' ').next() == Some(id)).map(Into::into)
 }
 
-/// Checks the devices of one line of `mountinfo`. The result is `None` for a malformed line.
-fn check_mount(sys: &Path, mount: &str) -> Option<Result<(), String>> {
-    let number = mount.split(' ').nth(2)?;
-    let mut fields = mount.split_once(" - ")?.1.split(' ');
-    let kind = fields.next()?;
-    let source = fields.next()?.rsplit('/').next()?;
+/// Checks the devices of one line of `mountinfo`. The error names the place without encryption.
+fn check_mount(sys: &Path, mount: &str) -> Result<(), String> {
+    let unknown = "an unknown file system";
+    let number = mount.split(' ').nth(2).ok_or(unknown)?;
+    let mut fields = mount.split_once(" - ").ok_or(unknown)?.1.split(' ');
+    let kind = fields.next().ok_or(unknown)?;
+    let source = fields.next().and_then(|path| path.rsplit('/').next()).ok_or(unknown)?;
+
     let devices = if kind == "btrfs" && !source.is_empty() {
         // The device number of btrfs is anonymous, and its mount names only one of its devices.
         let is_source = |device: &PathBuf| device.ends_with(source) || text(device, "dm/name") == source;
@@ -65,10 +65,11 @@ fn check_mount(sys: &Path, mount: &str) -> Option<Result<(), String>> {
     } else {
         Vec::from_iter(fs::canonicalize(sys.join("dev/block").join(number)))
     };
+
     if devices.is_empty() {
-        return Some(Err(format!("a file system of the type {kind}")));
+        return Err(format!("a file system of the type {kind}"));
     }
-    Some(devices.iter().try_for_each(|device| check_device(device, LAYERS_MAX)))
+    devices.iter().try_for_each(|device| check_device(device, LAYERS_MAX))
 }
 
 /// A device is encrypted if it is dm-crypt, or if all devices below it are encrypted.
@@ -153,7 +154,7 @@ mod tests {
         /// Returns the place without encryption, or an empty text.
         fn plain(&self, number: &str, kind_and_source: &str) -> String {
             let mount = format!("32 2 {number} / /srv rw,relatime shared:1 - {kind_and_source} rw");
-            check_mount(self.0.path(), &mount).unwrap().err().unwrap_or_default()
+            check_mount(self.0.path(), &mount).err().unwrap_or_default()
         }
 
         fn ext4(&self, device: &str) -> String {
@@ -206,6 +207,6 @@ mod tests {
         }
         assert_eq!(sys.plain("0:40", "btrfs "), "a file system of the type btrfs");
         assert_eq!(sys.device("md9", "", &["md9"]).ext4("md9"), "the device md9");
-        assert_eq!(check_mount(sys.0.path(), "32 2 dm-0 / /srv"), None);
+        assert_eq!(check_mount(sys.0.path(), "32 2 dm-0 / /srv").unwrap_err(), "an unknown file system");
     }
 }

@@ -48,13 +48,10 @@ pub struct InstallPlan<'a> {
 pub fn public_genesis(public: &Path, chain: ChainId) -> Result<TrustedGenesis, Failure> {
     let file = public.join(GENESIS);
     let what = format!("the genesis {} is refused", file.display());
+    let note = "the file has another hash; ask the administrator for the hash again";
     let refused = |refusal: Refusal| match refusal.code {
         // The message omits the file's hash, because an owner might pass it as the trusted one.
-        Code::GenesisOther => Failure::setup(
-            refusal.code,
-            what,
-            "the file has another hash; ask the administrator for the hash again",
-        ),
+        Code::GenesisOther => Failure::setup(refusal.code, what, note),
         _ => Failure::caused(what, refusal),
     };
     TrustedGenesis::open(&layout::read(&file, GENESIS_BYTES_MAX)?, chain, &Fast).map_err(refused)
@@ -101,6 +98,7 @@ fn complete(
         let what = format!("{} is the home of another chain", home.display());
         return Err(Failure::setup(Code::GenesisOther, what, "a new chain needs a new home with new keys"));
     }
+
     let founders = founders(plan)?;
     let peers: Vec<_> =
         founders.iter().map(|card| (card.node.name.clone(), card.node.address.clone())).collect();
@@ -111,6 +109,7 @@ fn complete(
         protection = protection_of(&file)?;
         Ok::<_, Failure>(protection.passphrase().to_owned())
     })?;
+
     let candidates = match plan.joins_as {
         Some(name) => {
             vec![Card::read(&Card::files(plan.public, name).0, plan.genesis.genesis().network.as_str())?]
@@ -119,12 +118,10 @@ fn complete(
     };
     let is_own = |card: &Card| keys.validator(&card.node.name).is_ok_and(|own| own == card.validator);
     let card = candidates.into_iter().find(is_own).ok_or_else(|| {
-        let what = format!(
-            "{} does not have the keys of {}",
-            plan.joins_as.unwrap_or("the genesis"),
-            file.display()
-        );
-        Failure::setup(Code::CardNotInChain, what, "the card of this machine was left out or exchanged")
+        let owner = plan.joins_as.unwrap_or("the genesis");
+        let what = format!("{owner} does not have the keys of {}", file.display());
+        let note = "the card of this machine was left out or exchanged; a later node needs --join NAME";
+        Failure::setup(Code::CardNotInChain, what, note)
     })?;
 
     install_certificate(home, plan, Card::files(plan.public, &card.node.name).1)?;
@@ -132,8 +129,7 @@ fn complete(
         let marker = home.join(UNUSED);
         let is_unused = marker.exists();
         let home_plan = HomePlan {
-            genesis: &genesis,
-            chain: plan.genesis.chain(),
+            genesis: plan.genesis,
             node: &card.node,
             peers: &peers,
             settings: plan.settings,
@@ -155,11 +151,8 @@ fn founders(plan: &InstallPlan<'_>) -> Result<Vec<Card>, Failure> {
         let (file, _) = Card::files(plan.public, validator.name.as_str());
         let card = Card::read(&file, genesis.network.as_str())?;
         if card.validator != *validator {
-            return Err(refused(
-                &file,
-                Code::CardNotInChain,
-                format!("{} has other keys in the genesis", validator.name),
-            ));
+            let note = format!("{} has other keys in the genesis", validator.name);
+            return Err(refused(&file, Code::CardNotInChain, note));
         }
         cards.push(card);
     }

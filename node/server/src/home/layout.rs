@@ -17,7 +17,7 @@ pub(super) const KEY: &str = "keys/validator.key";
 /// The folder of the API's certificate.
 pub(super) const TLS: &str = "tls";
 
-/// The marker of keys that `card create` has just made. A backup lacks it, like all of `data/`.
+/// The marker of keys that `cluster card` has just made. A backup lacks it, like all of `data/`.
 pub(super) const UNUSED: &str = "data/unused";
 
 /// The folder of the signed governance transactions that the node submits once the new chain runs.
@@ -111,7 +111,7 @@ pub(super) fn check_owner(home: &Path) -> Result<(), Failure> {
     let note = format!(
         "the node could not open the files that root writes; run the command with `runuser -u $(id -un {owner}) --`"
     );
-    Err(Failure::setup(Code::ConfigHome, format!("{} belongs to another user", home.display()), note))
+    Err(bad_home(format!("{} belongs to another user", home.display()), note))
 }
 
 /// Creates a directory and its parents with mode 0700, because keys, events and audit logs are confidential.
@@ -131,7 +131,12 @@ pub(super) fn read(path: &Path, bytes_max: usize) -> Result<Vec<u8>, Failure> {
     read.map_err(|error| Failure::home_file(path, &error))?;
     if bytes.len() > bytes_max {
         let what = format!("{} is too large", path.display());
-        return Err(Failure::setup(Code::ConfigHome, what, format!("the limit is {bytes_max} bytes")));
+        return Err(bad_home(what, format!("the limit is {bytes_max} bytes")));
     }
     Ok(bytes)
+}
+
+/// Returns the failure for a home that cannot be used as it is.
+pub(super) fn bad_home(what: impl Into<String>, note: impl Into<String>) -> Failure {
+    Failure::setup(Code::ConfigHome, what, note)
 }

@@ -9,6 +9,7 @@ use cybermesh_proto::ChainId;
 use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::wire::encode_canonical;
 use cybermesh_service::Failure;
 use cybermesh_service::tls::TlsSettings;
 
@@ -40,22 +41,16 @@ pub fn make_joining(
     plan: &JoinPlan,
     protection: &KeyProtection,
 ) -> Result<(Validator, PathBuf), Failure> {
+    let JoinPlan { node, peers, settings, .. } = plan;
     let refused = |refusal| Failure::caused("the genesis is not valid for the chain to join", refusal);
     let genesis = TrustedGenesis::open(&plan.genesis, plan.chain, &Fast).map_err(refused)?;
-    for (name, _) in plan.peers.iter().filter(|(name, _)| *name != plan.node.name) {
+    for (name, _) in peers.iter().filter(|(name, _)| *name != node.name) {
         peer_key(&genesis, name)?;
     }
     in_new_folder(folder, || {
         let (keys, public) = new_keys(&folder.join(KEY), KeyRole::Validator, Algorithm::MlDsa44, protection)?;
-        let validator = keys.validator(&plan.node.name).map_err(|error| Failure::key_file(&public, error))?;
-        let home = HomePlan {
-            genesis: &plan.genesis,
-            chain: plan.chain,
-            node: &plan.node,
-            peers: &plan.peers,
-            settings: &plan.settings,
-            is_first_boot: true,
-        };
+        let validator = keys.validator(&node.name).map_err(|error| Failure::key_file(&public, error))?;
+        let home = HomePlan { genesis: &genesis, node, peers, settings, is_first_boot: true };
         write_home(folder, &home, protection)?;
         Ok((validator, public))
     })
@@ -63,8 +58,7 @@ pub fn make_joining(
 
 /// The contents of a home other than its keys.
 pub(super) struct HomePlan<'a> {
-    pub(super) genesis: &'a [u8],
-    pub(super) chain: ChainId,
+    pub(super) genesis: &'a TrustedGenesis,
     pub(super) node: &'a NodePlan,
     pub(super) peers: &'a [(String, String)],
     pub(super) settings: &'a [(String, String)],
@@ -82,7 +76,7 @@ pub(super) fn write_home(
     let peers = plan.peers.iter().filter(|(name, _)| *name != plan.node.name);
     let peers: Vec<_> = peers.map(|(name, address)| format!("{name}={address}")).collect();
     let mut settings: Vec<(String, String)> = [
-        ("chain.genesis", plan.chain.to_string()),
+        ("chain.genesis", plan.genesis.chain().to_string()),
         ("network.listen", plan.node.p2p.to_string()),
         ("network.peers", peers.join(",")),
         ("api.listen", plan.node.grpc.to_string()),
@@ -91,6 +85,7 @@ pub(super) fn write_home(
     ]
     .map(|(name, text)| (name.to_owned(), text))
     .into();
+
     if let KeyProtection::Passphrase { file: Some(file), .. } = protection {
         let file = std::path::absolute(file).map_err(|error| Failure::home_file(file, &error))?;
         settings.push(("keys.passphrase_file".into(), file.display().to_string()));
@@ -104,13 +99,15 @@ pub(super) fn write_home(
         let files = [files.certificate, files.key, files.authority].map(|file| file.display().to_string());
         settings.extend(names.map(str::to_owned).into_iter().zip(files));
     }
+
     settings.extend_from_slice(plan.settings);
     let text = file_text(&settings)?;
     // Parsing the file now reports invalid values before the first start.
     Config::layered(&text, [], &[])?;
-    layout::replace_public(&folder.join(GENESIS), plan.genesis)?;
+
+    layout::replace_public(&folder.join(GENESIS), &encode_canonical(plan.genesis.genesis()))?;
     if plan.is_first_boot && !Data::of(folder).instance.exists() {
-        stores::init_data(folder, plan.chain)?;
+        stores::init_data(folder, plan.genesis.chain())?;
     }
     layout::replace_public(&folder.join(CONFIG), text.as_bytes())
 }
@@ -142,10 +139,7 @@ pub fn write_keys(file: &Path, keys: &KeySet, passphrase: &str) -> Result<PathBu
 fn write_public(file: &Path, keys: &KeySet) -> Result<PathBuf, Failure> {
     let public = PublicKeys::of(keys).map_err(|error| Failure::key_file(file, error))?;
     let text = serde_json::to_string_pretty(&public).unwrap_or_default() + "\n";
-    // The suffix is appended to the whole name: `det-1.key` → `det-1.key.pub`.
-    let mut path = file.as_os_str().to_owned();
-    path.push(".pub");
-    let path = PathBuf::from(path);
+    let path = file.with_added_extension("pub");
     layout::write_new(&path, text.as_bytes(), Readers::All)?;
     Ok(path)
 }

@@ -46,7 +46,7 @@ mod layout;
 mod load;
 mod make;
 mod open;
-pub mod open_keys;
+mod open_keys;
 mod passphrase_command;
 mod plan;
 mod program;
@@ -56,7 +56,7 @@ mod stores;
 
 pub use authority::Authority;
 pub use card::{Card, CardPlan, PUBLIC, certify_card, combine_cards, make_card};
-pub use cluster::{AUTHORITY, CLIENT, CLIENT_TOKEN, OPERATOR_KEY, make_cluster, write_cluster};
+pub use cluster::{AUTHORITY, CLIENT, CLIENT_TOKEN, OPERATOR_KEY, make_cluster, new_key_list, write_cluster};
 pub(crate) use encryption::check_encryption;
 pub use install::{InstallPlan, install_chain, public_genesis};
 pub use layout::{AUDIT, CONFIG, FIRST_CHANGES, GENESIS, make_folder};

@@ -12,7 +12,7 @@ use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Code, Digest, Refusal};
 use cybermesh_service::Failure;
 
-use super::layout::{self, CONFIG, GENESIS};
+use super::layout::{self, CONFIG, GENESIS, bad_home};
 use super::open_keys;
 use super::passphrase_command::passphrase_from;
 use crate::config::Config;
@@ -43,13 +43,15 @@ impl Home {
         }
         if !folder.join(CONFIG).exists() && !folder.join(GENESIS).exists() {
             let what = format!("{} is not the home of a node", folder.display());
-            return Err(Failure::setup(Code::ConfigHome, what, "config.toml and genesis.cbor are missing"));
+            return Err(bad_home(what, "config.toml and genesis.cbor are missing"));
         }
+
         let (config, is_trusted) = Config::load_with_trust(&folder.join(CONFIG), flags)?;
         let genesis = open_genesis(folder, &config)?;
         let keys = open_node_keys(folder, &config, is_trusted)?;
         let home =
             Self { folder: folder.to_owned(), config, genesis: Arc::new(genesis), keys: Arc::new(keys) };
+
         home.check_member()?;
         home.peers()?;
         home.certificate()?;
@@ -68,7 +70,7 @@ impl Home {
     #[must_use]
     pub fn member(&self) -> Option<&Validator> {
         let key = self.keys.key_list().key(Algorithm::Ed25519)?;
-        self.genesis.genesis().validators.iter().find(|one| one.ed25519.0.as_slice() == key)
+        self.genesis.genesis().validators.iter().find(|member| member.ed25519.0.as_slice() == key)
     }
 
     /// Returns the node's name in the genesis, or the ID of its key if the node is not a genesis validator.
@@ -98,13 +100,13 @@ impl Home {
         }
         let what = format!("{} has other keys than the genesis", file.display());
         let note = format!("only some of the keys match validator {}", member.name);
-        Err(Failure::setup(Code::ConfigHome, what, note))
+        Err(bad_home(what, note))
     }
 }
 
 /// Returns the network key that a name in `network.peers` stands for.
 pub(super) fn peer_key(genesis: &TrustedGenesis, name: &str) -> Result<Fixed<32>, Failure> {
-    if let Some(member) = genesis.genesis().validators.iter().find(|one| one.name.as_str() == name) {
+    if let Some(member) = genesis.genesis().validators.iter().find(|member| member.name.as_str() == name) {
         return Ok(member.libp2p);
     }
     let note = "a peer is a validator of the genesis, or the 64 hex digits of its network key";
@@ -114,10 +116,11 @@ pub(super) fn peer_key(genesis: &TrustedGenesis, name: &str) -> Result<Fixed<32>
 
 fn open_genesis(folder: &Path, config: &Config) -> Result<TrustedGenesis, Failure> {
     let untrusted = || {
-        let note = "set it to the hash that `cybermesh init` printed";
-        Failure::setup(Code::ConfigHome, "chain.genesis is missing", note)
+        let note = "set it to the hash that `cybermesh cluster init` printed";
+        bad_home("chain.genesis is missing", note)
     };
     let trusted = config.chain.genesis.ok_or_else(untrusted)?;
+
     let path = folder.join(GENESIS);
     let bytes = layout::read(&path, GENESIS_BYTES_MAX)?;
     let refused = |refusal: Refusal| {
@@ -130,19 +133,18 @@ fn open_genesis(folder: &Path, config: &Config) -> Result<TrustedGenesis, Failur
         Failure::caused(what, refusal)
     };
     let genesis = TrustedGenesis::open(&bytes, trusted, &Fast).map_err(refused)?;
+
     if let Some(quorum) = config.chain.quorum {
         let configured = usize::try_from(quorum.get()).unwrap_or(usize::MAX);
         check_quorum(genesis.genesis().validators.n(), configured)
             .map_err(|refusal| Failure::caused("chain.quorum is unsafe", refusal))?;
     }
+
     let actual = crate::config::signature_algorithm(genesis.genesis().scheme);
     if config.pqc.signature_algorithm.as_ref().is_some_and(|expected| expected != actual) {
         let note = format!("the validators of this chain sign with {actual}; correct or remove the setting");
-        return Err(Failure::setup(
-            Code::ConfigField,
-            "pqc.signature_algorithm differs from the genesis",
-            note,
-        ));
+        let what = "pqc.signature_algorithm differs from the genesis";
+        return Err(Failure::setup(Code::ConfigField, what, note));
     }
     Ok(genesis)
 }
@@ -166,11 +168,7 @@ fn open_node_keys(folder: &Path, config: &Config, is_trusted: bool) -> Result<Ke
             }
             _ => {
                 let note = "set keys.passphrase_file to the file with the passphrase, or keys.passphrase_command, but not both";
-                return Err(Failure::setup(
-                    Code::ConfigHome,
-                    format!("{} is encrypted", file.display()),
-                    note,
-                ));
+                return Err(bad_home(format!("{} is encrypted", file.display()), note));
             }
         };
         first_line(&folder.join(passphrase)).map_err(|error| {
@@ -178,12 +176,13 @@ fn open_node_keys(folder: &Path, config: &Config, is_trusted: bool) -> Result<Ke
                 "{}; copy the passphrase file to this machine, and name it as keys.passphrase_file in config.toml",
                 error.note()
             );
-            Failure::setup(Code::ConfigHome, format!("the passphrase file {}", error.what), note)
+            bad_home(format!("the passphrase file {}", error.what), note)
         })
     })?;
+
     if keys.role() == KeyRole::Validator {
         return Ok(keys);
     }
     let what = format!("{} contains {} keys", file.display(), keys.role().as_str());
-    Err(Failure::setup(Code::ConfigHome, what, "a node needs validator keys"))
+    Err(bad_home(what, "a node needs validator keys"))
 }

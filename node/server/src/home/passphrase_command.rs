@@ -32,6 +32,7 @@ fn first_line_within(command: &str, timeout: Duration) -> Result<String, String>
     let mut child = spawned.map_err(|error| format!("/bin/sh cannot be started: {error}"))?;
     let pid = Pid::from_child(&child);
     let pipe = child.stdout.take().ok_or("the command has no output")?;
+
     let (ended, outcome) = sync_channel(1);
     let collect = move || {
         let mut output = Zeroizing::new(String::with_capacity(OUTPUT_BYTES_MAX + 1));
@@ -39,6 +40,7 @@ fn first_line_within(command: &str, timeout: Duration) -> Result<String, String>
         drop(ended.send(child.wait().and_then(|status| read.map(|_| (status, output)))));
     };
     std::thread::Builder::new().spawn(collect).map_err(|error| error.to_string())?;
+
     let Ok(outcome) = outcome.recv_timeout(timeout) else {
         kill_process(pid, Signal::KILL)
             .map_err(|error| format!("the command hangs, and cannot be ended: {error}"))?;

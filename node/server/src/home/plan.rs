@@ -2,7 +2,7 @@
 //! plan.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{Limits, Reach, STANDING_MAX, TrustedGenesis};
@@ -129,9 +129,6 @@ pub struct Cluster {
     pub administrators: Vec<PathBuf>,
     /// The key files of the producers.
     pub producers: Vec<PathBuf>,
-    /// The directory of the client certificate, relative to the cluster. The value is `None` if all APIs
-    /// listen on loopback.
-    pub client: Option<PathBuf>,
 }
 
 /// A newly created home.
@@ -191,12 +188,6 @@ fn on_all_interfaces(local: SocketAddr) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::UNSPECIFIED, local.port()))
 }
 
-impl Default for Administrators {
-    fn default() -> Self {
-        Self { threshold: 2, count: 3 }
-    }
-}
-
 impl ProducerPlan {
     /// Returns an operator, who may sign rules for any tenant and verdicts for its own tenant, but no
     /// findings.
@@ -224,6 +215,12 @@ impl ProducerPlan {
         }
     }
 
+    /// Returns the key file, relative to the cluster's folder.
+    #[must_use]
+    pub fn file(&self) -> PathBuf {
+        format!("producers/{}.key", self.name).into()
+    }
+
     /// Puts the key into these groups.
     #[must_use]
     pub fn in_groups(self, groups: &[&str]) -> Self {
@@ -232,6 +229,19 @@ impl ProducerPlan {
 }
 
 impl ClusterPlan {
+    /// Returns whether the cluster has a CA, because a node serves remote clients.
+    #[must_use]
+    pub fn has_certificates(&self) -> bool {
+        self.nodes.iter().any(NodePlan::serves_others)
+    }
+
+    /// Returns the key files of the administrators in the cluster's folder.
+    #[must_use]
+    pub fn administrator_files(&self, folder: &Path) -> Vec<PathBuf> {
+        let file = |number| folder.join(format!("administrators/admin-{number}.key"));
+        (1..=self.administrators.count).map(file).collect()
+    }
+
     /// Returns the plan for a cluster on loopback, with unencrypted keys, no producers and no credentials.
     #[must_use]
     pub fn local(nodes: u16, first_port: u16) -> Self {
@@ -239,7 +249,7 @@ impl ClusterPlan {
             network: "cybermesh".to_owned(),
             scheme: Scheme::Hybrid,
             nodes: (0..nodes).map(|index| NodePlan::local(index, first_port)).collect(),
-            administrators: Administrators::default(),
+            administrators: Administrators { threshold: 2, count: 3 },
             producers: Vec::new(),
             operator_tenant: None,
             protected: Vec::new(),
@@ -272,7 +282,8 @@ pub enum KeyProtection {
 
 impl KeyProtection {
     /// Returns the passphrase. Unencrypted keys have the empty one, which opens no encrypted file.
-    pub(super) fn passphrase(&self) -> &str {
+    #[must_use]
+    pub fn passphrase(&self) -> &str {
         match self {
             Self::Passphrase { text, .. } => text,
             Self::Unencrypted => "",

@@ -15,7 +15,7 @@ use cybermesh_proto::{Code, Height};
 use cybermesh_service::Failure;
 use cybermesh_state::{FoundRecord, RecordFile, StateError};
 
-use super::layout::{self};
+use super::layout::{self, bad_home};
 use super::open::Home;
 use super::replace::{LockedData, Unusable};
 use super::stores::{Stores, is_damage, refused};
@@ -73,6 +73,7 @@ impl Home {
         if program.is_some() && program == previous {
             return opened;
         }
+
         let is_other_build =
             previous.is_some() && previous.as_deref().map(build_of) != program.as_deref().map(build_of);
         match &opened {
@@ -92,6 +93,7 @@ impl Home {
             }
             Err(_) => return opened,
         }
+
         layout::replace(&data.paths.program, program.unwrap_or_default().as_bytes())?;
         opened
     }
@@ -100,12 +102,12 @@ impl Home {
         let replayed =
             replay(&Chain::new(&self.genesis), state.reader(), payload).map_err(|error| Unusable {
                 remedy: Rebuild::after(&error).max(data.pending()),
-                error: Failure::setup(
-                    Code::ConfigHome,
+                error: bad_home(
                     "the stored blocks cannot be executed again",
                     format!("{error}; --skip-replay-check starts the node without this check"),
                 ),
             })?;
+
         let (code, kind, height) = match replayed {
             Replayed::Equal(blocks) => {
                 tracing::info!(event = "replay_check_passed", blocks);
@@ -126,6 +128,7 @@ impl Home {
         let failed = |error| refused(&data.paths.state, &error, &data.owner);
         let reader = state.reader();
         let certified = certified_on_disk(reader, &payload).map_err(failed)?;
+
         let mut uncertified = Uncertified { certified, results: 0, transactions: 0, anchor: certified };
         for height in (certified.next().get()..=reader.newest().height.get()).map(Height::new) {
             uncertified.results += 1;
@@ -134,6 +137,7 @@ impl Home {
             uncertified.anchor =
                 reader.header(height).map_err(failed)?.map_or(certified, |own| own.anchor_height);
         }
+
         if confirmed {
             let synced_generation = reader.synced_generation();
             state.roll_back(certified).map_err(failed)?;

@@ -21,16 +21,14 @@ use cybermesh_proto::{ChainId, Code, Digest, TimeUs};
 use cybermesh_service::Failure;
 use cybermesh_service::time::now_ms;
 use cybermesh_state::{InitialLoader, MemoryBudget, Owner, PayloadStore, RecordFile, StateError};
+use cybermesh_verify::VerifiedPart;
 
 use super::cluster::{invalid_genesis, new_nonce};
 use super::encryption;
-use super::layout::{self, CONFIG, Data, GENESIS};
+use super::layout::{self, CONFIG, Data, GENESIS, bad_home};
 use super::stores::{self, LostStoreMarker};
 use crate::config::Config;
-use crate::snapshot::SnapshotFile;
-
-/// Receives the name of the current step, and the number of rows that the step has done.
-pub type OnProgress<'a> = &'a mut dyn FnMut(&'static str, u64);
+use crate::snapshot::{OnProgress, SnapshotFile};
 
 /// Verifies a snapshot of the chain `old`, and returns a genesis that continues it under the protocol version that
 /// was active. Without `validators`, the validators of the snapshot go on.
@@ -44,22 +42,20 @@ pub fn continued_genesis(
     let protocol_version = file.head().decision().next_protocol_version;
     check_not_too_new(protocol_version)
         .map_err(|refusal| Failure::caused("this program cannot continue the chain", refusal))?;
+
     let present = file.head().committee().set.clone();
     let validators = validators.unwrap_or_else(|| present.clone());
-    let joining = validators.iter().filter(|one| present.iter().all(|known| known != *one));
+    let joining = validators.iter().filter(|member| present.iter().all(|known| known != *member));
     let new_keys: BTreeSet<_> = joining.flat_map(parts_of_validator).collect();
 
     // The keys of administrator sets sort by height, so the greatest row is in force.
     let mut newest = Row::default();
-    for_each_part(&mut file, "verifying", progress, |rows| {
-        for row in rows {
+    file.for_each_part("verifying", progress, |part| {
+        for row in rows_of(part) {
             if new_keys.contains(&row.0) {
                 let note = "a validator either keeps its name and all its keys, or needs new keys";
-                return Err(Failure::setup(
-                    Code::KeyDuplicate,
-                    "the old chain has used the key of a new validator",
-                    note,
-                ));
+                let what = "the old chain has used the key of a new validator";
+                return Err(Failure::setup(Code::KeyDuplicate, what, note));
             }
             if row.0.first() == Some(&(Space::Administrators as u8)) && row.0 > newest.0 {
                 newest = row;
@@ -107,7 +103,7 @@ pub fn install_continued(
     layout::check_owner(home)?;
     encryption::require(home, &Config::load(&home.join(CONFIG), &[])?)?;
     // The first pass ensures that a bad file changes nothing in the home.
-    for_each_part(&mut open_continued(snapshot, genesis)?, "verifying", progress, |_| Ok(()))?;
+    open_continued(snapshot, genesis)?.for_each_part("verifying", progress, |_| Ok(()))?;
     let mut file = open_continued(snapshot, genesis)?;
     let settings = settings_for(&home.join(CONFIG), genesis.chain())?;
     let bytes = encode_canonical(genesis.genesis());
@@ -124,8 +120,8 @@ pub fn install_continued(
     let first: Vec<_> = first.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
     loader.add(&first).map_err(not_written)?;
     let height = file.head().decision().height;
-    for_each_part(&mut file, "loading", progress, |rows| {
-        let carried = rows.into_iter().filter_map(|row| carry_over(height, row).transpose());
+    file.for_each_part("loading", progress, |part| {
+        let carried = rows_of(part).filter_map(|row| carry_over(height, row).transpose());
         loader.add(&carried.collect::<Result<Vec<_>, _>>().map_err(invalid_row)?).map_err(not_written)
     })?;
     let block = genesis.genesis().first_header().id();
@@ -147,36 +143,20 @@ pub fn install_continued(
 /// Opens the snapshot of exactly the decision that `genesis` continues.
 fn open_continued(snapshot: &Path, genesis: &TrustedGenesis) -> Result<SnapshotFile, Failure> {
     let Some(wanted @ Decision { chain, height, .. }) = &genesis.genesis().continues else {
-        let note = "pass the file that `cybermesh recover` wrote";
+        let note = "pass the file that `cybermesh cluster recover` wrote";
         return Err(Failure::setup(Code::GenesisField, "this genesis continues no chain", note));
     };
     let file = SnapshotFile::open(snapshot, *chain)?;
     if file.head().decision() != wanted {
         let note = format!("the genesis continues another snapshot, of height {height}; pass that file");
-        return Err(Failure::setup(
-            Code::GenesisOther,
-            format!("{} cannot be used", snapshot.display()),
-            note,
-        ));
+        let what = format!("{} cannot be used", snapshot.display());
+        return Err(Failure::setup(Code::GenesisOther, what, note));
     }
     Ok(file)
 }
 
-/// Passes the rows of each verified part to `take`. The function succeeds only if the file is complete.
-fn for_each_part(
-    file: &mut SnapshotFile,
-    step: &'static str,
-    progress: OnProgress<'_>,
-    mut take: impl FnMut(Vec<Row>) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    let mut done = 0;
-    while let Some(part) = file.next_part()? {
-        let rows: Vec<_> = part.rows().map(|(key, value)| (key.to_vec(), value.to_vec())).collect();
-        done += rows.len() as u64;
-        take(rows)?;
-        progress(step, done);
-    }
-    Ok(())
+fn rows_of(part: &VerifiedPart) -> impl Iterator<Item = Row> {
+    part.rows().map(|(key, value)| (key.to_vec(), value.to_vec()))
 }
 
 /// Returns the text of a `config.toml` with `chain` as its trusted hash. Comments and order stay.
@@ -188,11 +168,7 @@ fn settings_for(path: &Path, chain: ChainId) -> Result<String, Failure> {
     }
     if trusted(&text)? != Some(chain) {
         let what = format!("chain.genesis in {} cannot be replaced", path.display());
-        return Err(Failure::setup(
-            Code::ConfigHome,
-            what,
-            format!("set it to {chain}, and run the command again"),
-        ));
+        return Err(bad_home(what, format!("set it to {chain}, and run the command again")));
     }
     Ok(text)
 }
@@ -201,7 +177,7 @@ fn check_empty(data: &Data) -> Result<(), Failure> {
     let paths = [&data.instance, &data.safety, &data.payload, &data.state, &data.lost];
     let Some(found) = paths.into_iter().find(|path| path.exists()) else { return Ok(()) };
     let note = format!("this command deletes nothing; move the content of {} away", data.folder.display());
-    Err(Failure::setup(Code::ConfigHome, format!("{} exists", found.display()), note))
+    Err(bad_home(format!("{} exists", found.display()), note))
 }
 
 fn invalid_row(error: ViewError) -> Failure {
@@ -210,5 +186,5 @@ fn invalid_row(error: ViewError) -> Failure {
 
 fn not_written(error: StateError) -> Failure {
     let note = format!("{error}; remove the cause, empty data/, and run the command again");
-    Failure::setup(Code::ConfigHome, "the stores of the new chain cannot be written", note)
+    bad_home("the stores of the new chain cannot be written", note)
 }

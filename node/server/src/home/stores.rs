@@ -19,7 +19,7 @@ use cybermesh_state::{
     StateStore, Store, snapshot,
 };
 
-use super::layout::{self, AUDIT, Data, Readers};
+use super::layout::{self, AUDIT, Data, Readers, bad_home};
 use super::replace::{LockedData, Unusable};
 use super::{Home, encryption};
 
@@ -66,6 +66,7 @@ impl Home {
         let lost = LostStoreMarker::at(&data.lost);
         check_formats(data, owner)?;
         check_pair(data)?;
+
         let refused = |path: &Path, error| refused(path, &error, owner);
         if !data.safety.join("safety.owner").exists() {
             RecordFile::create_after_loss(&data.safety, owner)
@@ -74,12 +75,14 @@ impl Home {
         let (record, found) =
             RecordFile::open(&data.safety, owner).map_err(|error| refused(&data.safety, error))?;
         check_record_format(&data.safety, &found)?;
+
         // At the first boot no signed statement depends on a store, so a missing store does not count as
         // lost. A vote never depends on the state store.
         let never_signed = found.first_boot && found.bytes.is_empty();
         if !data.payload.exists() && !never_signed {
             lost.mark()?;
         }
+
         let installed = install_snapshot(locked, &lost)?;
         if !data.payload.exists() {
             PayloadStore::create(&data.payload, owner, memory)
@@ -92,6 +95,7 @@ impl Home {
                 locked.remember(Rebuild::Empty)?;
             }
         }
+
         let unusable = |path: &Path, remedy, error| Unusable {
             remedy: is_damage(&error).then_some(remedy),
             error: refused(path, error),
@@ -103,6 +107,7 @@ impl Home {
         if installed {
             tracing::info!(event = "snapshot_installed", no_events_below = %state.reader().oldest_journal());
         }
+
         if !contains_last_voted_block(&found, &payload, &state).map_err(bad_payload)? {
             lost.mark()?;
         }
@@ -114,6 +119,7 @@ impl Home {
         let data = Data::of(&self.folder);
         let _lock = data.lock.exists().then(|| lock(&data)).transpose()?;
         check_pair(&data)?;
+
         let Some(instance) = read_instance(&data)? else { return Ok(()) };
         let owner = Owner { chain: self.genesis.chain(), instance };
         let memory = self.memory();
@@ -121,6 +127,7 @@ impl Home {
         if let Some(found) = found.map_err(|error| refused(&data.safety, &error, &owner))? {
             check_record_format(&data.safety, &found)?;
         }
+
         if data.payload.exists() {
             PayloadStore::check(&data.payload, &owner, &memory)
                 .map_err(|error| refused(&data.payload, &error, &owner))?;
@@ -129,6 +136,7 @@ impl Home {
             StateStore::check(&data.state, &owner, &memory)
                 .map_err(|error| refused(&data.state, &error, &owner))?;
         }
+
         let audit = self.folder.join(AUDIT);
         match OpenOptions::new().read(true).append(true).open(&audit) {
             Err(error) if error.kind() != NotFound => Err(Failure::home_file(&audit, &error)),
@@ -161,13 +169,12 @@ impl Home {
         memory: &MemoryBudget,
     ) -> Result<(), Unusable> {
         let first = GenesisState::new(&self.genesis).map_err(|error| Unusable {
-            error: Failure::setup(Code::ConfigHome, "cannot build the genesis state", error.to_string()),
+            error: bad_home("cannot build the genesis state", error.to_string()),
             // The genesis of a continued chain does not contain its first rows.
             remedy: self.genesis.genesis().continues.is_some().then_some(Rebuild::Empty),
         })?;
         let block = self.genesis.genesis().first_header().id();
-        let first =
-            InitialState { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };
+        let first = InitialState { writes: &first.writes, tree: &first.tree, block };
         StateStore::create(path, owner, memory, &first).map_err(|error| refused(path, &error, owner).into())
     }
 }
@@ -188,6 +195,7 @@ fn install_snapshot(locked: &LockedData, lost: &LostStoreMarker) -> Result<bool,
         locked.note_repair()?;
         locked.delete_damaged_payload()?;
     }
+
     snapshot::install(&data.state, &data.payload, owner, memory).map_err(|error| {
         let code =
             if matches!(error, StateError::Full { .. }) { Code::NodeDiskFull } else { Code::ConfigHome };
@@ -232,7 +240,7 @@ fn check_pair(data: &Data) -> Result<(), Failure> {
     // The state store depends on the certificates and epoch changes of the payload store.
     let what = format!("{} is missing while {} is there", data.payload.display(), data.state.display());
     let note = format!("move {} away too; the node fetches the state again", data.state.display());
-    Err(Failure::setup(Code::ConfigHome, what, note))
+    Err(bad_home(what, note))
 }
 
 /// Creates the instance id, an empty safety record and the first-boot marker.
@@ -251,11 +259,7 @@ pub(super) fn lock(data: &Data) -> Result<File, Failure> {
         Ok(()) => Ok(file),
         Err(fs::TryLockError::WouldBlock) => {
             let what = format!("{} is in use", data.folder.display());
-            Err(Failure::setup(
-                Code::ConfigHome,
-                what,
-                "another process runs on this home; stop the node first",
-            ))
+            Err(bad_home(what, "another process runs on this home; stop the node first"))
         }
         Err(fs::TryLockError::Error(error)) => Err(Failure::home_file(&data.lock, &error)),
     }
@@ -281,14 +285,15 @@ fn read_instance(data: &Data) -> Result<Option<InstanceId>, Failure> {
         let number = u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32);
         return number.map(|number| Some(InstanceId(number.to_be_bytes()))).ok_or_else(|| {
             let what = format!("{} is damaged", data.instance.display());
-            Failure::setup(Code::ConfigHome, what, "expected 32 hex digits")
+            bad_home(what, "expected 32 hex digits")
         });
     }
+
     for path in [&data.safety, &data.payload, &data.state] {
         if path.exists() {
             let what = format!("{} is missing", data.instance.display());
             let note = format!("the owner of {} cannot be checked without this file", path.display());
-            return Err(Failure::setup(Code::ConfigHome, what, note));
+            return Err(bad_home(what, note));
         }
     }
     Ok(None)
@@ -296,8 +301,7 @@ fn read_instance(data: &Data) -> Result<Option<InstanceId>, Failure> {
 
 pub(super) fn new_instance() -> Result<InstanceId, Failure> {
     let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes)
-        .map_err(|error| Failure::setup(Code::ConfigHome, "getrandom failed", error.to_string()))?;
+    getrandom::fill(&mut bytes).map_err(|error| bad_home("getrandom failed", error.to_string()))?;
     Ok(InstanceId(bytes))
 }
 
@@ -326,27 +330,20 @@ pub(super) fn refused(path: &Path, error: &StateError, owner: &Owner) -> Failure
     let remedy =
         "move it away, and the node fetches the state from the others; a snapshot has no past events";
     let path = path.display();
-    let (what, note) = match error {
+    let caused = |code, fault: &str| Failure::setup(code, format!("{path} {fault}"), error.to_string());
+
+    match error {
         StateError::Mismatch { what, found, .. } if what.starts_with("the owner of") => {
             let ours = found.trim_matches('"').starts_with(&owner.chain.to_string());
             let whose = if ours { "of another installation" } else { "of another chain" };
-            (format!("{path} is {whose}"), remedy.to_owned())
+            bad_home(format!("{path} is {whose}"), remedy)
         }
-        _ if is_damage(error) => (format!("{path} is damaged"), format!("{error}; {remedy}")),
-        StateError::Full { .. } => {
-            return Failure::setup(Code::NodeDiskFull, format!("{path} cannot be opened"), error.to_string());
-        }
-        StateError::TooNew { .. } => {
-            return Failure::setup(
-                Code::StoreTooNew,
-                format!("{path} is of a newer program"),
-                error.to_string(),
-            );
-        }
-        StateError::Missing { .. } => (format!("{path} contains no store"), remedy.to_owned()),
-        _ => (format!("{path} cannot be opened"), error.to_string()),
-    };
-    Failure::setup(Code::ConfigHome, what, note)
+        _ if is_damage(error) => bad_home(format!("{path} is damaged"), format!("{error}; {remedy}")),
+        StateError::Full { .. } => caused(Code::NodeDiskFull, "cannot be opened"),
+        StateError::TooNew { .. } => caused(Code::StoreTooNew, "is of a newer program"),
+        StateError::Missing { .. } => bad_home(format!("{path} contains no store"), remedy),
+        _ => caused(Code::ConfigHome, "cannot be opened"),
+    }
 }
 
 /// The file that records the loss of the payload store. While the file exists, the node does not vote and counts
@@ -378,11 +375,8 @@ impl LostStoreMarker {
             event = "store_lost",
             remedy = "none: the node fetches the missing data, and does not vote until then"
         );
-        layout::write_new(
-            &self.path,
-            b"a store was lost; the node removes this file after recovery\n",
-            Readers::All,
-        )
+        let note = b"a store was lost; the node removes this file after recovery\n";
+        layout::write_new(&self.path, note, Readers::All)
     }
 
     /// Removes the marker durably. Call this method only after the core has reported the end of recovery.

@@ -24,10 +24,11 @@ pub(super) struct Capture {
 }
 
 impl Capture {
-    /// Opens or creates the file for appending.
-    pub(super) fn open(path: &Path) -> io::Result<Self> {
-        let file = OpenOptions::new().create(true).append(true).open(path)?;
-        Ok(Self { file: Some(file), remaining: BYTES_MAX })
+    /// Opens the file `capture` in the node's home, if a test has created it.
+    pub(super) fn open(home: &Path) -> Option<Self> {
+        let file = OpenOptions::new().append(true).open(home.join("capture")).ok()?;
+        tracing::warn!(event = "capture_started", note = "remove the file `capture` from the home to end it");
+        Some(Self { file: Some(file), remaining: BYTES_MAX })
     }
 
     /// Records a message unless it is payload.
@@ -35,6 +36,7 @@ impl Capture {
         let Some(file) = self.file.as_mut().filter(|_| kind.transport() != Transport::Payload) else {
             return;
         };
+
         // The length always fits, because the network refuses longer messages.
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes();
         let record = [&[kind as u8], length.as_slice(), bytes].concat();
@@ -42,6 +44,7 @@ impl Capture {
             Some(remaining) => file.write_all(&record).map(|()| self.remaining = remaining),
             None => Err(io::Error::from(io::ErrorKind::FileTooLarge)),
         };
+
         if let Err(error) = written {
             tracing::error!(event = "capture_ended", %error);
             self.file = None;

@@ -26,10 +26,12 @@ pub(super) async fn run(folder: PathBuf, engine: EngineHandle, mut stopped: watc
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let mut open: Vec<_> = entries.take(FILES_MAX).map(|entry| entry.path()).collect();
     open.sort();
+
     while timeout(POLL_INTERVAL, stopped.wait_for(|stop| *stop)).await.is_err() {
         if engine.status.borrow().state != NodeState::Ready {
             continue;
         }
+
         for file in std::mem::take(&mut open) {
             let settled = match submit(&engine, &file).await {
                 Ok(None) => {
@@ -58,17 +60,14 @@ fn mark_failed(file: &Path, cause: &str) -> std::io::Result<()> {
 /// Returns the final outcome once the transaction has one.
 async fn submit(engine: &EngineHandle, file: &Path) -> Result<Option<Code>, String> {
     let bytes = files::read(file, GOVERNANCE_BYTES_MAX).map_err(|failure| failure.to_string())?;
-    let outcome = match engine.submit(Submitter::Principal(Digest::ZERO), ItemKind::Governance, bytes).await {
-        Ok(admitted) => final_outcome(engine, &admitted.id).map_err(|error| error.to_string())?,
-        Err(refusal) if refusal.code == Code::GovernanceRepeated => Some(refusal.code),
-        Err(refusal)
-            if matches!(refusal.code, Code::MempoolFull | Code::NodeNotReady | Code::NodeStopping) =>
-        {
-            None
-        }
-        Err(refusal) => return Err(refusal.to_string()),
-    };
-    Ok(outcome)
+    match engine.submit(Submitter::Principal(Digest::ZERO), ItemKind::Governance, bytes).await {
+        Ok(admitted) => final_outcome(engine, &admitted.id).map_err(|error| error.to_string()),
+        Err(refusal) => match refusal.code {
+            Code::GovernanceRepeated => Ok(Some(refusal.code)),
+            Code::MempoolFull | Code::NodeNotReady | Code::NodeStopping => Ok(None),
+            _ => Err(refusal.to_string()),
+        },
+    }
 }
 
 fn final_outcome(engine: &EngineHandle, id: &ItemId) -> Result<Option<Code>, StateError> {

@@ -23,7 +23,6 @@ use cybermesh_proto::{Code, Epoch, Height, Refusal};
 use cybermesh_service::Failure;
 use cybermesh_state::StateError;
 use cybermesh_state::snapshot::SnapshotImport;
-use prometheus::{IntCounter, IntGauge, Registry};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -76,6 +75,7 @@ impl Joiner {
             let worker = Arc::clone(&joiner);
             let outcome = spawn_blocking(move || Attempt::new(&worker, reason).run()).await;
             joiner.inbox.claim(Claim::Nothing);
+
             match outcome
                 .map_err(|error| Failure::setup(Code::NodeHalted, "the join failed", error.to_string()))?
             {
@@ -208,12 +208,14 @@ impl<'a> Attempt<'a> {
         while !*self.joiner.stopped.borrow() {
             let responses = self.joiner.inbox.take(tick).into_iter();
             let mut inputs: Vec<_> = responses.map(|(peer, bytes)| Input::Response(peer, bytes)).collect();
+
             // Missed ticks are skipped, so the time of a slow write does not count against the peers.
             if Instant::now() >= tick {
                 tick = Instant::now() + TICK;
                 inputs.extend(self.on_tick());
                 self.joiner.check_reserve()?;
             }
+
             for input in inputs {
                 for effect in self.join.step(input, &Fast) {
                     if let Some(outcome) = self.perform(effect)? {
@@ -229,15 +231,18 @@ impl<'a> Attempt<'a> {
     fn on_tick(&mut self) -> Vec<Input> {
         let joiner = self.joiner;
         joiner.remember();
+
         let peers = joiner.network.peers().into_iter();
         let links = peers.filter_map(|peer| Some((peer.link?.number, peer.key))).collect();
         let before = std::mem::replace(&mut self.links, links);
+
         let progress = self.join.progress();
         let skips_replay = progress.is_some() && self.reason == Rebuild::Empty;
         joiner.inbox.claim(if skips_replay { Claim::PiecesAndBlocks } else { Claim::Pieces });
         // Up to a third of the peers may lie.
         let is_too_old = progress.is_none() && 3 * self.too_new > joiner.peers.max(self.links.len());
         joiner.set_too_old(is_too_old);
+
         let step = match progress {
             None if is_too_old => {
                 format!("upgrade needed: the snapshots of {} peers are too new", self.too_new)
@@ -252,6 +257,7 @@ impl<'a> Attempt<'a> {
                  speed of the links, and storage.keep_blocks and storage.max_gib on the peers"
             ),
         });
+
         let closed = before.into_keys().filter(|link| !self.links.contains_key(link));
         let open = self.links.iter().map(|(link, key)| Input::Connected(*link, *key));
         closed.map(Input::Disconnected).chain(open).chain([Input::Tick]).collect()
@@ -306,12 +312,14 @@ impl<'a> Attempt<'a> {
         let Some((height, import)) = self.import.take_if(|(height, _)| *height > above) else {
             return Ok(Outcome::Unneeded);
         };
+
         let generation = joiner.engine.as_ref().map_or(0, |engine| engine.state.synced_generation());
         let rows = self.rows;
         import.finish(&Chain::new(&joiner.genesis), generation, |done| {
             self.show(format!("building the tree of height {height}: {done} of {rows} rows"));
             joiner.check_reserve()
         })?;
+
         tracing::info!(event = "join_finished", height = height.get(), rows);
         if let Some((first, last)) = joiner.own_events() {
             let remedy = "other nodes must keep these heights; see EventsDropped in the runbooks";
@@ -329,21 +337,10 @@ impl<'a> Attempt<'a> {
     }
 }
 
-/// The metrics `cybermesh_join_…`.
-pub(super) struct Metrics {
-    active: IntGauge,
-    rows: IntCounter,
-    refused: IntCounter,
-}
-
-impl Metrics {
-    pub(super) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let active = IntGauge::new("cybermesh_join_active", "Whether the node is fetching a snapshot")?;
-        let rows = IntCounter::new("cybermesh_join_rows_total", "Verified rows of snapshots")?;
-        let refused = IntCounter::new("cybermesh_join_refused_total", "False pieces of snapshots")?;
-        registry.register(Box::new(active.clone()))?;
-        registry.register(Box::new(rows.clone()))?;
-        registry.register(Box::new(refused.clone()))?;
-        Ok(Self { active, rows, refused })
+cybermesh_metrics::metrics! {
+    pub(super) struct Metrics("cybermesh_join_") {
+        active: IntGauge = "active", "Whether the node is fetching a snapshot";
+        rows: IntCounter = "rows_total", "Verified rows of snapshots";
+        refused: IntCounter = "refused_total", "False pieces of snapshots";
     }
 }

@@ -4,30 +4,26 @@
 use std::sync::Arc;
 
 use cybermesh_engine::EngineHandle;
+use cybermesh_metrics::clamped;
 use cybermesh_state::{PayloadStore, StateReader};
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
-use prometheus::{IntGaugeVec, Opts};
+use prometheus::{IntGaugeVec, Opts, Registry};
 
 /// The collector of `cybermesh_stores_memory_bytes`.
-pub(super) struct StoresMemory {
+#[derive(Clone)]
+struct StoresMemory {
     gauge: IntGaugeVec,
     state: StateReader,
     payload: Arc<PayloadStore>,
 }
 
-impl StoresMemory {
-    pub(super) fn new(handle: &EngineHandle) -> Result<Self, prometheus::Error> {
-        let options = Opts::new(
-            "cybermesh_stores_memory_bytes",
-            "Memory of the caches and write buffers of the stores",
-        );
-        Ok(Self {
-            gauge: IntGaugeVec::new(options, &["what"])?,
-            state: handle.state.clone(),
-            payload: Arc::clone(&handle.payload),
-        })
-    }
+/// Registers the collector.
+pub(super) fn report_memory(engine: EngineHandle, registry: &Registry) {
+    let EngineHandle { state, payload, .. } = engine;
+    let help = "Memory of the caches and write buffers of the stores";
+    let gauge = IntGaugeVec::new(Opts::new("cybermesh_stores_memory_bytes", help), &["what"]);
+    cybermesh_metrics::register(registry, gauge.map(|gauge| StoresMemory { gauge, state, payload }));
 }
 
 impl Collector for StoresMemory {
@@ -42,7 +38,7 @@ impl Collector for StoresMemory {
         {
             let all = [("new_state", state), ("new_payload", payload), ("tables", tables), ("rows", rows)];
             for (what, bytes) in all {
-                self.gauge.with_label_values(&[what]).set(i64::try_from(bytes).unwrap_or(i64::MAX));
+                self.gauge.with_label_values(&[what]).set(clamped(bytes));
             }
         }
         self.gauge.collect()

@@ -14,9 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh_engine::{
-    Engine, EngineError, EngineHandle, EngineParts, NodeState, Rebuild, Status, report_full_disk,
-};
+use cybermesh_engine::{Engine, EngineError, EngineParts, NodeState, Rebuild, Status, report_full_disk};
 use cybermesh_keys::Signer as _;
 use cybermesh_net::NetworkHandle;
 use cybermesh_node_api::access::{AccessSettings, NodeName};
@@ -29,7 +27,6 @@ use cybermesh_proto::keys::Algorithm;
 use cybermesh_service::listen::ApiSettings;
 use cybermesh_service::process::VERSION;
 use cybermesh_service::{Failure, traces};
-use cybermesh_state::StateError;
 use futures::{FutureExt as _, TryFutureExt as _};
 use prometheus::Registry;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -41,7 +38,7 @@ use super::capture::Capture;
 use super::first_changes;
 use super::inbox::{Inbox, forward_events};
 use super::join::{Joiner, Metrics};
-use super::memory::StoresMemory;
+use super::memory::report_memory;
 use super::scrub::{Scrubber, report_damage};
 use crate::admin::{self, Readiness};
 use crate::health::home::{HomeChecks, OPEN_FILES_MIN};
@@ -79,6 +76,7 @@ pub struct RunningNode {
     rebuild: watch::Sender<Option<Rebuild>>,
     stop: watch::Sender<bool>,
     data: Arc<LockedData>,
+    registry: Registry,
 }
 
 /// Starts the node of a home on the current runtime, and its API on a second one.
@@ -90,59 +88,68 @@ pub async fn start(
 ) -> Result<RunningNode, Failure> {
     let home = Home::open(folder, flags)?;
     cybermesh_service::logs::start(&home.config.log.level, home.config.log.format)?;
+
     let recorder = Recorder::default();
     let registry = Registry::new();
     traces::start(&[("service.name", "cybermesh-node"), ("service.instance.id", &home.name())], &registry)?;
+
     let listeners = bind_apis(&home, &recorder, &registry).await?;
     let admin_listener = admin::bind(home.config.admin.listen).await?;
     let admin_filter = AddressFilter::new("admin.listen", &home.config.admin.allowed_ips, &registry);
-    let admin_filter = admin_filter.map_err(|error| unregistered(&error))?;
+
     raise_open_file_limit();
-    let capture = capture(&home)?;
+    let capture = Capture::open(&home.folder);
     // Process metrics (memory, CPU, open files) are optional.
     drop(registry.register(Box::new(prometheus::process_collector::ProcessCollector::for_self())));
-    cybermesh_node_api::program::register(&registry).map_err(|error| unregistered(&error))?;
+    cybermesh_node_api::program::register(&registry);
+
     let data = home.lock_data()?;
-    let stores = or_wait(&home, home.open_checked(&data, skip_replay))?;
+    let stores = home.open_checked(&data, skip_replay);
+    check_can_wait(&home, &stores)?;
     let log = home.audit()?;
+
     let (network, events) = cybermesh_net::start(home.network_settings()?, &registry, home.members())
         .map_err(|error| Failure::setup(Code::ConfigField, "the network cannot start", error.to_string()))?;
     let engine = stores.and_then(|stores| start_engine(&home, stores, &network, &registry));
-    let engine = or_wait(&home, engine)?;
+    check_can_wait(&home, &engine)?;
+
     let (status, rebuild) = match &engine {
         Ok(engine) => (engine.handle().status.clone(), engine.handle().rebuild.clone()),
         Err(unusable) => (status_without_engine(unusable), watch::Sender::new(unusable.remedy)),
     };
     rebuild.send_modify(|pending| *pending = data.pending().max(*pending));
-    report_damage(rebuild.subscribe(), data.repair_note().into(), &registry)
-        .map_err(|error| unregistered(&error))?;
-    let stop = watch::Sender::new(false);
+    report_damage(rebuild.subscribe(), data.repair_note().into(), &registry);
+
     let lacks_space = engine.as_ref().is_err_and(Unusable::lacks_space);
-    let engine = engine.ok();
     let mut node = RunningNode {
-        engine,
+        engine: engine.ok(),
         network,
         tasks: JoinSet::new(),
         api: ApiRuntime::start()?,
         join: JoinSet::new(),
         events_expire: home.config.storage.events_expire(),
         rebuild,
-        stop,
+        stop: watch::Sender::new(false),
         data,
+        registry: registry.clone(),
     };
+
     let inbox = Arc::new(Inbox::default());
     let sink = node.engine.as_ref().map(Engine::inbound_sink);
     node.tasks.spawn(forward_events(events, Arc::clone(&inbox), sink, capture).map(Ok));
+
     // The recorder gets its log before the first request can arrive.
     node.tasks.spawn(audit::run_writer(log, recorder.clone(), registry.clone(), node.stop.subscribe()));
-    let monitor = node.start_monitor(&home, &registry);
-    node.start_services(&home, listeners, &recorder, &registry, &monitor)?;
+    let monitor = node.start_monitor(&home);
+    node.start_services(&home, listeners, &recorder, &monitor);
+
     let (progress, join) = watch::channel(None);
     if lacks_space {
-        node.wait_for_space(&home, &registry)?;
+        node.wait_for_space(&home);
     } else {
-        node.start_join(&home, inbox, progress, &registry)?;
+        node.start_join(&home, inbox, progress)?;
     }
+
     let readiness = Readiness { status, peers: node.peers(), join, monitor };
     node.tasks.spawn(
         admin::serve(admin_listener, admin_filter, registry, readiness, recorder, node.stopped()).map(Ok),
@@ -158,14 +165,21 @@ fn node_name(home: &Home) -> NodeName {
     }
 }
 
+/// The bound addresses of the API.
+struct Listeners {
+    grpc: Listener,
+    http: Listener,
+}
+
 /// Binds the addresses of gRPC and HTTP.
-async fn bind_apis(home: &Home, recorder: &Recorder, registry: &Registry) -> Result<[Listener; 2], Failure> {
+async fn bind_apis(home: &Home, recorder: &Recorder, registry: &Registry) -> Result<Listeners, Failure> {
     let refused = |what: &'static str| move |refusal| Failure::caused(what, refusal);
     let access = AccessSettings { node: node_name(home), ..home.config.access.settings(&home.folder) };
     let shared = cybermesh_node_api::Shared::new(access, recorder.clone());
     let shared =
         shared.map_err(refused("the API cannot start"))?.with_key_exchange(home.config.pqc.key_exchange());
-    shared.register(registry).map_err(|error| unregistered(&error))?;
+    let shared = shared.with_metrics(registry);
+
     let settings = ApiSettings { listen: home.config.api.listen, tls: home.tls()? };
     let grpc =
         cybermesh_node_api::bind(&settings, &shared).await.map_err(refused("the gRPC API cannot start"))?;
@@ -173,24 +187,23 @@ async fn bind_apis(home: &Home, recorder: &Recorder, registry: &Registry) -> Res
     let http = cybermesh_node_api::http::bind(&settings, &shared)
         .await
         .map_err(refused("the HTTP API cannot start"))?;
-    let filter =
-        |name, allowed| AddressFilter::new(name, allowed, registry).map_err(|error| unregistered(&error));
-    Ok([
-        grpc.with_filter(filter("api.listen", &home.config.api.allowed_ips)?),
-        http.with_filter(filter("http.listen", &home.config.http.allowed_ips)?),
-    ])
+
+    Ok(Listeners {
+        grpc: grpc.with_filter(AddressFilter::new("api.listen", &home.config.api.allowed_ips, registry)),
+        http: http.with_filter(AddressFilter::new("http.listen", &home.config.http.allowed_ips, registry)),
+    })
 }
 
 /// Fails the start unless the node can wait for disk space or for a snapshot. A full-history node takes no
 /// snapshot, and no snapshot deletes events that the node keeps forever.
-fn or_wait<T>(home: &Home, result: Result<T, Unusable>) -> Result<Result<T, Unusable>, Failure> {
-    let Err(unusable) = result else { return Ok(result) };
+fn check_can_wait<T>(home: &Home, opened: &Result<T, Unusable>) -> Result<(), Failure> {
+    let Err(unusable) = opened else { return Ok(()) };
     let can_wait = match unusable.remedy {
         None => unusable.lacks_space(),
         Some(Rebuild::Empty) => !home.config.storage.retention().is_full_history(),
         Some(_) => home.config.storage.events_expire(),
     };
-    if can_wait { Ok(Err(unusable)) } else { Err(unusable.error) }
+    if can_wait { Ok(()) } else { Err(unusable.error.clone()) }
 }
 
 fn start_engine(
@@ -241,23 +254,12 @@ fn status_without_engine(unusable: &Unusable) -> watch::Receiver<Status> {
     watch::channel(status).1
 }
 
-fn unregistered(error: &prometheus::Error) -> Failure {
-    Failure::setup(Code::ConfigHome, "cannot register the metrics", error.to_string())
-}
-
-/// Requests a snapshot if the API has read a damaged row, and returns the text of the error.
-fn failed_read(engine: &EngineHandle, error: &StateError) -> String {
-    if let Some(reason) = Rebuild::after(error) {
-        engine.request_rebuild(reason);
-    }
-    error.to_string()
-}
-
 impl RunningNode {
     /// Starts the tasks that measure the node's health. They also run without an engine.
-    fn start_monitor(&mut self, home: &Home, registry: &Registry) -> Monitor {
+    fn start_monitor(&mut self, home: &Home) -> Monitor {
         let monitor = Monitor::new(&home.name(), &home.folder);
-        self.tasks.spawn(sampler::sample_metrics(monitor.clone(), registry.clone(), self.stop.subscribe()));
+        let registry = self.registry.clone();
+        self.tasks.spawn(sampler::sample_metrics(monitor.clone(), registry, self.stop.subscribe()));
         let state = self.engine.as_ref().map(|engine| engine.handle().state.clone());
         let checks = HomeChecks::new(home).with_state(state);
         self.tasks.spawn(sampler::check_home(monitor.clone(), checks, self.stop.subscribe()));
@@ -266,49 +268,43 @@ impl RunningNode {
 
     /// Starts the tasks that need the engine. Without an engine the listeners close, so clients try another
     /// node.
-    fn start_services(
-        &mut self,
-        home: &Home,
-        [grpc, http]: [Listener; 2],
-        recorder: &Recorder,
-        registry: &Registry,
-        monitor: &Monitor,
-    ) -> Result<(), Failure> {
-        let Some(engine) = &self.engine else { return Ok(()) };
-        let reporting = telemetry::start(engine, registry, self.stop.subscribe());
-        self.tasks.spawn(reporting.map_err(|error| unregistered(&error))?);
+    fn start_services(&mut self, home: &Home, listeners: Listeners, recorder: &Recorder, monitor: &Monitor) {
+        let Some(engine) = &self.engine else { return };
+        let registry = &self.registry;
+        self.tasks.spawn(telemetry::start(engine, registry, self.stop.subscribe()));
         let engine = engine.handle();
-        let memory = StoresMemory::new(engine).and_then(|memory| registry.register(Box::new(memory)));
-        memory.map_err(|error| unregistered(&error))?;
-        let counting = sampler::count_rows(&engine.state, registry, self.stop.subscribe());
-        self.tasks.spawn(counting.map_err(|error| unregistered(&error))?);
+        report_memory(engine.clone(), registry);
+        self.tasks.spawn(sampler::count_rows(&engine.state, registry, self.stop.subscribe()));
+
         let handle = engine.clone();
         let NodeName { name, key } = node_name(home);
         let local = AnsweringNode { name, key, peers: self.peers(), monitor: monitor.clone() };
-        let served = cybermesh_node_api::serve(engine.clone(), local.clone(), grpc, self.stopped());
+        let served = cybermesh_node_api::serve(engine.clone(), local.clone(), listeners.grpc, self.stopped());
         let served = served.map_err(move |error| match error {
-            ServeError::Store(error) => failed_read(&handle, &error),
+            ServeError::Store(error) => handle.failed_read(&error),
             other => other.to_string(),
         });
         self.tasks.spawn_on(served, &self.api.handle);
+
         let handle = engine.clone();
-        let served = cybermesh_node_api::http::serve(engine.clone(), local, http, self.stopped());
-        self.tasks.spawn_on(served.map_err(move |error| failed_read(&handle, &error)), &self.api.handle);
+        let served = cybermesh_node_api::http::serve(engine.clone(), local, listeners.http, self.stopped());
+        self.tasks.spawn_on(served.map_err(move |error| handle.failed_read(&error)), &self.api.handle);
+
         self.tasks.spawn(Reporter::new(engine, Arc::clone(&home.keys), recorder).run(self.stop.subscribe()));
         let folder = home.folder.join(FIRST_CHANGES);
         self.tasks.spawn(first_changes::run(folder, engine.clone(), self.stop.subscribe()).map(Ok));
-        if let Some(scrubber) = Scrubber::new(home, engine, registry).map_err(|error| unregistered(&error))? {
+        if let Some(scrubber) = Scrubber::new(home, engine, registry) {
             self.tasks.spawn(scrubber.run(self.stop.subscribe()));
         }
-        Ok(())
     }
 
     /// Starts the task that ends when the disk has space for the write buffers, which opening the stores flushes.
-    fn wait_for_space(&mut self, home: &Home, registry: &Registry) -> Result<(), Failure> {
-        report_full_disk(registry).map_err(|error| unregistered(&error))?;
+    fn wait_for_space(&mut self, home: &Home) {
+        report_full_disk(&self.registry);
         let probe = home.disk_probe();
         let needed = 2 * (home.config.storage.buffer_mib.get() << 20);
         let mut stopped = Box::pin(self.stopped());
+
         self.join.spawn(async move {
             while tokio::time::timeout(REOPEN_AFTER, &mut stopped).await.is_err() {
                 if probe().is_ok_and(|disk| disk.free >= needed) {
@@ -317,7 +313,6 @@ impl RunningNode {
             }
             Ok(())
         });
-        Ok(())
     }
 
     /// Starts the task that fetches snapshots.
@@ -326,7 +321,6 @@ impl RunningNode {
         home: &Home,
         inbox: Arc<Inbox>,
         progress: watch::Sender<Option<String>>,
-        registry: &Registry,
     ) -> Result<(), Failure> {
         let joiner = Joiner {
             genesis: Arc::clone(&home.genesis),
@@ -339,9 +333,10 @@ impl RunningNode {
             inbox,
             pending: self.rebuild.clone(),
             progress,
-            metrics: Metrics::new(registry).map_err(|error| unregistered(&error))?,
+            metrics: Metrics::new(&self.registry),
             stopped: self.stop.subscribe(),
         };
+
         if home.config.storage.retention().is_full_history() {
             // The replayed history must survive a later change of the settings.
             self.data.forget_empty()?;
@@ -367,6 +362,7 @@ impl RunningNode {
     pub async fn run_until(mut self, shutdown: impl Future<Output = ()>) -> ExitReason {
         let halted = halted(self.engine.as_ref().map(|engine| engine.handle().status.clone())).fuse();
         tokio::pin!(shutdown, halted);
+
         let exit_reason = loop {
             tokio::select! {
                 () = &mut shutdown => break ExitReason::Requested,
@@ -390,6 +386,7 @@ impl RunningNode {
                 },
             }
         };
+
         self.end().await;
         // A signal that arrived during the stop must not be lost in the restart.
         if exit_reason == ExitReason::Restart && shutdown.now_or_never().is_some() {
@@ -409,6 +406,7 @@ impl RunningNode {
         self.network.stop().await;
         while self.tasks.join_next().await.is_some() {}
         while self.join.join_next().await.is_some() {}
+
         let Some(engine) = self.engine else { return };
         if tokio::task::spawn_blocking(move || engine.stop()).await.is_err() {
             tracing::error!(event = "engine_panicked");
@@ -443,9 +441,4 @@ fn raise_open_file_limit() {
             remedy = "raise the hard limit: ulimit -Hn"
         );
     }
-}
-
-fn capture(home: &Home) -> Result<Option<Capture>, Failure> {
-    let path = home.config.log.capture.as_ref().map(|file| home.folder.join(file));
-    path.map(|path| Capture::open(&path).map_err(|error| Failure::home_file(&path, &error))).transpose()
 }

@@ -13,11 +13,12 @@ use std::{fs, io};
 
 use cybermesh_engine::{EngineHandle, Rebuild};
 use cybermesh_keys::Signer as _;
+use cybermesh_metrics::{clamped, register};
 use cybermesh_service::files::{PRIVATE, replace_with_mode};
 use cybermesh_service::time::now_ms;
 use cybermesh_state::Store;
 use cybermesh_state::scrub::Scrub;
-use prometheus::{IntGauge, PullingGauge, Registry};
+use prometheus::{PullingGauge, Registry};
 use tokio::sync::watch;
 
 use crate::home::Home;
@@ -41,14 +42,14 @@ pub(super) fn report_damage(
     pending: watch::Receiver<Option<Rebuild>>,
     repair_note: PathBuf,
     registry: &Registry,
-) -> prometheus::Result<()> {
+) {
     let value = move || {
         let repaired = fs::metadata(&repair_note).and_then(|note| note.modified());
         let is_recent = repaired.is_ok_and(|time| time.elapsed().unwrap_or_default() < REPORT_FOR);
         f64::from(is_recent || *pending.borrow() >= Some(Rebuild::DamagedState))
     };
     let help = "Whether a store is damaged, or was replaced for damage within a day";
-    registry.register(Box::new(PullingGauge::new("cybermesh_store_damaged", help, Box::new(value))?))
+    register(registry, PullingGauge::new("cybermesh_store_damaged", help, Box::new(value)));
 }
 
 /// The newest pass.
@@ -86,6 +87,13 @@ impl Pass {
     }
 }
 
+cybermesh_metrics::metrics! {
+    struct Metrics("cybermesh_scrub_") {
+        stages_left: IntGauge = "stages_left", "Stages that the current pass has not finished";
+        started: IntGauge = "started_seconds", "Unix time at which the newest pass began";
+    }
+}
+
 /// The task that scrubs the stores of a node.
 pub(super) struct Scrubber {
     engine: EngineHandle,
@@ -96,25 +104,16 @@ pub(super) struct Scrubber {
     saved: Instant,
     /// The time of the first damage, and the rebuild that mends all damage found.
     damage: Option<(Instant, Rebuild)>,
-    stages_left: IntGauge,
-    started: IntGauge,
+    metrics: Metrics,
 }
 
 impl Scrubber {
     /// Reads the schedule. Returns `None` if the settings turn the scrub off.
-    pub(super) fn new(
-        home: &Home,
-        engine: &EngineHandle,
-        registry: &Registry,
-    ) -> prometheus::Result<Option<Self>> {
-        let Some(every) = home.config.storage.scrub_every.0 else { return Ok(None) };
-        let gauge = |name: &str, help: &str| {
-            let gauge = IntGauge::new(format!("cybermesh_scrub_{name}"), help)?;
-            registry.register(Box::new(gauge.clone())).map(|()| gauge)
-        };
+    pub(super) fn new(home: &Home, engine: &EngineHandle, registry: &Registry) -> Option<Self> {
+        let every = home.config.storage.scrub_every.0?;
         let key = home.keys.key_list().kid().0;
         let file = home.folder.join(FILE);
-        Ok(Some(Self {
+        Some(Self {
             engine: engine.clone(),
             pass: Pass::load(&file).unwrap_or_else(Pass::begin),
             file,
@@ -122,9 +121,8 @@ impl Scrubber {
             phase_ms: key.as_bytes().first_chunk().copied().map_or(0, u64::from_be_bytes),
             saved: Instant::now(),
             damage: None,
-            stages_left: gauge("stages_left", "Stages that the current pass has not finished")?,
-            started: gauge("started_seconds", "Unix time at which the newest pass began")?,
-        }))
+            metrics: Metrics::new(registry),
+        })
     }
 
     /// Runs until the node stops.
@@ -141,8 +139,9 @@ impl Scrubber {
 
     /// Takes the next step, and returns the pause that follows it.
     fn step(&mut self) -> Duration {
-        self.stages_left.set(i64::try_from(self.pass.position.stages_left()).unwrap_or(i64::MAX));
-        self.started.set(i64::try_from(self.pass.started_ms / 1000).unwrap_or(i64::MAX));
+        self.metrics.stages_left.set(clamped(self.pass.position.stages_left()));
+        self.metrics.started.set(clamped(self.pass.started_ms / 1000));
+
         let is_done = self.pass.position.is_done();
         if let Some((found, rebuild)) = self.damage
             && (is_done || found.elapsed() >= SEARCH_MAX)
@@ -150,6 +149,7 @@ impl Scrubber {
             self.engine.request_rebuild(rebuild);
             return PAUSE_MAX;
         }
+
         if is_done {
             let pause = self.pass.next_in(self.every, self.phase_ms, now_ms());
             if !pause.is_zero() {
@@ -186,10 +186,12 @@ impl Scrubber {
                 return if is_checksum || self.damage.is_some() { REST_MAX } else { PAUSE_MAX };
             }
         }
+
         // The saved position stays before the damage, so a restarted node finds the damage again.
         if self.damage.is_some() {
             return Duration::ZERO;
         }
+
         let is_done = self.pass.position.is_done();
         if is_done || self.saved.elapsed() >= SAVE_EVERY {
             self.saved = Instant::now();
@@ -197,6 +199,7 @@ impl Scrubber {
                 tracing::warn!(event = "scrub_not_saved", %error, remedy = "none: a restart repeats some work");
             }
         }
+
         if is_done {
             tracing::info!(
                 event = "scrub_clean",

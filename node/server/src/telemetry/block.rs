@@ -103,6 +103,7 @@ impl AgentHeights {
         let Ok((agent, AgentEvent::Enforced(_, enforcement))) = AgentEvent::read(event.signed.event()) else {
             return None;
         };
+
         if self.0.len() >= AGENTS_MAX {
             self.0.clear();
         }
@@ -110,6 +111,7 @@ impl AgentHeights {
         if enforcement.height <= *newest {
             return None;
         }
+
         let heights = newest.next()..=enforcement.height;
         *newest = enforcement.height;
         Some(Acknowledgement { agent, heights, signed_ms: event.signed.event().created_at_ms })

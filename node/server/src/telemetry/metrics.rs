@@ -9,9 +9,8 @@ use cybermesh_model::rows::{Origin, RuleAction};
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::event_type::VERDICTS;
 use cybermesh_proto::scope::{prefixes, tenant_of};
-use cybermesh_proto::{Code, Height};
-use cybermesh_service::metrics::added;
-use prometheus::{Histogram, HistogramOpts, IntCounterVec, Opts, Registry};
+use cybermesh_proto::{Code, Height, TimeUs};
+use prometheus::{IntCounterVec, Registry};
 
 use super::block::{Acknowledgement, CertifiedBlock, NewRule};
 use super::labels::{OTHER, TenantLabels};
@@ -22,13 +21,21 @@ const DELAY_SECONDS: [f64; 13] = [0.05, 0.1, 0.2, 0.3, 0.5, 1.0, 2.0, 3.0, 5.0, 
 /// measured by a newer rule.
 const REMEMBERED_MAX: usize = 16_384;
 
-/// The metrics. The help texts in [`Self::new`] describe them.
+cybermesh_metrics::metrics! {
+    struct Series("cybermesh_") {
+        outcomes: IntCounterVec = "outcomes_total" by ["tenant", "code"], "Outcomes of events";
+        verdicts: IntCounterVec = "verdicts_total" by ["tenant", "verdict"], "Applied verdicts";
+        rules: IntCounterVec = "rules_made_total" by ["tenant", "action", "origin"], "New rules";
+        rule_delay: Histogram = "rule_delay_seconds" in DELAY_SECONDS,
+            "Time from an event to its certified rule";
+        enforcement_delay: Histogram = "enforcement_delay_seconds" in DELAY_SECONDS,
+            "Time from an event to an agent's acknowledgement of its rule";
+    }
+}
+
+/// The metrics, and the rules that wait for acknowledgements.
 pub(super) struct Metrics {
-    outcomes: IntCounterVec,
-    verdicts: IntCounterVec,
-    rules: IntCounterVec,
-    rule_delay: Histogram,
-    enforcement_delay: Histogram,
+    series: Series,
     labels: TenantLabels,
     /// The time in ms of the event behind the first new rule of each scope and height.
     causes: BTreeMap<(String, Height), u64>,
@@ -48,46 +55,34 @@ pub(crate) fn rule_kinds() -> impl Iterator<Item = (RuleAction, Origin)> {
 }
 
 impl Metrics {
-    pub(super) fn new(registry: &Registry, labels: TenantLabels) -> prometheus::Result<Self> {
-        let counters =
-            |name, help, labels: &[&str]| added(registry, IntCounterVec::new(Opts::new(name, help), labels)?);
-        let delay = |name, help| {
-            added(
-                registry,
-                Histogram::with_opts(HistogramOpts::new(name, help).buckets(DELAY_SECONDS.into()))?,
-            )
-        };
+    pub(super) fn new(registry: &Registry, labels: TenantLabels) -> Self {
         let mut metrics = Self {
-            outcomes: counters("cybermesh_outcomes_total", "Outcomes of events", &["tenant", "code"])?,
-            verdicts: counters("cybermesh_verdicts_total", "Applied verdicts", &["tenant", "verdict"])?,
-            rules: counters("cybermesh_rules_made_total", "New rules", &["tenant", "action", "origin"])?,
-            rule_delay: delay("cybermesh_rule_delay_seconds", "Time from an event to its certified rule")?,
-            enforcement_delay: delay(
-                "cybermesh_enforcement_delay_seconds",
-                "Time from an event to an agent's acknowledgement of its rule",
-            )?,
+            series: Series::new(registry),
             labels: TenantLabels::default(),
             causes: BTreeMap::new(),
             order: VecDeque::new(),
         };
         metrics.set_labels(labels);
-        Ok(metrics)
+        metrics
     }
 
     /// Starts the series of new tenants at 0, so that `increase` sees their first verdict or rule.
     pub(super) fn set_labels(&mut self, labels: TenantLabels) {
         // The series of a tenant that has lost its label must end. Prometheus takes the reset for a restart.
         if self.labels.names().any(|tenant| labels.get(tenant) == OTHER) {
-            [&self.outcomes, &self.verdicts, &self.rules].into_iter().for_each(IntCounterVec::reset);
+            [&self.series.outcomes, &self.series.verdicts, &self.series.rules]
+                .into_iter()
+                .for_each(IntCounterVec::reset);
         }
+
         for tenant in labels.names() {
             for (action, origin) in rule_kinds() {
-                self.rules.with_label_values(&[tenant, action.name(), origin.name()]);
+                self.series.rules.with_label_values(&[tenant, action.name(), origin.name()]);
             }
             if tenant != ALL_TENANTS {
-                self.outcomes.with_label_values(&[tenant, Code::EventApplied.name()]);
+                self.series.outcomes.with_label_values(&[tenant, Code::EventApplied.name()]);
                 for (_, verdict) in VERDICTS {
-                    self.verdicts.with_label_values(&[tenant, verdict]);
+                    self.series.verdicts.with_label_values(&[tenant, verdict]);
                 }
             }
         }
@@ -103,14 +98,16 @@ impl Metrics {
             if let Some((_, verdict)) = VERDICTS.iter().find(|(name, _)| *name == event.r#type)
                 && timed.outcome.is_applied()
             {
-                self.verdicts.with_label_values(&[tenant, verdict]).inc();
+                self.series.verdicts.with_label_values(&[tenant, verdict]).inc();
             }
         }
+
         for ((tenant, number), count) in outcomes {
             let Some(code) = Code::from_number(number) else { continue };
-            self.outcomes.with_label_values(&[tenant, code.name()]).inc_by(count);
+            self.series.outcomes.with_label_values(&[tenant, code.name()]).inc_by(count);
         }
-        block.rules.iter().for_each(|rule| self.on_rule(rule, block.certified_us / 1000));
+
+        block.rules.iter().for_each(|rule| self.on_rule(rule, TimeUs::new(block.certified_us).ms()));
         block.acknowledgements.iter().for_each(|acknowledgement| self.on_acknowledgement(acknowledgement));
     }
 
@@ -118,8 +115,9 @@ impl Metrics {
         let scope = row.scope.as_str();
         let created_ms = cause.event().created_at_ms;
         let tenant = self.labels.get(tenant_of(scope));
-        self.rules.with_label_values(&[tenant, row.action.name(), row.origin.name()]).inc();
-        self.rule_delay.observe(seconds_between(created_ms, certified_ms));
+        self.series.rules.with_label_values(&[tenant, row.action.name(), row.origin.name()]).inc();
+        self.series.rule_delay.observe(seconds_between(created_ms, certified_ms));
+
         self.causes.entry((scope.to_owned(), row.height)).or_insert_with_key(|key| {
             self.order.push_back(key.clone());
             created_ms
@@ -139,7 +137,7 @@ impl Metrics {
             self.causes.range(range).next().map(|(_, created_ms)| *created_ms)
         };
         if let Some(created_ms) = prefixes(agent.as_str()).filter_map(first_of).min() {
-            self.enforcement_delay.observe(seconds_between(created_ms, *signed_ms));
+            self.series.enforcement_delay.observe(seconds_between(created_ms, *signed_ms));
         }
     }
 }

@@ -38,14 +38,16 @@ pub(crate) fn start(
     engine: &Engine,
     registry: &Registry,
     mut stopped: watch::Receiver<bool>,
-) -> prometheus::Result<impl Future<Output = Result<(), String>> + use<>> {
+) -> impl Future<Output = Result<(), String>> + use<> {
     let state = engine.handle().state.clone();
-    let mut metrics = Metrics::new(registry, TenantLabels::of(&state.current()))?;
-    let mut traces = Traces::new(registry)?;
+    let mut metrics = Metrics::new(registry, TenantLabels::of(&state.current()));
+    let mut traces = Traces::new(registry);
+
     let blocks = engine.timed_blocks();
     let mut certified = engine.handle().certified.clone();
     let queue = blocks.clone();
     let mut interrupted = stopped.clone();
+
     let report = move || {
         let mut agents = AgentHeights::default();
         let mut tenants = None;
@@ -53,6 +55,7 @@ pub(crate) fn start(
             if block.applied.get().saturating_sub(block.proposed.get()) > AGE_MAX_US {
                 continue;
             }
+
             let is_certified = Handle::current().block_on(async {
                 tokio::select! {
                     head = certified.wait_for(|head| head.height >= block.height) => head.is_ok(),
@@ -62,12 +65,14 @@ pub(crate) fn start(
             if !is_certified {
                 return;
             }
+
             let version = state.current();
             let newest = version.tree().entry(&keys::single(Space::Tenants));
             if tenants != newest {
                 tenants = newest;
                 metrics.set_labels(TenantLabels::of(&version));
             }
+
             let block = CertifiedBlock::new(&block, now_us(), &mut agents);
             metrics.on_certified(&block);
             if let Some(traces) = &mut traces {
@@ -75,11 +80,12 @@ pub(crate) fn start(
             }
         }
     };
-    Ok(async move {
+
+    async move {
         let thread = tokio::task::spawn_blocking(report);
         // The thread also ends when the engine halts, but the node keeps running then.
         stopped.wait_for(|stop| *stop).await.map(drop).unwrap_or_default();
         queue.close();
         thread.await.map_err(|error| error.to_string())
-    })
+    }
 }

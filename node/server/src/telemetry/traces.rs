@@ -11,7 +11,7 @@ use cybermesh_model::chain::Topic;
 use cybermesh_proto::scope::{Scope, binds};
 use cybermesh_proto::{Code, Height};
 use cybermesh_service::traces::{self, Sampler, Stage, Trace};
-use prometheus::{IntCounter, Registry};
+use prometheus::Registry;
 
 use super::block::CertifiedBlock;
 
@@ -22,10 +22,17 @@ const WAIT_US_MAX: u64 = 600_000_000;
 /// A trace shows the first 16 agents, because a rule may bind thousands.
 const AGENTS_MAX: usize = 16;
 
+cybermesh_metrics::metrics! {
+    struct Metrics("cybermesh_traces_") {
+        limited: IntCounter = "limited_total",
+            "Sampled events that got no trace, because their tenant was at its limit.";
+    }
+}
+
 /// The tracing state of a node.
 pub(super) struct Traces {
     sampler: Sampler,
-    limited: IntCounter,
+    metrics: Metrics,
     /// The oldest entry is first.
     waiting: VecDeque<TracedRules>,
 }
@@ -42,26 +49,24 @@ struct TracedRules {
 
 impl Traces {
     /// Returns `None` if tracing is off.
-    pub(super) fn new(registry: &Registry) -> prometheus::Result<Option<Self>> {
-        let Some(sampler) = traces::sampler() else { return Ok(None) };
-        let help = "Sampled events that got no trace, because their tenant was at its limit.";
-        let limited = IntCounter::new("cybermesh_traces_limited_total", help)?;
-        registry.register(Box::new(limited.clone()))?;
-        Ok(Some(Self { sampler, limited, waiting: VecDeque::new() }))
+    pub(super) fn new(registry: &Registry) -> Option<Self> {
+        let sampler = traces::sampler()?;
+        Some(Self { sampler, metrics: Metrics::new(registry), waiting: VecDeque::new() })
     }
 
     pub(super) fn on_certified(&mut self, block: &CertifiedBlock<'_>) {
         self.write_agents(block);
+
         let mut scopes = BTreeMap::<_, Vec<_>>::new();
         for rule in &block.rules {
             scopes.entry(rule.cause.id()).or_default().push(rule.row.scope.clone());
         }
+
         for event in recorded_events(block) {
             let id = event.signed.id();
             let fields = event.signed.event();
             let traceparent = fields.trace.as_ref().map_or("", |ids| ids.traceparent.as_str());
-            let trace =
-                self.sampler.sample((block.height, block.proposed_us), id, &fields.tenant, traceparent);
+            let trace = self.sampler.sample(block.height, block.proposed_us, id, &fields.tenant, traceparent);
             let (Some(trace), Some(admitted)) = (trace, event.admitted) else { continue };
             write_event(&trace, block, event, admitted.get());
             if let Some(scopes) = scopes.remove(&id) {
@@ -70,14 +75,16 @@ impl Traces {
                 self.waiting.push_back(TracedRules { trace, height, certified_us, scopes, agents: 0 });
             }
         }
+
         self.waiting.drain(..self.waiting.len().saturating_sub(WAITING_MAX));
-        self.limited.inc_by(self.sampler.take_limited());
+        self.metrics.limited.inc_by(self.sampler.take_limited());
     }
 
     /// Writes a span for each agent that acknowledges a waiting rule.
     fn write_agents(&mut self, block: &CertifiedBlock<'_>) {
         let oldest_us = block.certified_us.saturating_sub(WAIT_US_MAX);
         self.waiting.drain(..self.waiting.partition_point(|rules| rules.certified_us < oldest_us));
+
         for acknowledgement in &block.acknowledgements {
             let agent = acknowledgement.agent.as_str();
             let heights = &acknowledgement.heights;
@@ -112,12 +119,14 @@ fn write_event(trace: &Trace, block: &CertifiedBlock<'_>, event: &TimedEvent<'_>
         let created_us = fields.created_at_ms.saturating_mul(1000).min(admitted_us);
         traces::end(trace.span(Stage::Producer, "", created_us), admitted_us);
     }
+
     // The leader's clock may differ from this node's.
     let proposed_us = block.proposed_us.min(block.applied_us).max(admitted_us);
     traces::end(
         trace.span(Stage::Queue, "", admitted_us).with("cybermesh.tenant", &fields.tenant),
         proposed_us,
     );
+
     let mut decision = trace.span(Stage::Decision, "", proposed_us).with("cybermesh.height", block.height);
     if !outcome.is_applied() {
         decision = decision.failed(outcome.name());

@@ -1,9 +1,6 @@
-//! Describes a proposal for an administrator to review.
+//! Describes a motion for an administrator to review.
 
-use cybermesh_answers::plural;
-use cybermesh_model::policy::Policy;
-use cybermesh_model::rows::Mode;
-use cybermesh_proto::Digest;
+use cybermesh_client::motion::{checked_policy, headline, parameters};
 use cybermesh_proto::access::{Grant, Permission, Permissions};
 use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::genesis::Reach;
@@ -11,84 +8,32 @@ use cybermesh_proto::keys::KeyList;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{
-    AmendKey, ChangeParameters, ChangeValidators, IssueTicket, RegisterKey, Role, SetPolicy, SetPrincipal,
-    SetReader, SetRights, SetRole,
+    AmendKey, ChangeValidators, IssueTicket, RegisterKey, Role, SetPrincipal, SetRights, SetRole,
 };
 use cybermesh_proto::reader::Period;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_service::time::utc_from_ms;
 use cybermesh_terminal::Answer;
 
-/// Summarizes the change in one line.
-pub(crate) fn headline(proposal: &SignedGovernance) -> String {
-    match &proposal.transaction().action {
-        Some(Action::RegisterKey(key)) => format!("register the key of {} for {}", key.subject, key.tenant),
-        Some(Action::RenewKey(key)) => format!("replace the key {}", hex(&key.kid)),
-        Some(Action::RevokeKey(key)) if key.stolen => {
-            format!("revoke the key {} as stolen, and lift its automatic rules", hex(&key.kid))
-        }
-        Some(Action::RevokeKey(key)) => format!("revoke the key {}", hex(&key.kid)),
-        Some(Action::AmendKey(key)) => format!("change the permissions of the key {}", hex(&key.kid)),
-        Some(Action::ChangeValidators(change)) => {
-            format!("change the validators: add {}, remove {}", change.add.len(), change.remove.len())
-        }
-        Some(Action::ChangeAdministrators(change)) => {
-            format!(
-                "replace the administrators: {} of {} must sign",
-                change.threshold,
-                change.key_lists.len()
-            )
-        }
-        Some(Action::ChangeParameters(change)) => format!("set {}", parameters(change).join(", ")),
-        Some(Action::SetRights(rights)) => match (rights.roles.as_slice(), rights.principals.as_slice()) {
-            ([role], []) => format!("set the role {}", role.name),
-            ([], [principal]) => format!("set the rights of {}", principal.name),
-            (roles, principals) => {
-                format!("set {} and {}", plural(roles.len(), "role"), plural(principals.len(), "principal"))
-            }
-        },
-        Some(Action::RevokePrincipal(principal)) => format!("revoke all credentials of {}", principal.name),
-        Some(Action::IssueTicket(ticket)) => {
-            format!("issue a ticket for {} below {}", plural(ticket.count, "agent"), ticket.scope)
-        }
-        Some(Action::WithdrawTicket(ticket)) => {
-            let agents = if ticket.with_agents { "remove" } else { "keep" };
-            format!("withdraw the ticket {}, and {agents} its agents", hex(&ticket.kid))
-        }
-        Some(Action::RemoveAgent(agent)) => format!("remove the agent {}", agent.path),
-        Some(Action::SetPolicy(change)) => match checked_policy(change) {
-            Ok((policy, mode)) => format!("set the policy {} to {}", policy.id, mode.name()),
-            Err(problem) => format!("set an invalid policy, which the chain refuses: {problem}"),
-        },
-        Some(Action::SetReader(SetReader { tenant, name, periods, .. })) => match periods.len() {
-            0 => format!("remove the reader {name} of {tenant}"),
-            count => format!("set {} of the reader {name} of {tenant}", plural(count, "key")),
-        },
-        Some(Action::Upgrade(upgrade)) => format!("activate protocol version {}", upgrade.version),
-        None => "nothing".to_owned(),
-    }
-}
+use crate::shared::grant::describe;
 
-/// Adds the details of the proposal to `answer`.
-pub(crate) fn details(answer: Answer, proposal: &SignedGovernance) -> Answer {
-    let transaction = proposal.transaction();
+/// Begins an answer with `status` and the change, and adds everything that the signers approve.
+pub(crate) fn review(status: &str, motion: &SignedGovernance) -> Answer {
+    let transaction = motion.transaction();
+    let answer = Answer::new(format!("{status}: {}", headline(motion)));
     let answer = match &transaction.action {
         Some(Action::RegisterKey(key)) => register(answer, key),
-        Some(Action::RenewKey(key)) => answer.field("new key", kid_of(&key.key_list)).field_as(
-            "overlap",
-            format!("{} heights", key.overlap_heights),
-            key.overlap_heights,
-        ),
+        Some(Action::RenewKey(key)) => {
+            let overlap = format!("{} heights", key.overlap_heights);
+            answer.field("new key", kid_of(&key.key_list)).field_as("overlap", overlap, key.overlap_heights)
+        }
         Some(Action::AmendKey(key)) => amend(answer, key),
         Some(Action::ChangeValidators(change)) => validators(answer, change),
         Some(Action::ChangeAdministrators(change)) => {
             let kids: Vec<_> = change.key_lists.iter().map(|key_list| kid_of(key_list)).collect();
-            answer.field_as("administrators", kids.join(", "), kids)
+            with_list(answer, "administrators", &kids)
         }
-        Some(Action::ChangeParameters(change)) => {
-            let parameters = parameters(change);
-            answer.field_as("parameters", parameters.join(", "), parameters)
-        }
+        Some(Action::ChangeParameters(change)) => with_list(answer, "parameters", &parameters(change)),
         Some(Action::SetRights(change)) => rights(answer, change),
         Some(Action::IssueTicket(change)) => ticket(answer, change),
         Some(Action::SetPolicy(change)) => match checked_policy(change) {
@@ -97,36 +42,27 @@ pub(crate) fn details(answer: Answer, proposal: &SignedGovernance) -> Answer {
                 .document("text", cybermesh_policy::print(&policy)),
             Err(_) => answer,
         },
-        Some(Action::SetReader(change)) => reader(answer, change),
-        Some(Action::Upgrade(upgrade)) => {
-            let needs =
-                if upgrade.force { "only a quorum; other validators stop voting" } else { "all validators" };
-            answer.field("needs", needs)
+        Some(Action::SetReader(change)) => {
+            // A table shortens the hashes, which the signers must be able to compare whole.
+            let keys = Vec::from_iter(change.periods.iter().map(|period| period.recipient().to_string()));
+            let answer = with_list(answer.field("replaces", replaced(change.revision)), "keys", &keys);
+            with_periods(answer, &change.periods)
         }
-        Some(Action::RemoveAgent(agent)) => answer.field("key", hex(&agent.kid)),
+        Some(Action::Upgrade(upgrade)) if !upgrade.force => answer.field("needs", "all validators"),
+        Some(Action::Upgrade(_)) => answer.field("needs", "only a quorum; other validators stop voting"),
+        Some(Action::RemoveAgent(agent)) => answer.field("key", hex::encode(&agent.kid)),
         Some(Action::RevokeKey(_) | Action::RevokePrincipal(_) | Action::WithdrawTicket(_)) | None => answer,
     };
+
+    let until = transaction.valid_until_height;
+    let signers = Vec::from_iter(motion.signers().iter().map(ToString::to_string));
+    let text = if signers.is_empty() { "no administrator yet".to_owned() } else { signers.join(", ") };
     answer
         .field("reason", transaction.reason.clone())
-        .field_as(
-            "submit by",
-            format!("height {}", transaction.valid_until_height),
-            transaction.valid_until_height,
-        )
-        .field("chain", hex(&transaction.chain))
-        .field("id", proposal.id().to_string())
-}
-
-/// Decodes the policy of a change. Only a checked tree has a text that says what runs.
-fn checked_policy(change: &SetPolicy) -> Result<(Policy, Mode), String> {
-    let policy: Policy = decode_canonical(&change.policy).map_err(|refusal| refusal.to_string())?;
-    policy.check().map_err(|invalid| invalid.to_string())?;
-    let mode = Mode::ALL.iter().find(|mode| i32::from(u8::from(**mode)) == change.mode);
-    Ok((policy, *mode.ok_or("unknown mode")?))
-}
-
-fn parameters(change: &ChangeParameters) -> Vec<String> {
-    change.parameters.iter().map(|parameter| format!("{} = {}", parameter.name, parameter.value)).collect()
+        .field_as("submit by", format!("height {until}"), until)
+        .field("chain", hex::encode(&transaction.chain))
+        .field("id", motion.id().to_string())
+        .field_as("signed by", text, signers)
 }
 
 fn register(answer: Answer, key: &RegisterKey) -> Answer {
@@ -137,8 +73,8 @@ fn register(answer: Answer, key: &RegisterKey) -> Answer {
         Ok(Role::Unspecified) | Err(_) => "unknown",
     };
     let answer = answer.field("key", kid_of(&key.key_list)).field("role", role);
-    let reach = Reach::of(key.all_tenants);
-    groups(terms(answer, &key.types, key.ed25519_only, key.standing_bp, reach), &key.groups)
+    let answer = terms(answer, &key.types, key.ed25519_only, key.standing_bp, Reach::of(key.all_tenants));
+    with_list(answer, "groups", &key.groups)
 }
 
 fn ticket(answer: Answer, ticket: &IssueTicket) -> Answer {
@@ -150,17 +86,16 @@ fn ticket(answer: Answer, ticket: &IssueTicket) -> Answer {
 }
 
 /// Shows the hash of every key, so that the signers can compare it with the reader's own file.
-fn reader(answer: Answer, change: &SetReader) -> Answer {
+pub(crate) fn with_periods(answer: Answer, periods: &[Period]) -> Answer {
     let line = |period: &Period| {
         vec![utc_from_ms(period.from_ms), utc_from_ms(period.until_ms), period.recipient().to_string()]
     };
-    let lines = change.periods.iter().map(line).collect();
-    answer.field("replaces", replaced(change.revision)).table("periods", &["from", "until", "key"], lines)
+    answer.table("periods", &["from", "until", "key"], periods.iter().map(line).collect())
 }
 
 fn amend(answer: Answer, key: &AmendKey) -> Answer {
-    let reach = Reach::of(key.all_tenants);
-    groups(terms(answer, &key.types, key.ed25519_only, key.standing_bp, reach), &key.groups)
+    let answer = terms(answer, &key.types, key.ed25519_only, key.standing_bp, Reach::of(key.all_tenants));
+    with_list(answer, "groups", &key.groups)
 }
 
 fn terms(answer: Answer, types: &[String], ed25519_only: bool, standing_bp: u32, reach: Reach) -> Answer {
@@ -172,8 +107,9 @@ fn terms(answer: Answer, types: &[String], ed25519_only: bool, standing_bp: u32,
         .field("requested rules", reach.name())
 }
 
-fn groups(answer: Answer, groups: &[String]) -> Answer {
-    answer.field_as("groups", if groups.is_empty() { "none".into() } else { groups.join(", ") }, groups)
+/// Adds a field that is a list in JSON.
+pub(crate) fn with_list(answer: Answer, name: &'static str, list: &[String]) -> Answer {
+    answer.field_as(name, if list.is_empty() { "none".into() } else { list.join(", ") }, list)
 }
 
 fn validators(answer: Answer, change: &ChangeValidators) -> Answer {
@@ -182,9 +118,8 @@ fn validators(answer: Answer, change: &ChangeValidators) -> Answer {
         Err(refusal) => refusal.to_string(),
     };
     let add: Vec<_> = change.add.iter().map(joins).collect();
-    let answer = if add.is_empty() { answer } else { answer.field_as("join", add.join(", "), add) };
-    let leave = &change.remove;
-    if leave.is_empty() { answer } else { answer.field_as("leave", leave.join(", "), leave.clone()) }
+    let answer = if add.is_empty() { answer } else { with_list(answer, "join", &add) };
+    if change.remove.is_empty() { answer } else { with_list(answer, "leave", &change.remove) }
 }
 
 /// Shows every field of every new row, because the signers approve whole rows.
@@ -203,16 +138,14 @@ fn role(change: &SetRole) -> Vec<String> {
 }
 
 fn principal(change: &SetPrincipal) -> Vec<String> {
-    let describe = |grant: Grant| match grant.expires_ms {
-        Some(end) => format!("{grant}, until {}", utc_from_ms(end)),
-        None => grant.to_string(),
-    };
-    let mut parts = vec![if change.suspended { "suspended" } else { "active" }.to_owned()];
+    // The row does not tell a revoked API key from a suspended one.
+    let refused = if change.api_keys.is_empty() { "suspended" } else { "API keys refused" };
+    let mut parts = vec![if change.suspended { refused } else { "active" }.to_owned()];
     if change.grants.is_empty() {
         parts.push("no grant".into());
     }
-    parts.extend(change.grants.iter().filter_map(Grant::from_message).map(describe));
-    parts.extend(change.api_keys.iter().map(|hash| format!("API key hash {}", hex(hash))));
+    parts.extend(change.grants.iter().filter_map(Grant::from_message).map(|grant| describe(&grant)));
+    parts.extend(change.api_keys.iter().map(|hash| format!("API key hash {}", hex::encode(hash))));
     vec![change.name.clone(), replaced(change.revision), parts.join("; ")]
 }
 
@@ -223,8 +156,4 @@ fn replaced(revision: u64) -> String {
 fn kid_of(key_list: &[u8]) -> String {
     decode_canonical::<KeyList>(key_list)
         .map_or_else(|refusal| refusal.to_string(), |key_list| key_list.kid().to_string())
-}
-
-fn hex(bytes: &[u8]) -> String {
-    Digest::from_slice(bytes).map_or_else(|| "malformed".to_owned(), |digest| digest.to_string())
 }

@@ -1,65 +1,72 @@
-//! Signs a change with the administrators' key files at hand, and submits the change at once. With too few keys,
-//! the command writes the proposal for `gov sign` and `gov submit`.
+//! The one way to govern: a command signs its change with the administrators' key files at hand, and submits it. With
+//! too few keys, the command writes the motion for `gov sign`.
 
 pub(crate) mod describe;
-pub(crate) mod file;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
+use cybermesh_client::motion::{Motion, Stage, VALID_HEIGHTS, WITHIN_S};
 use cybermesh_client::{Client, Cluster};
-use cybermesh_keys::{KeySet, Signer as _};
-use cybermesh_model::rows::{Administrators, Space, keys};
-use cybermesh_proto::consensus::ItemKind;
-use cybermesh_proto::message::SignedGovernance;
+use cybermesh_keys::{KeyRole, KeySet};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
-use cybermesh_proto::{ChainId, Code, Height};
+use cybermesh_proto::{ChainId, Code};
 use cybermesh_service::{Exit, Failure, files};
-use cybermesh_terminal::Answer;
-use cybermesh_verify::VerifiedReceipt;
-use file::unsigned;
+use cybermesh_terminal::{Answer, progress};
+use describe::review;
 
 use super::nodes::NodeArgs;
-use super::outcome::deliver;
 use super::passphrase::PassphraseFile;
-use super::rows::read;
-use crate::gov::sign::{add_signature, open_administrator};
 
-/// A transaction is valid for 500,000 heights, half of the chain's limit. Even a busy chain needs hours for these.
-pub(crate) const VALID_HEIGHTS: u64 = 500_000;
-/// A command waits 60 s for the outcome by default.
-const WITHIN_S: u64 = 60;
+/// The progress of a command that may have submitted its motion.
+pub(crate) const WAITING: &str = "waiting for the outcome; Ctrl-C does not withdraw the motion";
 
 /// The options of a command that changes the chain.
 #[derive(Args)]
+#[group(args = ["key", "reason", "motion", "until_height", "within"])]
 pub(crate) struct Signing {
-    #[command(flatten)]
-    approval: Approval,
+    /// Key file of an administrator (repeatable).
+    ///
+    /// A new cluster's folder has them as administrators/admin-N.key. With enough keys, the command submits the change.
+    /// Otherwise it writes a motion for `gov sign`, and exits with 8.
+    #[arg(long, value_name = "FILE")]
+    key: Vec<PathBuf>,
+    /// Reason, for the signers and the audit log.
+    #[arg(long, value_name = "TEXT", default_value = "not given", hide_default_value = true)]
+    reason: String,
+    /// File for the motion, if too few administrators sign.
+    ///
+    /// The default is the start of the motion's id, with `.gov` added.
+    #[arg(long, value_name = "FILE")]
+    motion: Option<PathBuf>,
+    /// Last height at which the motion is valid.
+    ///
+    /// The default is 500,000 above the height that `cybermesh status` shows, and the limit is 1,000,000 above it.
+    #[arg(long, value_name = "HEIGHT", hide_short_help = true)]
+    until_height: Option<u64>,
+    /// Seconds to wait for the outcome.
+    #[arg(long, value_name = "SECONDS", default_value_t = WITHIN_S, hide_short_help = true)]
+    within: u32,
     #[command(flatten)]
     pub(crate) passphrase: PassphraseFile,
     #[command(flatten)]
     pub(crate) nodes: NodeArgs,
 }
 
+/// The options of a change that needs nothing from the chain's state.
 #[derive(Args)]
-struct Approval {
-    /// Key file of an administrator (repeatable).
-    #[arg(long, value_name = "FILE")]
-    key: Vec<PathBuf>,
-    /// Reason for the change, shown to the signers and recorded in the audit log.
-    #[arg(long, default_value = "not given")]
-    reason: String,
-    /// Output file for the proposal, if too few administrators sign. The default is the start of the proposal's
-    /// id, with `.gov` added.
-    #[arg(long, value_name = "FILE")]
-    proposal: Option<PathBuf>,
-    /// Seconds to wait for the outcome.
-    #[arg(long, default_value_t = WITHIN_S)]
-    within: u64,
+pub(crate) struct OfflineSigning {
+    #[command(flatten)]
+    pub(crate) online: Signing,
+    /// Only write the motion; needs --until-height.
+    ///
+    /// The command asks no node. It takes the chain from --genesis, or from endpoints.json in CYBERMESH_HOME.
+    #[arg(long, requires = "until_height", conflicts_with = "within")]
+    pub(crate) offline: bool,
 }
 
 impl Signing {
-    /// Signs the change, and submits it or writes its proposal. After an error, the change has no effect. An answer
+    /// Signs the change, and submits it or writes its motion. After an error, the change has no effect. An answer
     /// means that the change is applied, or may still be applied.
     pub(crate) async fn approve(
         &self,
@@ -67,108 +74,113 @@ impl Signing {
         client: &mut Client,
         action: Action,
     ) -> Result<Answer, Failure> {
-        let (height, administrators) = administrators(client).await?;
-        let until = height.get().saturating_add(VALID_HEIGHTS);
-        let (mut bytes, mut proposal) = unsigned(cluster.chain, until, &self.approval.reason, action)?;
-        for file in &self.approval.key {
-            let keys = open_administrator(file, &self.passphrase)?;
-            if administrators.keys.iter().all(|key_list| key_list.kid() != keys.key_list().kid()) {
-                let what = format!("the key in {} is not an administrator of this chain", file.display());
-                return Err(Failure::usage(what, "use the key file of a current administrator"));
-            }
-            (bytes, proposal) = add_signature(&proposal, &keys)?;
+        let (decision, _) = client.administrators().await?;
+        let until_height = self.until_height.unwrap_or(decision.height.get().saturating_add(VALID_HEIGHTS));
+        let motion = self.sign(cluster.chain, until_height, action)?;
+
+        progress::say(WAITING);
+        let stage = motion.advance(cluster, self.within).await?;
+        motion.check_outcome(&stage)?;
+
+        let answer = report(&motion, &stage);
+        match stage {
+            Stage::NeedsSignatures(_) => Ok(self.write(&motion, answer)?.with_exit(Exit::NeedsSignatures)),
+            _ => Ok(answer),
         }
-        let needed = proposal.threshold(usize::from(administrators.threshold));
-        if proposal.signers().len() < needed {
-            return self.write(&bytes, &proposal, needed);
-        }
-        submit(cluster, bytes, &proposal, self.approval.within).await
     }
 
-    fn write(&self, bytes: &[u8], proposal: &SignedGovernance, needed: usize) -> Result<Answer, Failure> {
-        let default =
-            || format!("{}.gov", proposal.id().to_string().chars().take(8).collect::<String>()).into();
-        let file: PathBuf = self.approval.proposal.clone().unwrap_or_else(default);
-        if file.as_os_str() == "-" {
-            return Err(Failure::usage(
-                "the proposal cannot go to standard output",
-                "name a file with --proposal",
-            ));
+    fn sign(&self, chain: ChainId, until_height: u64, action: Action) -> Result<Motion, Failure> {
+        let motion = Motion::new(chain, until_height, &self.reason, action)?;
+        motion.signed_by(&open_administrators(&self.key, &self.passphrase)?)
+    }
+
+    fn write(&self, motion: &Motion, answer: Answer) -> Result<Answer, Failure> {
+        let id = motion.signed.id().to_string();
+        let file = self.motion.clone().unwrap_or_else(|| format!("{id:.8}.gov").into());
+        let is_piped = file == Path::new("-");
+
+        // The answers to these changes can contain a new secret.
+        let action = &motion.signed.transaction().action;
+        if is_piped && matches!(action, Some(Action::SetRights(_) | Action::IssueTicket(_))) {
+            return Err(Failure::usage("this motion cannot go to standard output", "give --motion a file"));
         }
-        files::create(&file, bytes)?;
-        let file = file.display();
-        let answer = Answer::new(format!("proposed, not in force yet: {}", describe::headline(proposal)));
-        Ok(describe::details(answer, proposal)
-            .field("agreement", format!("{} of {needed} required signatures", proposal.signers().len()))
-            .field("proposal", file.to_string())
-            .field(
-                "next",
-                format!("cybermesh gov sign {file} --key admin.key, then cybermesh gov submit {file}"),
-            ))
+
+        files::create(&file, &motion.bytes)?;
+        Ok(if is_piped { Answer::empty() } else { pass_on(answer, &file) })
     }
 }
 
-/// Signs a change with open keys. The change must be one of the chain's first 500,000 heights.
-pub(crate) fn sign_early(
-    chain: ChainId,
-    administrators: &[KeySet],
-    reason: &str,
-    action: Action,
-) -> Result<(Vec<u8>, SignedGovernance), Failure> {
-    let proposal = unsigned(chain, VALID_HEIGHTS, reason, action)?;
-    administrators.iter().try_fold(proposal, |(_, proposal), keys| add_signature(&proposal, keys))
-}
-
-/// Signs a change as [`sign_early`] does, and submits it.
-pub(crate) async fn apply_early(
-    cluster: &Cluster,
-    administrators: &[KeySet],
-    reason: &str,
-    action: Action,
-) -> Result<(), Failure> {
-    let (bytes, proposal) = sign_early(cluster.chain, administrators, reason, action)?;
-    let verified = deliver(cluster, ItemKind::Governance, bytes, WITHIN_S).await?.proven.verified;
-    check_applied(&verified, &proposal)
-}
-
-async fn submit(
-    cluster: &Cluster,
-    bytes: Vec<u8>,
-    proposal: &SignedGovernance,
-    within_s: u64,
-) -> Result<Answer, Failure> {
-    let change = describe::headline(proposal);
-    let verified = match deliver(cluster, ItemKind::Governance, bytes, within_s).await {
-        Ok(sent) => sent.proven.verified,
-        Err(failure) if matches!(failure.exit, Exit::Unhealthy | Exit::VerificationFailed) => {
-            let answer = Answer::new(format!("no outcome yet: {change}"));
-            return Ok(describe::details(answer, proposal)
-                .field("because", failure.to_string())
-                .field("do", "the change may still be applied; `cybermesh gov list` shows its outcome")
-                .with_exit(failure.exit));
+impl OfflineSigning {
+    /// Works like [`Signing::approve`], or with `--offline` only writes the motion.
+    pub(crate) async fn approve(&self, action: Action) -> Result<Answer, Failure> {
+        let signing = &self.online;
+        if let (true, Some(until_height)) = (self.offline, signing.until_height) {
+            let motion = signing.sign(signing.nodes.trusted()?, until_height, action)?;
+            return signing.write(&motion, review("not in force yet", &motion.signed));
         }
-        Err(failure) => return Err(failure),
+
+        let cluster = signing.nodes.find()?;
+        signing.approve(&cluster, &mut cluster.client().await?, action).await
+    }
+}
+
+/// Opens key files, and refuses keys of another role.
+pub(crate) fn open_administrators(
+    files: &[PathBuf],
+    passphrase: &PassphraseFile,
+) -> Result<Vec<KeySet>, Failure> {
+    let open = |file: &PathBuf| {
+        let keys = passphrase.open(file)?;
+        check_administrator(file, keys.role()).map(|()| keys)
     };
-    check_applied(&verified, proposal)?;
-    Ok(describe::details(Answer::new(format!("applied: {change}")), proposal)
-        .field("outcome", verified.outcome.to_string())
-        .field_as("height", verified.height.to_string(), verified.height.get()))
+    files.iter().map(open).collect()
 }
 
-fn check_applied(verified: &VerifiedReceipt, proposal: &SignedGovernance) -> Result<(), Failure> {
-    if verified.outcome == Code::GovernanceApplied {
+/// Refuses a file with keys of another role.
+pub(crate) fn check_administrator(file: &Path, role: KeyRole) -> Result<(), Failure> {
+    if role == KeyRole::Administrator {
         return Ok(());
     }
-    let what = format!("not applied: {}", describe::headline(proposal));
-    let item = format!("the transaction {} at height {}", proposal.id(), verified.height);
-    Err(Failure { exit: Exit::Error, ..Failure::refused(what, verified.outcome.refusal(&item)) })
+    let what = format!("{} contains {} keys", file.display(), role.as_str());
+    Err(Failure::usage(what, "use the key file of an administrator"))
 }
 
-/// Returns the newest certified height and its administrators.
-async fn administrators(client: &mut Client) -> Result<(Height, Administrators), Failure> {
-    let (decision, rows) = client.all_rows(keys::below(Space::Administrators, None), 0).await?;
-    let Some(newest) = rows.last().and_then(|row| row.value.as_ref()) else {
-        return Err(Failure::not_found(format!("{} lists no administrators", client.name())));
-    };
-    Ok((decision.height, read(newest.as_slice())?))
+/// Describes a motion and its stage, and sets the exit code.
+pub(crate) fn report(Motion { signed, .. }: &Motion, stage: &Stage) -> Answer {
+    match stage {
+        Stage::NeedsSignatures(needed) => review("not in force yet", signed)
+            .field("agreement", format!("{} of {needed} required signatures", signed.signers().len()))
+            .with_exit(Exit::NeedsSignatures),
+        Stage::Undecided(failure) => review("no outcome yet", signed)
+            .field("because", failure.to_string())
+            .field("do", "the change may still be applied; `cybermesh gov list` shows its outcome")
+            .with_exit(failure.exit),
+        Stage::Unreadable(height) => review("decided, but the outcome is not readable", signed)
+            .field_as("height", height.to_string(), *height)
+            .field("do", "ask with the permission `audit`; the nodes may also have pruned the outcome")
+            .with_exit(Exit::NotFound),
+        Stage::Decided(sent) => {
+            let verified = &sent.proven.verified;
+            let answer = if verified.outcome == Code::GovernanceApplied {
+                review(if sent.attempts == 0 { "already applied" } else { "applied" }, signed)
+            } else {
+                review("not applied", signed)
+                    .field("meaning", verified.outcome.meaning())
+                    .field("do", verified.outcome.remedy())
+                    .with_exit(Exit::Error)
+            };
+            let height = verified.height.get();
+            answer.field("outcome", verified.outcome.to_string()).field_as(
+                "height",
+                height.to_string(),
+                height,
+            )
+        }
+    }
+}
+
+/// Names the file of a motion, and the next administrator's command.
+pub(crate) fn pass_on(answer: Answer, file: &Path) -> Answer {
+    let file = file.display().to_string();
+    answer.field("motion", &file).field("next", format!("cybermesh gov sign {file} --key admin.key"))
 }

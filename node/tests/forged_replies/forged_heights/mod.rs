@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use cybermesh_api::pb;
 use cybermesh_client::{
-    Channels, Cluster, Detail, Endpoint, HeightSource, ProvenHeight, Source as _, SourceError,
+    Channels, Cluster, Detail, Endpoint, HeightSource, ProvenHeight, ReadHeights as _, SourceError,
 };
 use cybermesh_proto::Height;
 use futures::StreamExt as _;

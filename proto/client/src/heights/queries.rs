@@ -1,12 +1,12 @@
 //! The short calls that a source makes beside its stream. Each call has a deadline.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
-use cybermesh_api::pb;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::{Epoch, Height};
+use cybermesh_service::process::lock;
 use cybermesh_verify::LightClient;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -38,6 +38,9 @@ pub(super) struct KeptHeights {
     /// The number of faulty validators that the newest proven epoch tolerates.
     pub(super) faults: usize,
 }
+
+/// A node, and the error of the request to it.
+pub(super) type NodeFailure = (Endpoint, ClientError);
 
 impl Queries {
     pub(super) fn new(sink: &str, cluster: Cluster) -> Self {
@@ -80,11 +83,7 @@ impl Queries {
         from: Epoch,
     ) -> Result<Vec<Vec<u8>>, ClientError> {
         let mut client = self.take(node).await?;
-        let call = async {
-            let reply = client.raw().epoch_changes(pb::EpochChangesRequest { from_epoch: from.get() }).await;
-            reply.map_err(|status| ClientError::from_status(&node.name, &status))
-        };
-        let changes = within(node, call).await?.into_inner().epoch_changes;
+        let changes = within(node, client.unverified_epoch_changes(from)).await?;
         lock(&self.clients).insert(node.grpc.clone(), client);
         Ok(changes)
     }
@@ -100,14 +99,16 @@ impl Queries {
     }
 
     /// Asks all nodes at once, and returns the highest proven decision, or the error of each node.
-    pub(super) async fn newest(&self) -> Result<Decision, Vec<(Endpoint, ClientError)>> {
+    pub(super) async fn newest(&self) -> Result<Decision, Vec<NodeFailure>> {
         let mut calls = FuturesUnordered::new();
         for node in &self.cluster.nodes {
             calls.push(async move { (node, self.status(node).await) });
         }
+
         let mut proven = Vec::new();
         let mut failures = Vec::new();
         let mut faults = 0;
+
         // The connection and the call each have a deadline, so this one passes only after it was lowered.
         let mut deadline = Instant::now() + CALL_TIMEOUT * 3;
         while let Ok(Some((node, status))) = timeout_at(deadline, calls.next()).await {
@@ -133,10 +134,6 @@ impl Queries {
     }
 }
 
-fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Ends a call that takes longer than [`CALL_TIMEOUT`].
 pub(super) async fn within<T>(
     node: &Endpoint,
@@ -146,5 +143,5 @@ pub(super) async fn within<T>(
 }
 
 pub(super) fn unreachable(node: &Endpoint, cause: &str) -> ClientError {
-    ClientError::Unreachable { node: node.name.clone(), cause: cause.to_owned() }
+    ClientError::unreachable(&node.name, cause)
 }

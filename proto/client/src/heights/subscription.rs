@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::queries::{Queries, unreachable, within};
+use crate::error::Result;
 use crate::{ClientError, Contents, Endpoint, ProvenHeight};
 
 /// A task verifies one page ahead of its reader. A waiting page shows that the sink is slow, and not the node.
@@ -24,7 +25,7 @@ const PAGES_MAX: usize = 1;
 pub(super) struct Subscription {
     node: Endpoint,
     pages: mpsc::Receiver<Vec<ProvenHeight>>,
-    task: JoinSet<Result<(), ClientError>>,
+    task: JoinSet<Result<()>>,
 }
 
 impl Subscription {
@@ -36,7 +37,7 @@ impl Subscription {
     }
 
     /// Returns one or more heights, starting at `from`. Another stream has delivered the lower heights.
-    pub(super) async fn read(&mut self, from: Height) -> Result<Vec<ProvenHeight>, ClientError> {
+    pub(super) async fn read(&mut self, from: Height) -> Result<Vec<ProvenHeight>> {
         while let Some(mut heights) = self.pages.recv().await {
             heights.retain(|height| height.decision.height >= from);
             if !heights.is_empty() {
@@ -57,7 +58,7 @@ struct Call {
 }
 
 impl Call {
-    async fn run(self, from: Height, verified: mpsc::Sender<Vec<ProvenHeight>>) -> Result<(), ClientError> {
+    async fn run(self, from: Height, verified: mpsc::Sender<Vec<ProvenHeight>>) -> Result<()> {
         let node = &self.node;
         let failed = |status: tonic::Status| ClientError::from_status(&node.name, &status);
         let items = self.detail == Detail::Items;
@@ -93,7 +94,7 @@ impl Call {
     }
 
     /// Enters the epochs up to `epoch`, but no later one, which would retire the keys of the pages that are under way.
-    async fn follow_to(&self, epoch: Epoch, mut epochs: LightClient) -> Result<LightClient, ClientError> {
+    async fn follow_to(&self, epoch: Epoch, mut epochs: LightClient) -> Result<LightClient> {
         while epochs.epoch() < epoch {
             let known = epochs.epoch();
             let mut changes = self.queries.epoch_changes(&self.node, known).await?;
@@ -108,7 +109,7 @@ impl Call {
     async fn check<T: Send + 'static>(
         &self,
         check: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
-    ) -> Result<T, ClientError> {
+    ) -> Result<T> {
         let result = spawn_blocking(check).await;
         let result = result.map_err(|_| unreachable(&self.node, "this program is stopping"))?;
         result.map_err(|refusal| ClientError::invalid_reply(&self.node.name, refusal))

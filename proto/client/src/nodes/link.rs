@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cybermesh_api::pb;
@@ -14,6 +14,7 @@ use cybermesh_model::rows::{Row, decode};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::event::Bundle;
 use cybermesh_proto::{Code, Outcome, Refusal};
+use cybermesh_service::process::lock;
 use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, oneshot};
@@ -21,6 +22,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
+use crate::error::Result;
 use crate::{Client, ClientError};
 
 /// A node that leaves a request open for 15 s loses the connection, which may be dead.
@@ -56,12 +58,12 @@ pub(crate) struct Rows {
 
 impl Rows {
     /// Decodes the rows that exist among requested keys.
-    pub(crate) fn present<R: Row>(&self, keys: &[Vec<u8>]) -> Result<Vec<R>, ClientError> {
+    pub(crate) fn present<R: Row>(&self, keys: &[Vec<u8>]) -> Result<Vec<R>> {
         keys.iter().filter_map(|key| self.get(key).transpose()).collect()
     }
 
     /// Decodes the row of a key that was requested.
-    pub(crate) fn get<R: Row>(&self, key: &[u8]) -> Result<Option<R>, ClientError> {
+    pub(crate) fn get<R: Row>(&self, key: &[u8]) -> Result<Option<R>> {
         let row = self.values.get(key).map(|value| decode(key, value)).transpose();
         row.map_err(|error| {
             ClientError::invalid_reply("the cluster", Refusal::new(Code::WireVersion, error.to_string()))
@@ -86,7 +88,7 @@ impl Link {
     /// Starts a link, which gathers reads for up to `read_interval`.
     pub(super) fn open(
         name: &str,
-        connect: impl Future<Output = Result<Client, ClientError>> + Send + 'static,
+        connect: impl Future<Output = Result<Client>> + Send + 'static,
         read_interval: Duration,
     ) -> Self {
         let (loads, bundles) = mpsc::channel(QUEUED_MAX);
@@ -113,16 +115,16 @@ impl Link {
     }
 
     /// Submits a bundle, and waits until the node refuses it or calls the outcomes of all its events certified.
-    pub(super) async fn load(&self, bundle: Arc<Bundle>) -> Result<Word, ClientError> {
+    pub(super) async fn load(&self, bundle: Arc<Bundle>) -> Result<Word> {
         self.ask(&self.loads, bundle).await
     }
 
     /// Reads at most [`KEYS_MAX`] rows at the node's newest certified height.
-    pub(super) async fn rows(&self, keys: BTreeSet<Vec<u8>>) -> Result<Arc<Rows>, ClientError> {
+    pub(super) async fn rows(&self, keys: BTreeSet<Vec<u8>>) -> Result<Arc<Rows>> {
         self.ask(&self.reads, keys).await
     }
 
-    async fn ask<Q, A>(&self, queue: &mpsc::Sender<Request<Q, A>>, question: Q) -> Result<A, ClientError> {
+    async fn ask<Q, A>(&self, queue: &mpsc::Sender<Request<Q, A>>, question: Q) -> Result<A> {
         let (answer, answered) = oneshot::channel();
         let exchange = async {
             queue.send((question, answer)).await.ok()?;
@@ -151,7 +153,7 @@ async fn read(
     mut client: Client,
     requests: mpsc::Receiver<ReadRequest>,
     period: Duration,
-) -> Result<Infallible, ClientError> {
+) -> Result<Infallible> {
     let mut requests = Box::pin(ReceiverStream::new(requests).peekable());
     let mut ticks = interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -174,7 +176,7 @@ async fn read(
 
         let (decision, values) = client.values(Vec::from_iter(keys)).await?;
         let faults = client.light_client().committee().set.f();
-        let event_bytes_max = client.light_client().genesis().genesis().limits.event_bytes as usize;
+        let event_bytes_max = client.genesis().limits.event_bytes as usize;
         let rows = Arc::new(Rows { decision, faults, event_bytes_max, values });
         for answer in answers {
             // The caller may have its answer from another node.
@@ -184,7 +186,7 @@ async fn read(
     Err(ClientError::unreachable(client.name(), "the link is closed"))
 }
 
-async fn load(mut client: Client, requests: mpsc::Receiver<LoadRequest>) -> Result<Infallible, ClientError> {
+async fn load(mut client: Client, requests: mpsc::Receiver<LoadRequest>) -> Result<Infallible> {
     // A client that only reads makes no call.
     let mut requests = ReceiverStream::new(requests).peekable();
     Pin::new(&mut requests).peek().await;
@@ -200,10 +202,6 @@ async fn load(mut client: Client, requests: mpsc::Receiver<LoadRequest>) -> Resu
         lock(&call).on_reply(reply);
     }
     Err(ClientError::unreachable(&name, "it has ended the call"))
-}
-
-fn lock(call: &Mutex<Call>) -> MutexGuard<'_, Call> {
-    call.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The open bundles of a `Load` call, by their numbers.
@@ -229,8 +227,8 @@ impl Call {
 
         let mut bundles = Vec::new();
         for (bundle, answer) in requests.into_iter().filter(|(_, answer)| !answer.is_closed()) {
-            self.open
-                .insert(self.sent, Open { events: bundle.events().len(), word: Word::default(), answer });
+            let events = bundle.events().len();
+            self.open.insert(self.sent, Open { events, word: Word::default(), answer });
             self.sent += 1;
             bundles.push(bundle.received().to_vec());
         }

@@ -8,17 +8,19 @@ mod link;
 mod votes;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use cybermesh_model::rows::{KeyRow, RowName, Space, keys};
 use cybermesh_proto::event::Bundle;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::{Code, Height, Refusal};
+use cybermesh_service::process::lock;
 
 use self::link::{Link, Rows, Word};
 pub use self::votes::{Delivery, Number};
 use self::votes::{Quorums, StreamRows, Votes};
+use crate::error::Result;
 use crate::race::{Order, Race};
 use crate::readers::check_recent;
 use crate::{Client, ClientError, Cluster};
@@ -81,7 +83,7 @@ impl Nodes {
         let mut reached = BTreeSet::new();
         loop {
             reached.insert(self.next_answer(&mut race).await.0);
-            if reached.len() >= self.quorums().honest && reached.len() > self.known().faults {
+            if reached.len() >= self.quorums().honest && reached.len() > lock(&self.known).faults {
                 return;
             }
         }
@@ -90,7 +92,7 @@ impl Nodes {
     /// Asks a rare question, over a new connection, until a node answers it.
     pub async fn ask<T, F>(&self, question: impl Fn(Client) -> F + Send + Sync) -> T
     where
-        F: Future<Output = Result<T, ClientError>> + Send,
+        F: Future<Output = Result<T>> + Send,
     {
         let question = &question;
         self.first(|node| async move { question(self.cluster.connect(node).await?).await }).await
@@ -108,18 +110,14 @@ impl Nodes {
     /// Returns the first success of an attempt at any node.
     pub(crate) async fn first<T, F>(&self, attempt: impl Fn(usize) -> F + Send) -> T
     where
-        F: Future<Output = Result<T, ClientError>> + Send,
+        F: Future<Output = Result<T>> + Send,
     {
         self.next_answer(&mut Race::new(&self.order, attempt)).await.1
     }
 
     /// Reads rows, and refuses a height that is old, or lower than one that was proven before the call.
-    pub(crate) async fn recent_rows(
-        &self,
-        node: usize,
-        keys: BTreeSet<Vec<u8>>,
-    ) -> Result<Arc<Rows>, ClientError> {
-        let proven = self.known().height;
+    pub(crate) async fn recent_rows(&self, node: usize, keys: BTreeSet<Vec<u8>>) -> Result<Arc<Rows>> {
+        let proven = lock(&self.known).height;
         let rows = self.rows(node, keys).await?;
 
         if rows.decision.height < proven {
@@ -134,13 +132,10 @@ impl Nodes {
 
     /// Returns the error for an answer that does not help.
     pub(crate) fn unusable(&self, node: usize, code: Code, note: String) -> ClientError {
-        ClientError::Refused {
-            node: self.cluster.nodes[node].name.clone(),
-            refusal: Refusal::new(code, note),
-        }
+        ClientError::refused(&self.cluster.nodes[node].name, Refusal::new(code, note))
     }
 
-    async fn vote(&self, node: usize, bundle: &Arc<Bundle>) -> Result<Delivery, ClientError> {
+    async fn vote(&self, node: usize, bundle: &Arc<Bundle>) -> Result<Delivery> {
         let mut word = self.link(node).load(Arc::clone(bundle)).await?;
         if let Some(refusal) = word.refusal.take_if(|refusal| refusal.code != Code::EventSeqUsed) {
             return self.vote_of_refusal(node, bundle, refusal).await;
@@ -155,12 +150,7 @@ impl Nodes {
         Ok(Delivery::of_used(bundle, numbers, &word))
     }
 
-    async fn vote_of_refusal(
-        &self,
-        node: usize,
-        bundle: &Bundle,
-        refusal: Refusal,
-    ) -> Result<Delivery, ClientError> {
+    async fn vote_of_refusal(&self, node: usize, bundle: &Bundle, refusal: Refusal) -> Result<Delivery> {
         match refusal.code {
             Code::MempoolFull | Code::MempoolShare => return Ok(Delivery::Busy),
             Code::AuthnDenyUnknownKey => {
@@ -178,9 +168,9 @@ impl Nodes {
         Ok(Delivery::Refused(refusal))
     }
 
-    async fn rows(&self, node: usize, keys: BTreeSet<Vec<u8>>) -> Result<Arc<Rows>, ClientError> {
+    async fn rows(&self, node: usize, keys: BTreeSet<Vec<u8>>) -> Result<Arc<Rows>> {
         let rows = self.link(node).rows(keys).await?;
-        let mut known = self.known();
+        let mut known = lock(&self.known);
         if rows.decision.height > known.height {
             known.height = rows.decision.height;
             known.faults = rows.faults;
@@ -198,7 +188,7 @@ impl Nodes {
     }
 
     fn log(&self, node: usize, error: &ClientError) {
-        let logged_at = &mut self.known().logged_at;
+        let logged_at = &mut lock(&self.known).logged_at;
         if logged_at.get(&node).is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             logged_at.insert(node, Instant::now());
             tracing::warn!(event = "node_failed", node = self.cluster.nodes[node].name, %error);
@@ -206,7 +196,7 @@ impl Nodes {
     }
 
     fn link(&self, node: usize) -> Arc<Link> {
-        let links = &mut self.known().links;
+        let links = &mut lock(&self.known).links;
         links.retain(|_, link| !link.has_ended());
         let open =
             || Link::open(&self.cluster.nodes[node].name, self.cluster.connect(node), self.proof_interval);
@@ -214,11 +204,7 @@ impl Nodes {
     }
 
     fn quorums(&self) -> Quorums {
-        Quorums::new(self.cluster.nodes.len(), self.known().faults)
-    }
-
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        Quorums::new(self.cluster.nodes.len(), lock(&self.known).faults)
     }
 }
 

@@ -15,6 +15,7 @@ use cybermesh_proto::hash::sha256;
 use cybermesh_proto::reader::Reader;
 use cybermesh_proto::{Code, Kid, Refusal};
 
+use crate::error::Result;
 use crate::nodes::Nodes;
 use crate::race::{Order, Race};
 use crate::{BundleSize, ClientError, DenyClauses, KeySigner, UnsignedEvent};
@@ -122,7 +123,7 @@ impl StateReader {
         Self { nodes, kid: signer.kid(), stream, readers: signer.readers.clone(), tenant: OnceLock::new() }
     }
 
-    pub(super) async fn read(&self, node: usize) -> Result<StreamState, ClientError> {
+    pub(super) async fn read(&self, node: usize) -> Result<StreamState> {
         let tenant = self.tenant(node).await?;
         let of_key = RowName::Key(self.kid).key();
         let of_stream = keys::stream(ProducerId { tenant, kid: self.kid }, self.stream);
@@ -158,7 +159,7 @@ impl StateReader {
         })
     }
 
-    async fn tenant(&self, node: usize) -> Result<&str, ClientError> {
+    async fn tenant(&self, node: usize) -> Result<&str> {
         if let Some(tenant) = self.tenant.get() {
             return Ok(tenant);
         }
@@ -169,7 +170,7 @@ impl StateReader {
         Ok(self.tenant.get_or_init(|| row.tenant.to_string()))
     }
 
-    async fn other_readers(&self, node: usize, tenant: &str) -> Result<Vec<Reader>, ClientError> {
+    async fn other_readers(&self, node: usize, tenant: &str) -> Result<Vec<Reader>> {
         let mut client = self.nodes.cluster().connect(node).await?;
         let list = client.subtree(&keys::subtree(Space::Readers, tenant), 0).await?;
         let all = list.rows.iter().filter_map(|(key, value)| decode::<Reader>(key, value).ok());

@@ -34,6 +34,7 @@ impl AuditFields {
             reason,
             ..Self::default()
         };
+
         match entry {
             AuditEntry::Gap(range) | AuditEntry::GapClosed(range) => {
                 let reason = format!("sequence numbers {} to {}", range.first, range.last);

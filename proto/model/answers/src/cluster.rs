@@ -81,8 +81,8 @@ impl pb::Status {
     /// Replaces the node's word by the client's own chain and by the verified decision, if the node has sent one.
     #[must_use]
     pub fn verified(self, chain: cybermesh_proto::ChainId, newest: Option<&Decision>) -> Self {
-        let (certified, unproven) =
-            newest.map_or((self.certified, "all but chain"), |newest| (newest.height.get(), Self::UNPROVEN));
+        let certified = newest.map_or(self.certified, |newest| newest.height.get());
+        let unproven = if newest.is_some() { Self::UNPROVEN } else { "all but chain" };
         Self { chain: chain.to_string(), certified, unproven: vec![unproven.into()], proof: None, ..self }
     }
 }
@@ -141,12 +141,11 @@ impl Block {
             view: block.header.view.get(),
             batches: block.batches.iter().map(|batch| batch.id.to_string()).collect(),
         });
+
         let items = self.items.iter().map(|leaf| state.item(leaf, &self.decision, set.as_ref()));
-        let next = self
-            .items
-            .last()
-            .map(|last| last.index.get() + 1)
-            .filter(|next| *next < self.decision.tx.size.get());
+        let next = self.items.last().map(|last| last.index.get() + 1);
+        let next = next.filter(|next| *next < self.decision.tx.size.get());
+
         Ok(pb::Height {
             decision: Some((&self.decision).into()),
             header,
@@ -161,7 +160,7 @@ impl pb::GetRowRequest {
     /// Names the row, and chooses its tenant if the request has none.
     pub fn name(&self, state: &mut State<'_>) -> Result<RowName, Error> {
         let tenant = parse_scope(&self.tenant)?;
-        let invalid = || argument("value: invalid for this kind of row; see `cybermesh state show --help`");
+        let invalid = || argument("value: invalid for this kind of row; see `cybermesh proof show --help`");
         Ok(match RowName::parse(&self.kind, &self.value, tenant).ok_or_else(invalid)? {
             name if tenant.is_some() => name,
             RowName::Subject(_, subject) => {
@@ -182,6 +181,7 @@ impl Question for pb::GetRowRequest {
         if let RowName::Subject(tenant, subject) = &mut name {
             *subject = state.scored_as(tenant, subject)?;
         }
+
         let key = name.key();
         let mut row = pb::Row {
             key: key.clone(),
@@ -236,7 +236,6 @@ fn registration(key: &KeyRow) -> pb::Registration {
         types: texts(&terms.types),
         standing_bp: terms.standing_bp.into(),
         ed25519_only: terms.demand == Demand::Ed25519,
-
         all_tenants: terms.reach == Reach::AllTenants,
         groups: texts(&terms.groups),
     });

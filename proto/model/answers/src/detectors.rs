@@ -31,6 +31,7 @@ impl Question for pb::ListDetectorsRequest {
             let (Role::Producer, Some(kid), Some(quotas)) = (key.role, kid, quotas.get(tenant)) else {
                 return Ok(None);
             };
+
             let conduct: Conduct = state.row(&keys::conduct(ProducerId { tenant, kid }))?.unwrap_or_default();
             let mut types = key.terms.last().into_iter().flat_map(|terms| terms.types.iter());
             let used = quotas.get(&None).into_iter().chain(quotas.get(&Some(kid)));

@@ -22,6 +22,7 @@ impl pb::Outcome {
         let Ok(outcome) = u16::try_from(number).map(Outcome) else {
             return Self { code: number.to_string(), number, ..Self::default() };
         };
+
         let code = outcome.to_string();
         let applied = outcome.is_applied() || code.ends_with(".applied");
         let remedy = if applied { None } else { Some(outcome.remedy().into()) };
@@ -98,6 +99,7 @@ impl pb::EventDetails {
             at: at(hop.at_ms),
             note: hop.note.clone(),
         });
+
         let algorithms = signed.seal().algorithms().map(|algorithm| algorithm.name().into());
         let mut details =
             Self { algorithms: algorithms.collect(), custody: custody.collect(), ..Self::default() };
@@ -176,18 +178,12 @@ impl State<'_> {
         for bytes in records {
             let proven = record_from_bytes(bytes)?;
             check_record(&proven, decision)?;
-            let record = pb::Record::new(
-                decision.height,
-                time_ms,
-                proven.index as u32,
-                &proven.leaf.unwrap_or_default(),
-            );
+            let leaf = proven.leaf.unwrap_or_default();
+            let record = pb::Record::new(decision.height, time_ms, proven.index as u32, &leaf);
+
             let cited = record.rule.iter().flat_map(|rule| &rule.rests_on);
-            if !cited
-                .chain(&record.id)
-                .chain(record.evidence.iter().map(|evidence| &evidence.id))
-                .any(|id| own.contains(&id))
-            {
+            let evidence = record.evidence.iter().map(|evidence| &evidence.id);
+            if !cited.chain(&record.id).chain(evidence).any(|id| own.contains(&id)) {
                 return Err(mismatch("a record belongs to another event").into());
             }
             item.records.push(record);

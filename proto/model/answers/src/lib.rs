@@ -37,9 +37,10 @@ pub use audit::AuditFields;
 pub use cluster::Block;
 pub use detectors::DOUBTED_BELOW_BP;
 pub use page::page_size;
+pub use policies::ProvenPolicies;
 pub use proven::{LISTS, ProvenRows, Reads};
 pub use score::format_bp;
-pub use state::{Call, Error, Question, Source, State, argument, check_kind, parse_scope, parse_subject};
+pub use state::{Call, Error, Question, Rows, State, argument, check_kind, parse_scope, parse_subject};
 pub use timestamp::{Timestamp, at, ms, utc_from_ms};
 
 /// The generated messages. The files in `proto/cybermesh/model/v1` document them.

@@ -35,8 +35,8 @@ impl<T: Message> Page<T> {
         if !token.is_empty() && !is_key {
             return Err(argument("page_token: expected the `next_page_token` of the previous page"));
         }
-        let (size, bytes_left) =
-            if state.whole_lists { (usize::MAX, usize::MAX) } else { (page_size(size), PAGE_BYTES) };
+        let size = if state.whole_lists { usize::MAX } else { page_size(size) };
+        let bytes_left = if state.whole_lists { usize::MAX } else { PAGE_BYTES };
         Ok(Self { entries: Vec::new(), next: None, from, size, bytes_left })
     }
 

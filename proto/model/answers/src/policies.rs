@@ -3,13 +3,45 @@
 use std::collections::BTreeMap;
 
 use cybermesh_model::in_force::InForce;
-use cybermesh_model::rows::{Activity, Policies, Revision, Space, keys};
+use cybermesh_model::policy::Policy;
+use cybermesh_model::rows::{Activity, Mode, Policies, Revision, Space, keys};
 use cybermesh_proto::access::ALL_TENANTS;
 
 use crate::page::Page;
 use crate::{Error, Question, State, at, parse_scope, pb};
 
+/// The policies of `*` and of some tenants, at one height.
+pub struct ProvenPolicies {
+    /// The height, and the covered tenants.
+    pub as_of: pb::AsOf,
+    /// The row of `*` and of each covered tenant.
+    pub rows: BTreeMap<String, Policies>,
+}
+
+impl ProvenPolicies {
+    /// Returns the newest revision of each policy that is not removed.
+    pub fn current(&self) -> impl Iterator<Item = &Revision> {
+        self.rows.values().flat_map(|row| &row.current)
+    }
+
+    /// Returns the policies that act.
+    #[must_use]
+    pub fn enabled(&self) -> Vec<Policy> {
+        let enabled = self.current().filter(|revision| revision.mode == Mode::Enabled);
+        enabled.map(|revision| Policy::clone(&revision.policy)).collect()
+    }
+}
+
 impl State<'_> {
+    /// Returns the policies of `*`, with those of one tenant or else of all readable ones.
+    pub fn all_policies(&mut self, tenant: Option<&str>) -> Result<ProvenPolicies, Error> {
+        let mut rows = BTreeMap::new();
+        for name in self.tenants(Space::Policies, tenant)?.into_iter().chain([ALL_TENANTS.into()]) {
+            rows.insert(name.clone(), self.policies(&name)?);
+        }
+        Ok(ProvenPolicies { as_of: self.as_of(&[]).unwrap_or_default(), rows })
+    }
+
     /// Returns the policies of a tenant, or of `*`.
     pub fn policies(&mut self, scope: &str) -> Result<Policies, Error> {
         Ok(self.row(&keys::subtree(Space::Policies, scope))?.unwrap_or_default())
@@ -82,6 +114,7 @@ impl Question for pb::ListPoliciesRequest {
                 page.offer(&key, pb::Policy::new(&revision, activities.get(id).map_or(&[], Vec::as_slice)));
             }
         }
+
         Ok(pb::PolicyList {
             policies: page.entries,
             next_page_token: page.next,

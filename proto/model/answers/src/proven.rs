@@ -13,7 +13,7 @@ use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_verify::{SubtreeList, check_state};
 
-use crate::{Error, Source, State, pb};
+use crate::{Error, Rows, State, pb};
 
 /// The lists that `/v1/subtrees` serves, by their names in the path.
 pub const LISTS: [(&str, Space); 11] = [
@@ -53,8 +53,14 @@ pub struct ProvenRows {
 impl ProvenRows {
     /// Verifies the rows and lists of a proof. The caller must have verified that the decision is certified.
     pub fn new(decision: Decision, proof: &pb::Proof) -> Result<Self, Refusal> {
-        let (missing, rows, lists, withheld) = Default::default();
-        let mut proven = Self { decision, missing, rows, lists, withheld };
+        let mut proven = Self {
+            decision,
+            missing: Reads::default(),
+            rows: BTreeMap::new(),
+            lists: BTreeSet::new(),
+            withheld: BTreeMap::new(),
+        };
+
         for row in &proof.rows {
             proven.add_row(&decode_canonical(row)?)?;
         }
@@ -75,10 +81,8 @@ impl ProvenRows {
     /// Verifies a row or its absence, and adds it.
     pub fn add_row(&mut self, proof: &StateProof) -> Result<(), Refusal> {
         check_state(proof, &self.decision)?;
-        self.rows.insert(
-            proof.key.as_slice().to_vec(),
-            proof.value.as_ref().map(|value| value.as_slice().to_vec()),
-        );
+        let value = proof.value.as_ref().map(|value| value.as_slice().to_vec());
+        self.rows.insert(proof.key.as_slice().to_vec(), value);
         Ok(())
     }
 
@@ -117,7 +121,7 @@ impl ProvenRows {
     }
 }
 
-impl Source for ProvenRows {
+impl Rows for ProvenRows {
     fn may_read(&mut self, subtree: &[u8]) -> bool {
         !self.withheld.contains_key(subtree)
     }

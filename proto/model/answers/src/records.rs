@@ -127,7 +127,10 @@ fn is_within_limits(text: &[u8]) -> bool {
             (true, b'\\') => {
                 bytes.next();
             }
-            (false, b'[' | b'{') => (depth, values) = (depth + 1, values + 1),
+            (false, b'[' | b'{') => {
+                depth += 1;
+                values += 1;
+            }
             (false, b']' | b'}') => depth = depth.saturating_sub(1),
             (false, b',') => values += 1,
             _ => {}
@@ -209,7 +212,8 @@ fn audit_leaf(index: u64, leaf: &AuditLeaf) -> pb::AuditEntry {
 mod tests {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
-    use cybermesh_executor::context::outbound::{leaf_of_event, name};
+    use cybermesh_executor::context::applied::{OutboundBody, OutboundRow};
+    use cybermesh_executor::context::outbound::name;
     use cybermesh_fixtures::cluster::producer;
     use cybermesh_fixtures::events::{anomaly, bundle, signed_events};
     use cybermesh_proto::audit::AuditEntry;
@@ -238,7 +242,9 @@ mod tests {
         let title = "Port scan".into();
         let event = Event { layer: 3, tlp: 4, trace: None, labels, title, ..anomaly(&producer, 1) };
         let events = signed_events(&bundle(&producer, &[event, anomaly(&producer, 2)]));
-        rendered_leaf(topic, leaf_of_event(topic as u16, &events[0], outcome.number(), 1500).unwrap())
+        let body = OutboundBody::Item { index: 0, message: String::new() };
+        let row = OutboundRow { topic: topic as u16, partition: 0, seq: 0, leaf_hash: Digest::ZERO, body };
+        rendered_leaf(topic, row.leaf(&events[0], outcome.number(), 1500).unwrap())
     }
 
     #[test]

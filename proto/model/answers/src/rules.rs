@@ -20,12 +20,14 @@ const SWITCHES_MAX: usize = 16;
 impl From<&RuleRow> for pb::Rule {
     fn from(row: &RuleRow) -> Self {
         let cause = row.cause.as_ref().map(RuleCause::from);
+        let words = String::from_utf8_lossy(row.reason.as_slice());
         let reason = match (&cause, &row.list) {
-            (_, Some(list)) if row.reason.as_slice().is_empty() => format!("list {list}"),
-            (_, Some(list)) => format!("list {list}: {}", String::from_utf8_lossy(row.reason.as_slice())),
-            (Some(cause), _) if row.reason.as_slice().is_empty() => cause.describe(),
-            _ => String::from_utf8_lossy(row.reason.as_slice()).into(),
+            (_, Some(list)) if words.is_empty() => format!("list {list}"),
+            (_, Some(list)) => format!("list {list}: {words}"),
+            (Some(cause), _) if words.is_empty() => cause.describe(),
+            _ => words.into_owned(),
         };
+
         Self {
             kind: row.subject.kind.to_string(),
             value: row.subject.value.to_string(),
@@ -47,15 +49,8 @@ impl From<&RuleRow> for pb::Rule {
 
 impl From<RuleCause> for pb::RuleCause {
     fn from(RuleCause { policy, revision, clause, count, offence, keys, partners, .. }: RuleCause) -> Self {
-        Self {
-            policy,
-            revision,
-            clause,
-            count,
-            offence,
-            keys: keys.iter().map(hex::encode).collect(),
-            partners,
-        }
+        let keys = keys.iter().map(hex::encode).collect();
+        Self { policy, revision, clause, count, offence, keys, partners }
     }
 }
 
@@ -208,6 +203,7 @@ impl Question for pb::ListRulesRequest {
         if self.newest && !self.page_token.is_empty() {
             return Err(argument("page_token: the list of the newest rules has only one page").into());
         }
+
         let tenants = state.tenants(Space::Rules, scope)?;
         let scopes = state.rule_scopes(&tenants, scope)?;
         let mut switches =
@@ -262,6 +258,7 @@ impl Question for pb::ListPendingRulesRequest {
             let is_open = row.expires_ms > state.now_ms && meets(scope, row.rule.scope.as_str());
             if is_open { state.pending(&row).map(Some) } else { Ok(None) }
         })?;
+
         page.entries.sort_by_key(|pending| Reverse(pending.expires_at));
         Ok(pb::PendingRuleList {
             pending_rules: page.entries,

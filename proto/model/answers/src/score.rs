@@ -55,6 +55,7 @@ impl Scored {
         let row = self.without_stolen_keys(state)?;
         let now_ms = state.now_ms;
         let parameters = state.parameters()?;
+
         let mut findings = Vec::new();
         for entry in &row.entries {
             findings.push(pb::Finding {

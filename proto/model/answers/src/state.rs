@@ -36,8 +36,8 @@ impl From<Error> for Refusal {
     }
 }
 
-/// The rows of one certified height. A source refuses each read of a subtree that the client may not read.
-pub trait Source {
+/// The rows of one certified height. Each read of a subtree that the client may not read is refused.
+pub trait Rows {
     /// Returns whether the client may read a subtree.
     fn may_read(&mut self, subtree: &[u8]) -> bool;
     /// Returns the value of a key.
@@ -102,7 +102,7 @@ pub trait Question: Call {
 
 /// Reads typed rows, and notes what an answer covers.
 pub struct State<'a> {
-    source: &'a mut dyn Source,
+    store: &'a mut dyn Rows,
     /// The decision after which the rows are read.
     pub decision: &'a Decision,
     /// The genesis of the chain.
@@ -118,11 +118,11 @@ pub struct State<'a> {
 
 impl<'a> State<'a> {
     /// Begins to read the state after a decision.
-    pub fn new(source: &'a mut dyn Source, genesis: &'a Genesis, decision: &'a Decision) -> Self {
+    pub fn new(store: &'a mut dyn Rows, genesis: &'a Genesis, decision: &'a Decision) -> Self {
         let now_ms = decision.time_us.ms();
         let covered = pb::AsOf { height: decision.height.get(), time: at(now_ms), ..Default::default() };
         Self {
-            source,
+            store,
             genesis,
             decision,
             now_ms,
@@ -143,7 +143,7 @@ impl<'a> State<'a> {
     /// Returns whether the client may read an optional list. A refusal has no proof, so the answer names it.
     pub fn may_read(&mut self, space: Space, scope: &str) -> bool {
         let subtree = keys::subtree(space, scope);
-        let may_read = self.source.may_read(&subtree);
+        let may_read = self.store.may_read(&subtree);
         if !may_read {
             self.withheld.insert(keys::describe_subtree(&subtree));
         }
@@ -151,7 +151,7 @@ impl<'a> State<'a> {
     }
 
     pub(crate) fn value(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        self.source.get(key)
+        self.store.get(key)
     }
 
     /// Returns a row.
@@ -161,7 +161,7 @@ impl<'a> State<'a> {
 
     /// Returns the first row of a range, and moves the range beyond it.
     pub fn next<R: Row>(&mut self, (from, below): &mut Bounds) -> Result<Option<(Key, R)>, Error> {
-        let Some((key, value)) = self.source.first(from, below)? else { return Ok(None) };
+        let Some((key, value)) = self.store.first(from, below)? else { return Ok(None) };
         *from = keys::successor(&key);
         let row = decode(&key, &value)?;
         Ok(Some((key, row)))
@@ -197,11 +197,11 @@ impl<'a> State<'a> {
         match scope.map(tenant_of) {
             None => {
                 let hidden = Vec::from_iter(
-                    tenants.extract_if(.., |name| !self.source.may_read(&keys::subtree(space, name))),
+                    tenants.extract_if(.., |name| !self.store.may_read(&keys::subtree(space, name))),
                 );
-                // A client that may read no tenant gets the source's refusal, and not an empty answer.
+                // A client that may read no tenant gets the store's refusal, and not an empty answer.
                 if let ([], Some(name)) = (tenants.as_slice(), hidden.first()) {
-                    self.source.get(&keys::subtree(space, name))?;
+                    self.store.get(&keys::subtree(space, name))?;
                 }
             }
             Some(ALL_TENANTS) => tenants.clear(),

@@ -39,6 +39,7 @@ impl Question for pb::GetSubjectRequest {
             Some(_) => whole && parts.all(|blocks| blocks),
             None => whole || parts.any(|blocks| blocks),
         };
+
         let mut answer = pb::Subject {
             blocked: Some(blocked),
             kind: subject.kind.to_string(),
@@ -48,6 +49,7 @@ impl Question for pb::GetSubjectRequest {
             pending_rules: pending_rules(state, &tenants, scope, &subject)?,
             ..Default::default()
         };
+
         let mut switches = Switches::among(&matching, state.now_ms);
         for rule in
             ranked(matching.iter().filter(|rule| rule.action != RuleAction::Suspend), None, state.now_ms)
@@ -141,6 +143,7 @@ fn why_no_rule(
     if let Some(pending) = answer.pending_rules.iter().find(|pending| pending.rule.iter().any(is_exact)) {
         return Ok(format!("its rule is pending ({}); see `cybermesh rule approve`", pending.held));
     }
+
     let tenant = scope.map(tenant_of);
     let only = state.only_tenant();
     let policies = state.in_force(tenant.or(scored.map(|scored| scored.tenant.as_str())).unwrap_or(&only))?;
@@ -156,6 +159,7 @@ fn why_no_rule(
             found.revision.number
         ));
     }
+
     if tenant == Some(ALL_TENANTS) {
         return Ok("only an operator makes a rule for all tenants".into());
     }
@@ -205,6 +209,7 @@ fn winners<'a>(rules: &[&'a RuleRow], tenant: Option<&str>, now_ms: u64) -> Winn
             }
         }
     }
+
     let effective = general.or_else(|| winner(&candidates, None, now_ms));
     let mut winners = Winners { effective, ..Winners::default() };
     for (scope, own, stands_alone) in parts {

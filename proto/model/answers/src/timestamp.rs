@@ -37,7 +37,8 @@ pub fn ms(time: Option<Timestamp>) -> u64 {
 #[must_use]
 pub fn utc_from_ms(ms: u64) -> String {
     let time = UtcDateTime::from_unix_timestamp_nanos(i128::from(ms) * 1_000_000).unwrap_or(UtcDateTime::MAX);
-    let ((year, month, day), (hour, minute, second, milli)) = (time.to_calendar_date(), time.as_hms_milli());
+    let (year, month, day) = time.to_calendar_date();
+    let (hour, minute, second, milli) = time.as_hms_milli();
     format!("{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{milli:03}Z", u8::from(month))
 }
 

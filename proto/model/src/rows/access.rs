@@ -36,6 +36,19 @@ pub struct PrincipalRow {
     pub suspended: bool,
 }
 
+impl PrincipalRow {
+    /// Names the state for people. The chain stores the revocation of API keys as a suspension with a time, so a
+    /// later suspension of the same principal also reads as a revocation. Both have the same effect.
+    #[must_use]
+    pub fn state(&self) -> &'static str {
+        match self.suspended {
+            true if self.issued_after_ms != 0 && !self.api_keys.is_empty() => "revoked",
+            true => "suspended",
+            false => "active",
+        }
+    }
+}
+
 /// The number of changes of roles and principals. A node reloads both spaces when this row changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
 pub struct RightsRevision {

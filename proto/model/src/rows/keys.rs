@@ -305,6 +305,7 @@ pub fn covering(subject: &Subject) -> Vec<Subject> {
     let Ok(address) = address.parse::<IpAddr>() else {
         return vec![subject.clone()];
     };
+
     let most: u8 = if address.is_ipv4() { 32 } else { 128 };
     let wider = (0..length.unwrap_or(most)).rev();
     let wider = wider.filter_map(|length| Subject::parse("cidr", &format!("{address}/{length}")));

@@ -33,8 +33,7 @@ pub use rule::{
     Cause, Due, Held, ListName, Marker, Offer, Origin, PendingRule, RULE_BYTES_MAX, RuleAction, RuleCounts,
     RuleRow, SCOPES_MAX, ScopeRow,
 };
-pub use stream::USERS_MAX;
-pub use stream::{CHUNK_SEQS, Chunk, GROUP_SEQS, GROUPS_KEPT, Marks, STREAMS_MAX, Stream};
+pub use stream::{CHUNK_SEQS, Chunk, GROUP_SEQS, GROUPS_KEPT, Marks, STREAMS_MAX, Stream, USERS_MAX};
 
 use cybermesh_proto::numbered;
 use cybermesh_proto::wire::{Wire, decode_canonical};

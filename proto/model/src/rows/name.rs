@@ -39,6 +39,7 @@ impl RowName {
         if scope.is_empty() || Text::<NAME_BYTES_MAX>::new(&scope).is_none() {
             return None;
         }
+
         match kind {
             "key" => kid().map(Self::Key),
             "conduct" => Some(Self::Conduct(scope, kid()?)),

@@ -75,6 +75,7 @@ impl Policies {
         if revision.mode != Mode::Removed {
             current.insert(current.partition_point(|other| other.policy.id < revision.policy.id), revision);
         }
+
         check_totals(&Vec::from_iter(current.iter().map(|revision| &*revision.policy)))?;
         let enabled = current.iter().filter(|revision| revision.mode == Mode::Enabled);
         if enabled.filter(|revision| revision.policy.weight.is_some()).count() > 1 {
@@ -200,9 +201,7 @@ impl Meter {
     }
 
     fn cost_ns(self, amount: u64) -> u64 {
-        let cost =
-            u128::from(amount).saturating_mul(self.period_ns().into()).checked_div(self.rate.amount.into());
-        cost.and_then(|cost| u64::try_from(cost).ok()).unwrap_or(u64::MAX)
+        scale(amount, self.period_ns(), self.rate.amount)
     }
 
     const fn period_ns(self) -> u64 {

@@ -9,7 +9,7 @@ use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _};
 use std::path::PathBuf;
 
 use super::entry::{Backend, Entry, Outcome, SLACK_DIVISOR, key, wait_for};
-use crate::files::{open_no_link, open_private, open_to_append, sync_folder_of};
+use crate::files::{open_no_link, open_private, open_to_append, optional, sync_folder_of};
 use crate::time::now_ms;
 
 const LOCK: &str = "lock";
@@ -17,13 +17,6 @@ const LOCK: &str = "lock";
 const FILE_BYTES_MAX: u64 = 512;
 
 pub(super) struct Folder(pub(super) PathBuf);
-
-fn optional<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
-}
 
 impl Folder {
     pub(super) fn create(&self) -> Outcome<()> {
@@ -41,6 +34,7 @@ impl Folder {
                 stale.push(key);
             }
         }
+
         let lock = self.lock()?;
         for key in stale {
             if self.live(&key)?.is_none() {
@@ -134,6 +128,7 @@ impl Backend for Folder {
         let mut count = self.read(LOCK)?.try_into().map_or(0, u64::from_be_bytes);
         let needed_ms = now_ms().saturating_add(keep_ms);
         let expiry = needed_ms.saturating_add(keep_ms / SLACK_DIVISOR).to_be_bytes();
+
         let mut entries = Vec::new();
         for candidate in candidates {
             let [pseudonym, name] = candidate.keys();
@@ -154,6 +149,7 @@ impl Backend for Folder {
                 entries.push(None);
             }
         }
+
         // The sync also covers the links that a killed process has made.
         self.sync()?;
         Ok(entries)
@@ -174,6 +170,7 @@ impl Backend for Folder {
             self.destroy(&note)?;
             self.write(&note, &[]).and_then(|()| self.sync())?;
         }
+
         let noted = Vec::from_iter(self.list(&prefix)?.iter().map(|note| note.replacen(&prefix, "", 1)));
         for pseudonym in &noted {
             self.destroy(&key('p', tenant, pseudonym))?;

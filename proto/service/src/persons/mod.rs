@@ -17,14 +17,14 @@ use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
 
 use cybermesh_keys::PersonSecret;
+use cybermesh_proto::Code;
 use cybermesh_proto::message::text_is_clean;
 use cybermesh_proto::reader::is_pseudonym;
-use cybermesh_proto::{Code, Refusal};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
+use crate::Failure;
 use crate::time::duration_ms;
-use crate::{Exit, Failure};
 pub use entry::Person;
 use entry::{Backend, Entry, Outcome, key};
 use folder::Folder;
@@ -65,13 +65,16 @@ pub struct PersonSettings {
 
 impl Default for PersonSettings {
     fn default() -> Self {
-        let store = "persons".to_owned();
-        let keep = Duration::from_secs(30 * 86_400);
-        let ca = None;
-        let certificate = None;
-        let key = None;
-        let password_file = None;
-        Self { store, keep, persons_max: 100_000, managed: false, ca, certificate, key, password_file }
+        Self {
+            store: "persons".to_owned(),
+            keep: Duration::from_secs(30 * 86_400),
+            persons_max: 100_000,
+            managed: false,
+            ca: None,
+            certificate: None,
+            key: None,
+            password_file: None,
+        }
     }
 }
 
@@ -106,6 +109,7 @@ impl PersonStore {
         let local = store.path.clone().map(Folder);
         let backend = Arc::clone(&store.backend);
         store.checked(local.as_ref().map_or(Ok(()), Folder::create))?;
+
         let (sender, stop) = sync_channel(0);
         let period = if local.is_some() { store.keep.min(SWEEP_PERIOD) } else { MARK_PERIOD };
         let sweep = move || loop {
@@ -119,6 +123,7 @@ impl PersonStore {
                 return;
             }
         };
+
         store.checked(std::thread::Builder::new().name("persons".into()).spawn(sweep).map_err(Into::into))?;
         store.sweeper = Some(sender);
         Ok(store)
@@ -154,9 +159,8 @@ impl PersonStore {
 
     /// Finds a person by name.
     pub fn by_name(&self, tenant: &str, name: &str) -> Result<Option<Person>, Failure> {
-        Ok(self
-            .checked(self.backend.get(&key('n', tenant, &canonical_name(name))))?
-            .map(|entry| entry.person))
+        let entry = self.checked(self.backend.get(&key('n', tenant, &canonical_name(name))))?;
+        Ok(entry.map(|entry| entry.person))
     }
 
     /// Destroys a person's secret. Returns the pseudonyms of all erasures that still await [`Self::recorded`].
@@ -189,9 +193,8 @@ impl PersonStore {
     fn checked<T>(&self, outcome: Outcome<T>) -> Result<T, Failure> {
         outcome.map_err(|error| {
             let place = self.path.as_ref().map_or("Redis".into(), |path| path.to_string_lossy());
-            let because = Some(Refusal::new(Code::PersonStore, error.to_string()));
             let what = format!("cannot use the store of persons in {place}");
-            Failure { exit: Exit::Unhealthy, what, because, remedy: None }
+            Failure::setup(Code::PersonStore, what, error.to_string())
         })
     }
 }
@@ -258,7 +261,8 @@ impl<'a> Names<'a> {
                         && let Some(person) = self.person(tenant, pseudonym)?
                     {
                         // An attacker chooses the name, which must neither break a line nor hide or reorder text.
-                        let is_invisible = |one: char| !text_is_clean(one.encode_utf8(&mut [0; 4]), 1, 4);
+                        let is_invisible =
+                            |letter: char| !text_is_clean(letter.encode_utf8(&mut [0; 4]), 1, 4);
                         text.replace_range(range, &person.name.replace(is_invisible, "?"));
                     }
                 }

@@ -87,6 +87,7 @@ impl Backend for Shared {
         for candidate in &candidates {
             script.arg(candidate.encode());
         }
+
         self.with(|redis| {
             for (setting, wanted) in DURABLE.into_iter().filter(|_| !self.is_managed) {
                 let found: Vec<String> = cmd("CONFIG").arg("GET").arg(setting).query(redis)?;
@@ -112,15 +113,10 @@ impl Backend for Shared {
                 let [pseudonym, name] = entry.keys().map(|key| prefixed(&key));
                 let mut change = redis::pipe();
                 change.atomic().cmd("SADD").arg(&notes).arg(entry.person.secret.pseudonym());
-                change
-                    .cmd("DEL")
-                    .arg(&pseudonym)
-                    .arg(name)
-                    .cmd("ZREM")
-                    .arg(EXPIRIES)
-                    .arg(pseudonym)
-                    .exec(redis)?;
+                change.cmd("DEL").arg(&pseudonym).arg(name);
+                change.cmd("ZREM").arg(EXPIRIES).arg(pseudonym).exec(redis)?;
             }
+
             // An expired entry may also remain in the files.
             if !self.is_managed {
                 purge(redis)?;

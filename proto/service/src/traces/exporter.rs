@@ -3,7 +3,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
+use prometheus::{IntCounter, Registry};
 use ureq::Agent;
 
 use super::otlp::{self, KeyValue, Span};
@@ -23,6 +23,13 @@ const ANSWER_BYTES_MAX: u64 = 64 * 1024;
 /// A lasting outage is logged once a minute.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
+cybermesh_metrics::metrics! {
+    struct Metrics("cybermesh_") {
+        spans: IntCounterVec = "spans_total" by ["result"],
+            "Spans that the collector accepted, or that were dropped.";
+    }
+}
+
 pub(super) struct Exporter {
     settings: Settings,
     client: Agent,
@@ -37,10 +44,7 @@ impl Exporter {
     /// Reads the authorities, and registers the metric.
     pub(super) fn new(settings: Settings, registry: &Registry) -> Result<Self, String> {
         let roots = settings.certificate.as_deref().map(certificates).transpose()?;
-        let options =
-            Opts::new("cybermesh_spans_total", "Spans that the collector accepted, or that were dropped.");
-        let spans = IntCounterVec::new(options, &["result"]).map_err(|error| error.to_string())?;
-        registry.register(Box::new(spans.clone())).map_err(|error| error.to_string())?;
+        let Metrics { spans } = Metrics::new(registry);
         Ok(Self {
             settings,
             client: http_client(roots),
@@ -70,6 +74,7 @@ impl Exporter {
         let deadline = Instant::now() + EXPORT_TIMEOUT;
         let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
         let mut spans = std::mem::take(&mut *self.queue.lock().unwrap_or_else(PoisonError::into_inner));
+
         let mut error = "the queue was full".to_owned();
         while !spans.is_empty() {
             let request = spans.split_off(spans.len().saturating_sub(REQUEST_SPANS_MAX));
@@ -81,7 +86,9 @@ impl Exporter {
             }
             self.exported.inc_by(count);
         }
-        let ((logged_at, logged_count), dropped) = (*logged, self.dropped.get());
+
+        let (logged_at, logged_count) = *logged;
+        let dropped = self.dropped.get();
         if dropped > logged_count && logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             *logged = (Some(Instant::now()), dropped);
             tracing::warn!(event = "spans_dropped", dropped, error, remedy = "check the collector");
@@ -91,6 +98,7 @@ impl Exporter {
     fn post(&self, spans: Vec<Span>, deadline: Instant) -> Result<(), ureq::Error> {
         let left = deadline.checked_duration_since(Instant::now());
         let left = left.ok_or(ureq::Error::Timeout(ureq::Timeout::Global))?;
+
         let Settings { url, headers, resource, .. } = &self.settings;
         let mut request = self.client.post(url).content_type("application/x-protobuf");
         for (name, value) in headers {
@@ -99,6 +107,7 @@ impl Exporter {
         let resource = resource.iter().map(|(key, value)| KeyValue::new(key, value.clone())).collect();
         let mut answer =
             request.config().timeout_global(Some(left)).build().send(otlp::request(resource, spans))?;
+
         if !answer.status().is_success() {
             return Err(ureq::Error::StatusCode(answer.status().as_u16()));
         }

@@ -36,7 +36,8 @@ impl Sampler {
     /// Returns the trace of the next event, if it gets one. A malformed `traceparent` counts as none.
     pub fn sample(
         &mut self,
-        (height, time_us): (Height, u64),
+        height: Height,
+        time_us: u64,
         event: ItemId,
         tenant: &str,
         traceparent: &str,
@@ -48,10 +49,12 @@ impl Sampler {
         if !self.sampling.selects(id, flag) {
             return None;
         }
+
         if self.second != time_us / 1_000_000 {
             self.second = time_us / 1_000_000;
             self.counts.clear();
         }
+
         let count = self.counts.entry(tenant.to_owned()).or_default();
         if *count >= TRACES_PER_SECOND_MAX {
             self.limited = self.limited.saturating_add(1);
@@ -69,7 +72,7 @@ impl Sampler {
     /// Samples an event in the gateway, which signs for one tenant whatever the event says.
     pub(super) fn sample_unsigned(&mut self, event: &[u8], now_us: u64) -> Option<Trace> {
         let traceparent = EventFields::decode(event).ok()?.trace.traceparent;
-        self.sample((Height::ZERO, now_us), event_id(event), "", &traceparent)
+        self.sample(Height::ZERO, now_us, event_id(event), "", &traceparent)
     }
 
     /// Returns the trace of each record of a height. A rule belongs to a traced event of its height on which it rests.
@@ -78,30 +81,32 @@ impl Sampler {
         decision: &Decision,
         leaves: impl Iterator<Item = &'a Leaf>,
     ) -> Vec<Option<Trace>> {
-        let block = (decision.height, decision.time_us.get());
+        let time_us = decision.time_us.get();
         let mut traces = BTreeMap::new();
         let mut events_of_records = Vec::new();
+
         for leaf in leaves {
+            let topic = leaf.topic.as_str();
+            let value = leaf.value.as_slice();
             let mut events = Vec::new();
-            if leaf.topic == "control.policy.v1" {
-                events = RuleFields::decode(leaf.value.as_slice()).unwrap_or_default().rests_on;
-            } else if matches!(
-                leaf.topic.as_str(),
-                "control.events.v1" | "control.dlq.v1" | "control.evidence.v1"
-            ) && let Ok(RecordFields { id }) = RecordFields::decode(leaf.value.as_slice())
+
+            if topic == "control.policy.v1" {
+                events = RuleFields::decode(value).unwrap_or_default().rests_on;
+            } else if matches!(topic, "control.events.v1" | "control.dlq.v1" | "control.evidence.v1")
+                && let Ok(RecordFields { id }) = RecordFields::decode(value)
                 && let Some(digest) = Digest::from_slice(&id)
             {
                 // Exactly one record has the event: its outcome if it was applied, or else its dead letter.
-                let event = match leaf.topic.as_str() {
-                    "control.dlq.v1" => DeadLetterFields::decode(leaf.value.as_slice())
-                        .ok()
-                        .map(|letter| letter.original.event),
+                let event = match topic {
+                    "control.dlq.v1" => {
+                        DeadLetterFields::decode(value).ok().map(|letter| letter.original.event)
+                    }
                     _ if leaf.event.is_empty() => None,
                     _ => EventFields::decode(&*leaf.event).ok(),
                 };
-                if let Some(event) = event
+                if let Some(EventFields { tenant, trace }) = event
                     && let Some(trace) =
-                        self.sample(block, ItemId(digest), &event.tenant, &event.trace.traceparent)
+                        self.sample(decision.height, time_us, ItemId(digest), &tenant, &trace.traceparent)
                 {
                     traces.insert(id.clone(), trace);
                 }
@@ -109,6 +114,7 @@ impl Sampler {
             }
             events_of_records.push(events);
         }
+
         events_of_records.iter().map(|events| events.iter().find_map(|id| traces.get(id).copied())).collect()
     }
 }

@@ -29,6 +29,7 @@ impl Settings {
         };
         let is =
             |name: &str, word: &str| variable(name).is_some_and(|value| value.eq_ignore_ascii_case(word));
+
         let url = match (variable("EXPORTER_OTLP_TRACES_ENDPOINT"), variable("EXPORTER_OTLP_ENDPOINT")) {
             _ if is("SDK_DISABLED", "true") || is("TRACES_EXPORTER", "none") => return Ok(None),
             (Some(url), _) => url,
@@ -37,6 +38,7 @@ impl Settings {
         };
         let url = url.parse().ok().filter(|url: &Uri| matches!(url.scheme_str(), Some("http" | "https")));
         let url = url.ok_or("OTEL_EXPORTER_OTLP_ENDPOINT must be a URL such as http://localhost:4318")?;
+
         if of_exporter("PROTOCOL").is_some_and(|protocol| protocol != "http/protobuf") {
             return Err(
                 "OTEL_EXPORTER_OTLP_PROTOCOL must be http/protobuf; collectors serve it on port 4318".into(),
@@ -44,6 +46,7 @@ impl Settings {
         }
         let headers = headers(&of_exporter("HEADERS").unwrap_or_default())
             .ok_or("OTEL_EXPORTER_OTLP_HEADERS must be a list such as name=value,name=value")?;
+
         let defaults = resource.iter().copied().chain([("service.version", env!("CARGO_PKG_VERSION"))]);
         let mut resource: BTreeMap<_, _> = defaults.map(|(key, value)| (key.into(), value.into())).collect();
         resource.extend(
@@ -51,6 +54,7 @@ impl Settings {
                 .ok_or("OTEL_RESOURCE_ATTRIBUTES must be a list such as name=value,name=value")?,
         );
         resource.extend(variable("SERVICE_NAME").map(|name| ("service.name".into(), name)));
+
         let sampling = Sampling::parse(variable("TRACES_SAMPLER"), variable("TRACES_SAMPLER_ARG"))?;
         let certificate = of_exporter("CERTIFICATE").map(PathBuf::from);
         Ok(Some(Self { url, headers, certificate, resource, sampling }))
@@ -62,10 +66,8 @@ fn pairs(list: &str) -> Option<Vec<(String, String)>> {
     let mut pairs = Vec::new();
     for pair in list.split(',').filter(|pair| !pair.trim().is_empty()) {
         let (name, value) = pair.split_once('=')?;
-        pairs.push((
-            name.trim().to_owned(),
-            String::from_utf8(percent_decoded(value.trim().as_bytes())).ok()?,
-        ));
+        let value = String::from_utf8(percent_decoded(value.trim().as_bytes())).ok()?;
+        pairs.push((name.trim().to_owned(), value));
     }
     Some(pairs)
 }
@@ -92,6 +94,7 @@ impl Sampling {
     pub(super) fn parse(name: Option<String>, argument: Option<String>) -> Result<Self, &'static str> {
         let name = name.as_deref().unwrap_or("parentbased_always_off").to_ascii_lowercase();
         let root = name.strip_prefix("parentbased_");
+
         let ratio = match root.unwrap_or(&name) {
             "always_on" => 1.0,
             "always_off" => 0.0,

@@ -33,6 +33,7 @@ impl Stage {
         let client = 3;
         let producer = 4;
         let consumer = 5;
+
         match self {
             Self::Producer => ("producer", producer, None),
             Self::Gateway => ("gateway", server, Some(Self::Producer)),

@@ -32,7 +32,7 @@ fn event(number: u32) -> ItemId {
 }
 
 fn trace(height: u64, traceparent: &str) -> Trace {
-    sampler(Some("always_on"), None).sample((Height::new(height), 0), event(0), "acme", traceparent).unwrap()
+    sampler(Some("always_on"), None).sample(Height::new(height), 0, event(0), "acme", traceparent).unwrap()
 }
 
 #[test]
@@ -108,12 +108,12 @@ fn standard_samplers_choose_by_flag_and_trace_id() {
     ] {
         let mut sampler = sampler(name, argument);
         let chosen =
-            [SAMPLED, UNSAMPLED, ""].map(|parent| sampler.sample((Height::ZERO, 0), event(0), "a", parent));
+            [SAMPLED, UNSAMPLED, ""].map(|parent| sampler.sample(Height::ZERO, 0, event(0), "a", parent));
         assert_eq!(chosen.map(|trace| trace.is_some()), expected, "{name:?}");
     }
     for (ratio, expected) in [("0.63", false), ("0.65", true)] {
         let trace =
-            sampler(Some("traceidratio"), Some(ratio)).sample((Height::ZERO, 0), event(0), "a", SAMPLED);
+            sampler(Some("traceidratio"), Some(ratio)).sample(Height::ZERO, 0, event(0), "a", SAMPLED);
         assert_eq!(trace.is_some(), expected, "{ratio}");
     }
 }
@@ -137,7 +137,7 @@ fn flood_gets_100_traces_in_each_second_and_spares_other_tenants() {
     let mut sampler = sampler(None, None);
     let mut traces = |time_us, tenant| {
         (0..70)
-            .filter_map(|number| sampler.sample((Height::ZERO, time_us), event(number), tenant, SAMPLED))
+            .filter_map(|number| sampler.sample(Height::ZERO, time_us, event(number), tenant, SAMPLED))
             .count()
     };
     let counts =

@@ -14,7 +14,7 @@ use hashbrown::HashTable;
 use super::query::{Column, Order, Place, Query};
 use super::walk::{Visit, Walk};
 use crate::bytes::number_from;
-use crate::error::StateError;
+use crate::error::Result;
 use crate::store::StateReader;
 use crate::store::journal::ItemPosition;
 
@@ -119,7 +119,7 @@ pub struct Count {
 
 impl StateReader {
     /// Begins a count whose answer has at most `limit` groups. [`Count::step`] does the work.
-    pub fn count(&self, query: &Query, by: GroupBy, limit: usize) -> Result<Count, StateError> {
+    pub fn count(&self, query: &Query, by: GroupBy, limit: usize) -> Result<Count> {
         let walk = Walk::new(self, query.clone(), Order::NewestFirst, None)?;
         Ok(Count {
             reader: self.clone(),
@@ -145,7 +145,7 @@ impl Count {
 
     /// Reads at least one segment and about `budget` bytes. Returns the answer once the count has ended, and must not
     /// be called after that.
-    pub fn step(&mut self, budget: usize) -> Result<Option<Counted>, StateError> {
+    pub fn step(&mut self, budget: usize) -> Result<Option<Counted>> {
         let end = self.walk.spent.saturating_add(budget);
         while let Some(visit) = self.walk.next()? {
             self.add(&visit)?;
@@ -178,7 +178,7 @@ impl Count {
 
     /// Limits the range to the times after a height. Returns whether the count begins again, because the segments
     /// of some tenants reached further back. The second run reads only rows that the first one has counted.
-    fn cut_above(&mut self, height: Height) -> Result<bool, StateError> {
+    fn cut_above(&mut self, height: Height) -> Result<bool> {
         let since_ms = self.reader.time_ms_of(height)? + 1;
         self.walk.heights.start = self.reader.first_height_at(since_ms)?;
         self.walk.complete_since_ms = Some(since_ms).max(self.reader.complete_since_ms(since_ms)?);
@@ -190,7 +190,7 @@ impl Count {
         Ok(begins_again)
     }
 
-    fn add(&mut self, Visit { segment, rows }: &Visit) -> Result<(), StateError> {
+    fn add(&mut self, Visit { segment, rows }: &Visit) -> Result<()> {
         let Some((_, oldest)) = rows.first() else { return Ok(()) };
         self.oldest = self.oldest.min(oldest.position.height);
         match self.by {
@@ -216,6 +216,7 @@ impl Count {
                     let tally = &mut tallies[numbers[row]];
                     *tally = Tally::of(place, tally.rows + 1);
                 }
+
                 // All hashes come first, so that the cache misses of the lookups overlap.
                 let counted = dictionary.values.iter().zip(tallies).filter(|(_, tally)| tally.rows > 0);
                 let hashed =
@@ -244,6 +245,7 @@ impl Count {
         let mut all: Vec<_> = self.groups.iter().map(|(key, tally)| (key.bytes(), tally)).collect();
         let mut rows = sum(&all);
         let mut complete_since_ms = self.walk.complete_since_ms;
+
         if let GroupBy::Time(step_ms) = self.by {
             all.sort_unstable_by_key(|(key, _)| *key);
             let left_out = all.drain(..all.len().saturating_sub(self.limit)).next_back();
@@ -257,6 +259,7 @@ impl Count {
             }
             all.sort_unstable_by_key(|(key, tally)| (Reverse(tally.rows), *key));
         }
+
         let groups = all.into_iter().map(|(key, &Tally { rows, index, height })| Group {
             key: key.to_vec(),
             rows: rows.into(),

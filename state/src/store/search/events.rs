@@ -39,6 +39,7 @@ pub(super) fn add_rows<'a>(block: &mut BlockRows<'a>, items: &'a [DecidedItem]) 
         audience.extend_from_slice(event.device.as_bytes());
         labels.clear();
         event.labels.iter().for_each(|label| put_bytes(&mut labels, label.as_bytes()));
+
         let values: [&[u8]; 9] = [
             &audience,
             event.producer.0.as_bytes(),

@@ -2,7 +2,7 @@
 
 use super::query::{Column, Order, Place, Query};
 use super::walk::{Visit, Walk};
-use crate::error::{StateError, ensure_within};
+use crate::error::{Result, ensure_within};
 use crate::store::StateReader;
 use crate::store::journal::{ItemPosition, PAGE_MAX};
 
@@ -45,11 +45,12 @@ pub struct Found {
 
 impl StateReader {
     /// Returns a page of the rows that match. A page that has used its budget is short or empty, and has a `next`.
-    pub fn find(&self, query: &Query, paging: &Paging<'_>) -> Result<Found, StateError> {
+    pub fn find(&self, query: &Query, paging: &Paging<'_>) -> Result<Found> {
         ensure_within("page size", paging.limit, PAGE_MAX)?;
         let rank = |position| paging.order.rank(position);
         let mut walk = Walk::new(self, query.clone(), paging.order, paging.from.map(|from| from.height))?;
         let start = walk.frontier();
+
         // The row after the page is the start of the next one.
         let mut hits: Vec<Hit> = Vec::new();
         while let Some(frontier) = walk.frontier() {
@@ -66,6 +67,7 @@ impl StateReader {
             hits.sort_by_key(|hit| rank(hit.place.position));
             hits.truncate(paging.limit + 1);
         }
+
         let next = hits.get(paging.limit).map(|hit| hit.place.position).or(walk.frontier());
         hits.truncate(paging.limit);
         Ok(Found { hits, next, complete_since_ms: walk.complete_since_ms })
@@ -73,7 +75,7 @@ impl StateReader {
 }
 
 /// Returns the rows of a segment that can be in the page or follow it directly.
-fn hits_of(walk: &mut Walk, visit: Visit, paging: &Paging<'_>) -> Result<Vec<Hit>, StateError> {
+fn hits_of(walk: &mut Walk, visit: Visit, paging: &Paging<'_>) -> Result<Vec<Hit>> {
     let Visit { segment, mut rows } = visit;
     if let Some(from) = paging.from {
         rows.retain(|(_, place)| paging.order.rank(place.position) >= paging.order.rank(from));
@@ -82,6 +84,7 @@ fn hits_of(walk: &mut Walk, visit: Visit, paging: &Paging<'_>) -> Result<Vec<Hit
         rows.reverse();
     }
     rows.truncate(paging.limit + 1);
+
     let mut hits: Vec<_> = rows.iter().map(|&(_, place)| Hit { place, values: Vec::new() }).collect();
     for column in paging.columns.iter().filter(|_| !rows.is_empty()) {
         let column = segment.column(&walk.snapshot, *column)?;

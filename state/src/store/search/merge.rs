@@ -9,7 +9,7 @@ use cybermesh_proto::Height;
 
 use super::segment::{HEADS, Segment, SegmentWriter};
 use crate::db::{Batch, Snapshot};
-use crate::error::StateError;
+use crate::error::{Result, StateError};
 use crate::expiry::Floor;
 use crate::store::{SEGMENTS, StateReader, keys};
 
@@ -59,7 +59,7 @@ struct Step<'a> {
 impl StateReader {
     /// Takes one step of the merge, if a pass is due, and returns whether the pass needs more steps. Without
     /// `has_space`, the step only deletes pruned segments. Any thread may make the call at any time.
-    pub fn merge_segments(&self, has_space: bool) -> Result<bool, StateError> {
+    pub fn merge_segments(&self, has_space: bool) -> Result<bool> {
         let mut pass = self.merger.lock().unwrap_or_else(PoisonError::into_inner);
         // Rows may go only below a floor that is on disk.
         let floor = self.db.expired.get(Floor::Journal);
@@ -69,6 +69,7 @@ impl StateReader {
             *pass = Pass { due: now + PASS_HEIGHTS, newest, next: Some(HEADS.to_vec()) };
         }
         let Some(from) = &pass.next else { return Ok(false) };
+
         let snapshot = &Snapshot::of(&self.db);
         let mut step = Step {
             snapshot,
@@ -79,6 +80,7 @@ impl StateReader {
             run: Vec::new(),
             run_rows: 0,
         };
+
         pass.next = match step.visit_heads(from, has_space) {
             Ok(next) if step.rows == 0 => next,
             Ok(next) => self.db.write(step.batch).map(|()| next)?,
@@ -90,11 +92,7 @@ impl StateReader {
     }
 
     /// Deletes the rows above `height`, also from the segments that a merge has extended beyond that height.
-    pub(in crate::store) fn truncate_segments(
-        &self,
-        batch: &mut Batch<'_>,
-        height: Height,
-    ) -> Result<(), StateError> {
+    pub(in crate::store) fn truncate_segments(&self, batch: &mut Batch<'_>, height: Height) -> Result<()> {
         let snapshot = &Snapshot::of(&self.db);
         let mut heads = snapshot.cursor(&SEGMENTS, HEADS, &keys::prefix_end(HEADS))?;
         while let Some((key, head)) = heads.row()? {
@@ -116,7 +114,7 @@ impl StateReader {
 
     /// Runs a whole pass, also if none is due. Only tests call this method.
     #[cfg(feature = "fixtures")]
-    pub fn merge_all_segments(&self, has_space: bool) -> Result<(), StateError> {
+    pub fn merge_all_segments(&self, has_space: bool) -> Result<()> {
         *self.merger.lock().unwrap_or_else(PoisonError::into_inner) = Pass::default();
         while self.merge_segments(has_space)? {}
         Ok(())
@@ -125,7 +123,7 @@ impl StateReader {
 
 impl Step<'_> {
     /// Returns the key at which the next step continues, or `None` after the last head.
-    fn visit_heads(&mut self, from: &[u8], has_space: bool) -> Result<Option<Vec<u8>>, StateError> {
+    fn visit_heads(&mut self, from: &[u8], has_space: bool) -> Result<Option<Vec<u8>>> {
         let mut heads = self.snapshot.cursor(&SEGMENTS, from, &keys::prefix_end(HEADS))?;
         while let Some((key, head)) = heads.row()? {
             let segment = Segment::decode(key, head)?;
@@ -135,6 +133,7 @@ impl Step<'_> {
             } else if is_large || self.run_rows >= MERGED_ROWS {
                 self.merge_from(0)?;
             }
+
             if self.rows >= STEP_ROWS {
                 return Ok(Some(key.to_vec()));
             }
@@ -152,7 +151,7 @@ impl Step<'_> {
     }
 
     /// Merges as many of a tenant's newest segments as [`GROWTH`] allows.
-    fn merge_newest(&mut self) -> Result<(), StateError> {
+    fn merge_newest(&mut self) -> Result<()> {
         let mut rows = self.run_rows;
         let mut start = 0;
         while let Some(oldest) = self.run.get(start)
@@ -165,10 +164,11 @@ impl Step<'_> {
     }
 
     /// Replaces the segments of the run from `start` on by one without the pruned rows, and ends the run.
-    fn merge_from(&mut self, start: usize) -> Result<(), StateError> {
+    fn merge_from(&mut self, start: usize) -> Result<()> {
         let run = std::mem::take(&mut self.run);
         self.run_rows = 0;
         let segments @ [first, _, ..] = &run[start..] else { return Ok(()) };
+
         let mut merged = SegmentWriter::default();
         for segment in segments {
             segment.for_each_row(self.snapshot, |place, values| {

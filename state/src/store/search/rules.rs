@@ -11,7 +11,7 @@ use cybermesh_proto::{Digest, ItemId};
 use super::find::Hit;
 use super::query::{Column, Condition, Table};
 use super::segment::BlockRows;
-use crate::error::StateError;
+use crate::error::Result;
 use crate::store::SEGMENTS;
 
 /// The kind of the subject, a space, and the subject in canonical form.
@@ -35,18 +35,14 @@ pub(super) fn add_rows<'a>(block: &mut BlockRows<'a>, changes: &'a [ChangedRule]
             person.extend(event.0.as_bytes());
             person.extend(owner.as_str().as_bytes());
         }
-        let subject = name_of(&rule.subject);
+        let subject = rule.subject.to_string();
         let values: [&[u8]; 4] = [subject.as_bytes(), &change, &encode_canonical(rule), &person];
         block.add(Table::Rules, tenant_of(rule.scope.as_str()), index, &values);
     }
 }
 
-fn name_of(subject: &Subject) -> String {
-    format!("{} {}", subject.kind, subject.value)
-}
-
 /// Decodes a row that has the values of [`COLUMNS`].
-pub fn changed_rule(hit: &Hit) -> Result<ChangedRule, StateError> {
+pub fn changed_rule(hit: &Hit) -> Result<ChangedRule> {
     let height = hit.place.position.height.get().to_be_bytes();
     decode_change(&hit.values).ok_or_else(|| SEGMENTS.damaged(&height, "invalid change of a rule"))
 }
@@ -72,7 +68,7 @@ fn decode_change(values: &[Vec<u8>]) -> Option<ChangedRule> {
 /// Accepts the changes that concern a subject, or an address prefix that contains it.
 #[must_use]
 pub fn about(subject: &Subject) -> Condition {
-    Condition::one_of(SUBJECT, keys::covering(subject).iter().map(name_of))
+    Condition::one_of(SUBJECT, keys::covering(subject).iter().map(Subject::to_string))
 }
 
 /// Accepts the changes of rules, and the changes of the pending rules of these tenants.

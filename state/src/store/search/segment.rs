@@ -22,7 +22,7 @@ use hashbrown::HashTable;
 use super::query::{Column, Place, Table};
 use crate::bytes::{Reader, put_bytes, put_varint};
 use crate::db::{Batch, Snapshot};
-use crate::error::StateError;
+use crate::error::{Result, StateError};
 use crate::store::journal::ItemPosition;
 use crate::store::{SEGMENTS, keys};
 
@@ -79,10 +79,12 @@ impl ColumnWriter {
         if let Some(&previous) = self.rows.last().filter(|previous| is_equal(**previous)) {
             return self.rows.push(previous);
         }
+
         let hash = self.hasher.hash_one(value);
         if let Some(&(_, known)) = self.numbers.find(hash, |(_, number)| is_equal(*number)) {
             return self.rows.push(known);
         }
+
         let number = self.places.len() as u32;
         self.numbers.insert_unique(hash, (hash, number), |(hash, _)| *hash);
         put_bytes(&mut self.values, value);
@@ -136,12 +138,14 @@ impl SegmentWriter {
         let Some((first, Place { position: ItemPosition { height: last, .. }, .. })) = self.span else {
             return;
         };
+
         let mut parts = vec![self.places];
         parts.extend(self.columns.into_iter().map(ColumnWriter::finish));
         let mut head = Vec::new();
         for number in [first.get(), self.rows as u64, parts.iter().map(|part| part.len() as u64).sum()] {
             put_varint(&mut head, number);
         }
+
         for (number, part) in parts.iter().enumerate() {
             if part.len() <= INLINE_BYTES_MAX {
                 put_bytes(&mut head, part);
@@ -171,7 +175,7 @@ pub(super) struct Dictionary<'a> {
 }
 
 impl Segment {
-    pub(super) fn decode(key: &[u8], head: &[u8]) -> Result<Self, StateError> {
+    pub(super) fn decode(key: &[u8], head: &[u8]) -> Result<Self> {
         let decode = || {
             let (series, last) = key.split_last_chunk()?;
             let mut reader = Reader::new(head);
@@ -184,6 +188,7 @@ impl Segment {
                 parts: reader.list(|reader| reader.bytes().map(<[u8]>::to_vec))?,
             })
         };
+
         // Each row has bytes in the places, and a walk relies on the order of the heights.
         let segment =
             decode().filter(|segment| segment.rows <= segment.bytes && segment.first <= segment.last);
@@ -205,7 +210,7 @@ impl Segment {
         }
     }
 
-    fn part(&self, snapshot: &Snapshot, number: usize) -> Result<Cow<'_, [u8]>, StateError> {
+    fn part(&self, snapshot: &Snapshot, number: usize) -> Result<Cow<'_, [u8]>> {
         let inline = self.parts.get(number).ok_or_else(|| self.damaged())?;
         if !inline.is_empty() {
             return Ok(Cow::Borrowed(inline));
@@ -219,7 +224,7 @@ impl Segment {
         &self,
         snapshot: &Snapshot,
         mut visit: impl FnMut(Place, &[&[u8]]),
-    ) -> Result<(), StateError> {
+    ) -> Result<()> {
         let parts = (1..self.parts.len()).map(|number| self.part(snapshot, number));
         let parts = parts.collect::<Result<Vec<_>, _>>()?;
         let columns = parts.iter().map(|part| self.values(part)).collect::<Result<Vec<_>, _>>()?;
@@ -233,12 +238,12 @@ impl Segment {
     }
 
     /// Returns the encoding of a column.
-    pub(super) fn column(&self, snapshot: &Snapshot, column: Column) -> Result<Cow<'_, [u8]>, StateError> {
+    pub(super) fn column(&self, snapshot: &Snapshot, column: Column) -> Result<Cow<'_, [u8]>> {
         self.part(snapshot, usize::from(column.0) + 1)
     }
 
     /// Returns the place of each row.
-    pub(super) fn places(&self, snapshot: &Snapshot) -> Result<Vec<Place>, StateError> {
+    pub(super) fn places(&self, snapshot: &Snapshot) -> Result<Vec<Place>> {
         let part = self.part(snapshot, 0)?;
         let mut place = ORIGIN;
         let places = Reader::new(&part).repeat(self.rows, |reader| {
@@ -254,7 +259,7 @@ impl Segment {
         places.ok_or_else(|| self.damaged())
     }
 
-    pub(super) fn dictionary<'a>(&self, column: &'a [u8]) -> Result<Dictionary<'a>, StateError> {
+    pub(super) fn dictionary<'a>(&self, column: &'a [u8]) -> Result<Dictionary<'a>> {
         let mut reader = Reader::new(column);
         let count = reader.varint_u32().ok_or_else(|| self.damaged())?;
         let values = reader.repeat(count as usize, Reader::bytes).ok_or_else(|| self.damaged())?;
@@ -262,7 +267,7 @@ impl Segment {
     }
 
     /// Returns the index of each row's value in the dictionary.
-    pub(super) fn numbers(&self, dictionary: &Dictionary<'_>) -> Result<Vec<usize>, StateError> {
+    pub(super) fn numbers(&self, dictionary: &Dictionary<'_>) -> Result<Vec<usize>> {
         let count = dictionary.values.len();
         let bytes = dictionary.numbers;
         let numbers: Vec<usize> = match width(count) {
@@ -276,14 +281,14 @@ impl Segment {
     }
 
     /// Returns the value of each row.
-    pub(super) fn values<'a>(&self, column: &'a [u8]) -> Result<Vec<&'a [u8]>, StateError> {
+    pub(super) fn values<'a>(&self, column: &'a [u8]) -> Result<Vec<&'a [u8]>> {
         let dictionary = self.dictionary(column)?;
         Ok(self.numbers(&dictionary)?.into_iter().map(|number| dictionary.values[number]).collect())
     }
 }
 
 /// Decodes the whole segment if `key` is a head, which finds missing parts. Returns the bytes read.
-pub(in crate::store) fn scrub(snapshot: &Snapshot, key: &[u8]) -> Result<usize, StateError> {
+pub(in crate::store) fn scrub(snapshot: &Snapshot, key: &[u8]) -> Result<usize> {
     if !key.starts_with(HEADS) {
         return Ok(0);
     }
@@ -298,7 +303,7 @@ pub(in crate::store) fn scrub(snapshot: &Snapshot, key: &[u8]) -> Result<usize, 
 pub(super) struct BlockRows<'a> {
     height: Height,
     time_ms: u64,
-    segments: BTreeMap<(Table, Cow<'a, str>), SegmentWriter>,
+    segments: BTreeMap<(Table, &'a str), SegmentWriter>,
 }
 
 impl<'a> BlockRows<'a> {
@@ -307,20 +312,14 @@ impl<'a> BlockRows<'a> {
     }
 
     /// Adds a row with one value for each column. The indexes of a table must ascend, across all tenants.
-    pub(super) fn add(
-        &mut self,
-        table: Table,
-        tenant: impl Into<Cow<'a, str>>,
-        index: u32,
-        values: &[&[u8]],
-    ) {
+    pub(super) fn add(&mut self, table: Table, tenant: &'a str, index: u32, values: &[&[u8]]) {
         let place = Place { position: ItemPosition { height: self.height, index }, time_ms: self.time_ms };
-        self.segments.entry((table, tenant.into())).or_default().add(place, values);
+        self.segments.entry((table, tenant)).or_default().add(place, values);
     }
 
     pub(super) fn put(self, batch: &mut Batch<'_>) {
         for ((table, tenant), segment) in self.segments {
-            segment.put(batch, &series(table, &tenant));
+            segment.put(batch, &series(table, tenant));
         }
     }
 }

@@ -11,7 +11,7 @@ use cybermesh_proto::Height;
 use super::query::{Order, Place, Query};
 use super::segment::{Segment, head_key, series};
 use crate::db::Snapshot;
-use crate::error::StateError;
+use crate::error::Result;
 use crate::store::journal::ItemPosition;
 use crate::store::{SEGMENTS, StateReader};
 
@@ -21,7 +21,7 @@ const SEGMENT_COST_BYTES: usize = 8 * 1024;
 impl StateReader {
     /// Returns the first height with a kept journal whose block has at least this time. The result is the height after
     /// the newest one if all blocks are older.
-    pub fn first_height_at(&self, time_ms: u64) -> Result<Height, StateError> {
+    pub fn first_height_at(&self, time_ms: u64) -> Result<Height> {
         let mut heights = self.oldest_journal().get().max(1)..self.newest().height.next().get();
         while !heights.is_empty() {
             let middle = heights.start.midpoint(heights.end);
@@ -35,14 +35,14 @@ impl StateReader {
     }
 
     /// Returns the time from which the journal is complete, if it lacks blocks of `since_ms` or later.
-    pub fn complete_since_ms(&self, since_ms: u64) -> Result<Option<u64>, StateError> {
+    pub fn complete_since_ms(&self, since_ms: u64) -> Result<Option<u64>> {
         let last_pruned = self.oldest_journal().get().saturating_sub(1);
         let complete_ms = self.time_ms_of(Height::new(last_pruned))? + 1;
         Ok((last_pruned > 0 && since_ms < complete_ms).then_some(complete_ms))
     }
 
-    pub(super) fn time_ms_of(&self, height: Height) -> Result<u64, StateError> {
-        Ok(self.time_of(height)?.get() / 1000)
+    pub(super) fn time_ms_of(&self, height: Height) -> Result<u64> {
+        Ok(self.time_of(height)?.ms())
     }
 }
 
@@ -71,9 +71,10 @@ impl Walk {
         mut query: Query,
         order: Order,
         from: Option<Height>,
-    ) -> Result<Self, StateError> {
+    ) -> Result<Self> {
         query.tenants.sort_unstable();
         query.tenants.dedup();
+
         // The snapshot has all rows from any floor that is read after it.
         let snapshot = Snapshot::of(&reader.db);
         let end = reader.first_height_at(query.times_ms.end)?.min(query.newest.next());
@@ -83,6 +84,7 @@ impl Walk {
             (Some(from), Order::OldestFirst) => heights.start = heights.start.max(from),
             _ => {}
         }
+
         let complete_since_ms = reader.complete_since_ms(query.times_ms.start)?;
         let pending = BTreeMap::new();
         let mut walk = Self { snapshot, heights, complete_since_ms, spent: 0, query, order, pending };
@@ -91,7 +93,7 @@ impl Walk {
     }
 
     /// Goes to the beginning of `heights`.
-    pub(super) fn rewind(&mut self) -> Result<(), StateError> {
+    pub(super) fn rewind(&mut self) -> Result<()> {
         self.pending.clear();
         for tenant in 0..self.query.tenants.len() {
             // The key of a segment is its last height, so the newest segment may have a key beyond the range.
@@ -106,13 +108,14 @@ impl Walk {
     }
 
     /// Looks up the first segment in `order` that ends within `lasts`. Returns whether it has heights of the walk.
-    fn enqueue(&mut self, tenant: usize, lasts: Range<Height>, order: Order) -> Result<bool, StateError> {
+    fn enqueue(&mut self, tenant: usize, lasts: Range<Height>, order: Order) -> Result<bool> {
         let series = series(self.query.table, &self.query.tenants[tenant]);
         let keys = head_key(&series, lasts.start)..head_key(&series, lasts.end);
         let cursor = match order {
             Order::OldestFirst => self.snapshot.cursor(&SEGMENTS, &keys.start, &keys.end)?,
             Order::NewestFirst => self.snapshot.cursor_at_last(&SEGMENTS, &keys.start, &keys.end)?,
         };
+
         let Some((key, head)) = cursor.row()? else { return Ok(false) };
         let segment = Segment::decode(key, head)?;
         if self.heights.is_empty() || segment.first >= self.heights.end {
@@ -139,7 +142,7 @@ impl Walk {
     }
 
     /// Visits the next segment.
-    pub(super) fn next(&mut self) -> Result<Option<Visit>, StateError> {
+    pub(super) fn next(&mut self) -> Result<Option<Visit>> {
         let Some(((_, tenant), segment)) = self.pending.pop_first() else { return Ok(None) };
         let rest = match self.order {
             Order::OldestFirst => segment.last.next()..Height::new(u64::MAX),
@@ -150,7 +153,7 @@ impl Walk {
         Ok(Some(Visit { segment, rows }))
     }
 
-    fn select(&mut self, tenant: usize, segment: &Segment) -> Result<Vec<(usize, Place)>, StateError> {
+    fn select(&mut self, tenant: usize, segment: &Segment) -> Result<Vec<(usize, Place)>> {
         self.spent += SEGMENT_COST_BYTES;
         let tenant = &self.query.tenants[tenant];
         let mut is_selected = vec![true; segment.rows];
@@ -160,6 +163,7 @@ impl Walk {
             let dictionary = segment.dictionary(&column)?;
             let passes: Vec<_> =
                 dictionary.values.iter().map(|value| (condition.test)(tenant, value)).collect();
+
             if !passes.contains(&true) {
                 return Ok(Vec::new());
             }
@@ -173,6 +177,7 @@ impl Walk {
                 return Ok(Vec::new());
             }
         }
+
         self.spent += 2 * segment.rows;
         let places = segment.places(&self.snapshot)?.into_iter().enumerate();
         let mut rows = Vec::with_capacity(segment.rows);

@@ -2,8 +2,8 @@
 //! from them.
 
 use cybermesh_executor::context::applied::Applied;
+use cybermesh_fixtures::merkle::Log;
 use cybermesh_proto::consensus::{Decision, Item, ItemKind};
-use cybermesh_proto::merkle::Log;
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::signature_list;

@@ -136,7 +136,7 @@ impl Site {
     pub fn ready() -> Self {
         Self::new()
             .and(SCORE)
-            .and(include_str!("../../../../deploy/policies/ssh.yaml"))
+            .and(include_str!("../../../../deploy/policies/sshd.yaml"))
             .and(include_str!("../../../../deploy/policies/suricata.yaml"))
     }
 

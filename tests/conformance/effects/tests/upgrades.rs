@@ -5,9 +5,9 @@ use cybermesh_effects::items::{event, governance, signed, with_rule_request};
 use cybermesh_effects::scenario::Scenario;
 use cybermesh_effects::system_items::{decide, range_report, upgrade, validators};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
+use cybermesh_executor::LOG_REPORT_INTERVAL_MIN_MS;
 use cybermesh_executor::block::outlook;
 use cybermesh_executor::context::applied::Applied;
-use cybermesh_executor::governance::log_report;
 use cybermesh_executor::registry::reachability;
 use cybermesh_fixtures::fake::{AcceptAll, validator};
 use cybermesh_model::rows::{self, EpochRow, Marker, Space, keys};
@@ -30,7 +30,7 @@ fn operator() -> Account {
 /// Returns a chain of `n` validators, executed by a program that supports the versions up to `max`.
 fn chain(n: usize, max: u32) -> TestChain {
     let mut chain = TestChain::new(&Setup { n, accounts: vec![operator()], ..Setup::default() });
-    chain.chain = chain.chain.with_supported(Supported::up_to(max));
+    chain.chain.supported = Supported::up_to(max);
     chain
 }
 
@@ -226,7 +226,7 @@ fn old_row_keeps_its_lifetime_and_a_new_row_gets_that_of_its_version() {
 fn random_blocks_have_one_result_in_every_program_unless_a_rule_is_read_from_the_build() {
     let run = |max| {
         let (mut scenario, mut chain) = Scenario::new(5);
-        chain.chain = chain.chain.with_supported(Supported::up_to(max));
+        chain.chain.supported = Supported::up_to(max);
         let mut seen = Vec::new();
         for _ in 0..60 {
             let items = scenario.block(&chain, 10);
@@ -256,5 +256,5 @@ fn constants_of_the_executor_are_those_of_the_first_release() {
     assert_eq!((policy::CLAUSES_MAX, policy::POLICIES_MAX, policy::COUNT_MAX), (64, 20, 100));
     assert_eq!((score::ENTRIES_MAX, score::HALVINGS_MAX, redrive::ATTEMPTS_MAX), (8, 14, 5));
     assert_eq!((reachability::STALE_PERIODS, reachability::UNREACHABLE_PERIODS), (2, 6));
-    assert_eq!(log_report::LOG_REPORT_INTERVAL_MIN_MS, 30_000);
+    assert_eq!(LOG_REPORT_INTERVAL_MIN_MS, 30_000);
 }

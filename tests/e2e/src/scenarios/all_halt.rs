@@ -119,10 +119,10 @@ async fn await_halt(cluster: &mut TestCluster) -> Result<Halt, TestError> {
 
     let home = runbook::home(cluster, index).display().to_string();
     let is_advised = async |cluster: &TestCluster| {
-        let doctor = cli(cluster, &["doctor", "--home", &home]).await;
+        let doctor = cli(cluster, &["node", "doctor", "--home", &home]).await;
         doctor.is_ok_and(|done| String::from_utf8_lossy(&done.stdout).contains(RUNBOOK))
     };
-    cluster.until("`doctor` names the runbook", is_advised).await?;
+    cluster.until("`node doctor` names the runbook", is_advised).await?;
     let done = cli(cluster, &["status"]).await?;
     let printed = String::from_utf8_lossy(&done.stdout);
     let is_truthful = printed.contains("HALTED") && !printed.contains("nothing is certified");

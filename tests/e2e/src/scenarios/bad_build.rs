@@ -131,14 +131,10 @@ async fn install(
 /// Submits the rare event. With two bad builds, its outcome gets no certificate.
 async fn change_parameters(cluster: &TestCluster) -> Result<(), TestError> {
     let chain = cluster.local.chain;
-    let terms = format!("--reason rare --until-height 100000 --genesis {chain} --out rare.gov");
-    for line in [
-        &format!("cybermesh gov propose change-parameters rules_max=9000 {terms}"),
-        "cybermesh gov sign rare.gov --key admin-1.key",
-        "cybermesh gov sign rare.gov --key admin-2.key",
-    ] {
-        runbook::run(cluster, line).await?;
-    }
+    let terms = format!("--offline --until-height 100000 --genesis {chain} --motion rare.gov");
+    let line = format!("cybermesh gov set rules_max=9000 {terms} --key admin-1.key --key admin-2.key");
+    runbook::run(cluster, &line).await?;
+
     let file = cluster.local.folder.join("administrators/rare.gov").display().to_string();
     Ok(cli(cluster, &["gov", "submit", &file, "--within", "1"]).await.map(drop)?)
 }
@@ -160,17 +156,17 @@ async fn await_alarms(cluster: &mut TestCluster, nodes: usize) -> Result<String,
                 return status.state() == NodeState::Ready && status.linked.len() == 3 && !is_contradicted;
             }
             reason.clone_from(&status.reason);
-            let names_remedy = reason.contains("`cybermesh rollback`");
+            let names_remedy = reason.contains("`cybermesh node rollback`");
             status.state() == state && status.linked.len() == 3 && is_contradicted && names_remedy
         };
         cluster.until(&what, tells).await?;
     }
     let home = runbook::home(cluster, affected.start).display().to_string();
     let is_advised = async |cluster: &TestCluster| {
-        let doctor = cli(cluster, &["doctor", "--home", &home]).await;
+        let doctor = cli(cluster, &["node", "doctor", "--home", &home]).await;
         doctor.is_ok_and(|done| String::from_utf8_lossy(&done.stdout).contains("#resultcontradicted"))
     };
-    cluster.until("`doctor` names the runbook", is_advised).await?;
+    cluster.until("`node doctor` names the runbook", is_advised).await?;
     let status = cli(cluster, &["status"]).await?.status;
     ensure(status.code() == Some(3), || format!("`cybermesh status` ended with {status}"))?;
     Ok(reason)

@@ -34,7 +34,7 @@ pub async fn recreate(plan: &Plan, singly: usize) -> Result<Vec<(&'static str, S
         let admin = admin(cluster.brokers.as_ref().ok_or_else(broker::missing)?)?;
         let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
         producers.write_and_wait(cluster, &mut control, RECORDS).await?;
-        govern(cluster, &["gov", "propose", "change-validators", "--remove", &cluster.name(0)]).await?;
+        govern(cluster, &["gov", "validators", "--remove", &cluster.name(0)]).await?;
         let has_changed =
             async |cluster: &TestCluster| cluster.all(|status: pb::Status| status.epoch == 1).await;
         cluster.retire(1)?;

@@ -34,7 +34,7 @@ async fn scenario(cluster: &mut TestCluster, share: u64) -> Result<Vec<(&'static
     let (mut producers, mut old) = KafkaProducers::start(cluster).await?;
     producers.write_and_wait(cluster, &mut old, share).await?;
     producers.write(share)?;
-    run_cli(cluster, &["snapshot", "save", &snapshot]).await?;
+    run_cli(cluster, &["node", "backup", &snapshot]).await?;
     producers.write_and_wait(cluster, &mut old, share).await?;
     producers.write(share)?;
     old.await_next_event(cluster).await?;
@@ -82,16 +82,22 @@ async fn scenario(cluster: &mut TestCluster, share: u64) -> Result<Vec<(&'static
 async fn recover(cluster: &mut TestCluster, snapshot: &str) -> Result<Height, TestError> {
     let file = path(cluster, "genesis.new.cbor");
     let old = cluster.local.chain.to_string();
-    let printed = run_cli(cluster, &["recover", snapshot, "--genesis", &old, "--out", &file]).await?;
+    let printed =
+        run_cli(cluster, &["cluster", "recover", snapshot, "--genesis", &old, "--out", &file]).await?;
     let genesis =
         decode_canonical(&std::fs::read(&file)?).and_then(|one| TrustedGenesis::from_local(one, &Fast));
     let genesis = genesis.map_err(|refusal| TestError::Violation(refusal.to_string()))?;
     let new = genesis.chain().to_string();
-    ensure(new != old && printed.contains(&new), || format!("`recover` printed no new hash: {printed}"))?;
+    ensure(new != old && printed.contains(&new), || {
+        format!("`cluster recover` printed no new hash: {printed}")
+    })?;
     for node in &cluster.local.nodes {
         let home = node.home.display().to_string();
-        run_cli(cluster, &["recover", snapshot, "--install", &file, "--genesis", &new, "--home", &home])
-            .await?;
+        run_cli(
+            cluster,
+            &["cluster", "recover", snapshot, "--install", &file, "--genesis", &new, "--home", &home],
+        )
+        .await?;
     }
     let height = genesis.genesis().continues.as_ref().map_or(Height::ZERO, |decision| decision.height);
     cluster.statements = Statements::new(genesis.chain());

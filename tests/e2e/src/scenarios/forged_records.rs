@@ -90,8 +90,7 @@ async fn forge(cluster: &TestCluster) -> Result<Vec<Record>, TestError> {
     let mut unknown = new_key(cluster, "producer").await?;
     let mut service = new_key(cluster, "service").await?;
     let public = path(cluster, "forger-service.key.pub");
-    govern(cluster, &["gov", "propose", "register-key", &public, "--tenant", TENANT, "--owner", "ops"])
-        .await?;
+    govern(cluster, &["key", "register", &public, "--tenant", TENANT, "--owner", "ops"]).await?;
     // These forgeries also claim the numbers of the honest events.
     let mut impostor = cluster.producers()?.swap_remove(0);
 
@@ -109,7 +108,7 @@ async fn forge(cluster: &TestCluster) -> Result<Vec<Record>, TestError> {
 
 async fn new_key(cluster: &TestCluster, role: &str) -> Result<Producer, TestError> {
     let file = path(cluster, &format!("forger-{role}.key"));
-    run_cli(cluster, &["keys", "create", &file, "--role", role, "--open-keys"]).await?;
+    run_cli(cluster, &["key", "create", &file, "--role", role, "--open-keys"]).await?;
     Ok(Producer { signature_mode: SignatureMode::Ed25519, ..producer(file.as_ref())? })
 }
 

@@ -77,10 +77,10 @@ async fn fill_gradually(cluster: &mut TestCluster, disk: &SmallDisk, load: &Load
     disk.fill(RESERVE_MIB * 3 / 4)?;
     check_state(cluster, LOW).await?;
     // The first change also decides the events that already had their votes.
-    govern(cluster, &["gov", "propose", "change-parameters", "max_age_ms=100001"]).await?;
+    govern(cluster, &["gov", "set", "max_age_ms=100001"]).await?;
     await_rest(cluster, Duration::from_millis(700)).await?;
     let done = load.done();
-    govern(cluster, &["gov", "propose", "change-parameters", "max_age_ms=100002"]).await?;
+    govern(cluster, &["gov", "set", "max_age_ms=100002"]).await?;
     ensure(load.done() == done, || "events were decided below the reserve".into())?;
 
     disk.fill(RESERVE_MIB / 8)?;

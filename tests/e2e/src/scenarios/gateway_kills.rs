@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-use cybermesh_kafka::{Connection, TopicPartition, TopicSpec, ensure_topics, scan};
+use cybermesh_kafka::{Connection, TopicPartition, TopicSpec, review_topics, scan};
 use cybermesh_proto::event::{BareEvent, Bundle};
 use cybermesh_proto::message::record_from_bytes;
 
@@ -116,7 +116,10 @@ async fn create_topic(connection: &Connection) -> Result<(), TestError> {
         exact_partitions: true,
         retain_forever: false,
     };
-    Ok(ensure_topics(connection, &[spec]).await.map(drop).map_err(std::io::Error::other)?)
+    Ok(review_topics(connection, &[spec], &mut Default::default())
+        .await
+        .map(drop)
+        .map_err(std::io::Error::other)?)
 }
 
 /// Writes numbered records to all partitions.

@@ -18,7 +18,7 @@ use cybermesh_proto::{Code, ItemId};
 use cybermesh_server::home::NodePlan;
 use cybermesh_support::size;
 
-use crate::cluster::{self, CAPTURE_FILE, TENANT};
+use crate::cluster::{self, TENANT};
 use crate::error::ensure;
 use crate::load::Load;
 use crate::operator::{govern, path, run_cli};
@@ -50,19 +50,19 @@ async fn keys(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
     first.seq = 1;
     let first_file = public(cluster, "first");
     let next_file = public(cluster, "next");
-    govern(
-        cluster,
-        &["gov", "propose", "register-key", &first_file, "--tenant", TENANT, "--owner", "new", "--type", "*"],
-    )
-    .await?;
+    govern(cluster, &["key", "register", &first_file, "--tenant", TENANT, "--owner", "new", "--type", "*"])
+        .await?;
     expect_applied(send_event(cluster, &mut first).await?, "registered")?;
 
     let mut next = new_producer(cluster, "next").await?;
     // The old key and its successor are both valid during these heights.
     let heights = size(100, 300);
     let overlap = heights.to_string();
-    govern(cluster, &["gov", "propose", "renew-key", &first_file, &next_file, "--overlap-blocks", &overlap])
-        .await?;
+    govern(
+        cluster,
+        &["key", "register", "--replaces", &first_file, &next_file, "--overlap-blocks", &overlap],
+    )
+    .await?;
     let renewed = cluster.height().await;
     expect_applied(send_event(cluster, &mut first).await?, "renewed, within its overlap,")?;
     expect_applied(send_event(cluster, &mut next).await?, "new")?;
@@ -70,7 +70,7 @@ async fn keys(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
     expect_refused(send_event(cluster, &mut first).await?, "renewed, after its overlap,")?;
     expect_applied(send_event(cluster, &mut next).await?, "new")?;
 
-    govern(cluster, &["gov", "propose", "revoke-key", &next_file]).await?;
+    govern(cluster, &["key", "revoke", &next_file]).await?;
     expect_refused(send_event(cluster, &mut next).await?, "revoked")?;
     Ok(vec![
         "a key registered by 2 of 3 administrators is accepted".into(),
@@ -82,15 +82,12 @@ async fn keys(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
 async fn validators(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
     let mut producer = new_producer(cluster, "witness").await?;
     let file = public(cluster, "witness");
-    govern(
-        cluster,
-        &["gov", "propose", "register-key", &file, "--tenant", TENANT, "--owner", "witness", "--type", "*"],
-    )
-    .await?;
+    govern(cluster, &["key", "register", &file, "--tenant", TENANT, "--owner", "witness", "--type", "*"])
+        .await?;
     let mut seen = vec![expect_applied(send_event(cluster, &mut producer).await?, "registered")?];
 
     let (index, key) = init_fifth_node(cluster).await?;
-    govern(cluster, &["gov", "propose", "change-validators", "--add", &format!("node-5={key}")]).await?;
+    govern(cluster, &["gov", "validators", "--add", &format!("node-5={key}")]).await?;
     cluster.start_node(index)?;
     cluster
         .until("five nodes are ready in epoch 1", async |cluster| {
@@ -101,7 +98,7 @@ async fn validators(cluster: &mut TestCluster) -> Result<Vec<String>, TestError>
         .await?;
     seen.push(expect_applied(send_event(cluster, &mut producer).await?, "registered")?);
 
-    govern(cluster, &["gov", "propose", "change-validators", "--remove", "node-1"]).await?;
+    govern(cluster, &["gov", "validators", "--remove", "node-1"]).await?;
     cluster
         .until("the four remaining nodes are in epoch 2", async |cluster| {
             let mut entered = 0;
@@ -117,8 +114,8 @@ async fn validators(cluster: &mut TestCluster) -> Result<Vec<String>, TestError>
 
     for (epoch, item) in seen.iter().enumerate() {
         let receipt = path(cluster, &format!("epoch-{epoch}.cmr"));
-        run_cli(cluster, &["receipt", "save", &item.to_string(), "--out", &receipt]).await?;
-        run_cli(cluster, &["verify", "receipt", &receipt, "--genesis", &cluster.local.chain.to_string()])
+        run_cli(cluster, &["proof", "save", &item.to_string(), "--out", &receipt]).await?;
+        run_cli(cluster, &["proof", "verify", &receipt, "--genesis", &cluster.local.chain.to_string()])
             .await?;
     }
     Ok(vec![
@@ -135,7 +132,7 @@ async fn init_fifth_node(cluster: &mut TestCluster) -> Result<(usize, String), T
     let home = path(cluster, "node-5");
     let genesis = cluster.local.folder.join("genesis.cbor");
     let chain = cluster.local.chain.to_string();
-    let mut arguments = vec!["init".into(), "--join".into(), genesis.display().to_string()];
+    let mut arguments = vec!["cluster".into(), "init".into(), "--join".into(), genesis.display().to_string()];
     arguments.extend(
         ["--genesis", &chain, "--dir", &home, "--name", "node-5", "--open-keys", "--port"].map(Into::into),
     );
@@ -146,7 +143,7 @@ async fn init_fifth_node(cluster: &mut TestCluster) -> Result<(usize, String), T
     run_cli(cluster, &arguments).await?;
     let home = PathBuf::from(home);
     let settings = std::fs::read_to_string(home.join("config.toml"))?;
-    let more = format!("[access]\nlocal_role = \"administrator\"\n[log]\ncapture = \"{CAPTURE_FILE}\"\n");
+    let more = "[access]\nlocal_role = \"administrator\"\n";
     std::fs::write(home.join("config.toml"), format!("{settings}\n{more}"))?;
     let key = home.join("keys/validator.key.pub").display().to_string();
     let plan = NodePlan { name: "node-5".into(), ..NodePlan::local(0, port) };
@@ -156,7 +153,7 @@ async fn init_fifth_node(cluster: &mut TestCluster) -> Result<(usize, String), T
 
 async fn new_producer(cluster: &TestCluster, name: &str) -> Result<Producer, TestError> {
     let file = path(cluster, &format!("{name}.key"));
-    run_cli(cluster, &["keys", "create", &file, "--open-keys"]).await?;
+    run_cli(cluster, &["key", "create", &file, "--open-keys"]).await?;
     cluster::producer(file.as_ref())
 }
 

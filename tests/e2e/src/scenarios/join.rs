@@ -4,7 +4,7 @@
 //! - A validator that knows only the genesis and addresses joins, and the quorum can rely on it.
 //! - The join takes at most 60 s for up to a million rows, and proportionally longer for more rows.
 //! - From a million rows on, the join takes at most 1.2 times as long after ten times the heights.
-//! - `snapshot save` under load and `snapshot load` on an empty node give the certified state root.
+//! - `node backup` under load and `node restore` on an empty node give the certified state root.
 //! - A node whose next block is pruned everywhere joins too.
 //! - Four empty nodes can replace all validators at once.
 
@@ -126,13 +126,14 @@ async fn save_and_load(cluster: &mut TestCluster) -> Result<String, TestError> {
     let file = path(cluster, "backup.snapshot");
     let mut load = Load::paced(cluster, IN_FLIGHT, RATE)?;
     load.await_events(cluster, RATE).await?;
-    let saved = snapshot(cluster, &["save", &file]).await?;
+    let saved = snapshot(cluster, &["backup", &file]).await?;
     load.finish().await?;
     let (height, root) = saved.clone();
     let certified = cluster.client().await?.block(height, 0, 0).await?.decision.state_root.to_string();
     cluster.kill(JOINER)?;
     fs::remove_dir_all(data(cluster, &cluster.name(JOINER)))?;
-    let loaded = snapshot(cluster, &["load", &file, "--home", &path(cluster, &cluster.name(JOINER))]).await?;
+    let loaded =
+        snapshot(cluster, &["restore", &file, "--home", &path(cluster, &cluster.name(JOINER))]).await?;
     ensure(loaded == saved && root == certified, || {
         format!("the roots differ: saved {saved:?}, loaded {loaded:?}, certified {certified}")
     })?;
@@ -142,9 +143,9 @@ async fn save_and_load(cluster: &mut TestCluster) -> Result<String, TestError> {
     Ok(root)
 }
 
-/// Runs `cybermesh snapshot`, and returns the height and the state root that it prints.
+/// Runs `cybermesh node`, and returns the height and the state root that it prints.
 async fn snapshot(cluster: &TestCluster, arguments: &[&str]) -> Result<(u64, String), TestError> {
-    let output = run_cli(cluster, &[&["snapshot", "--output", "json"], arguments].concat()).await?;
+    let output = run_cli(cluster, &[&["node", "--output", "json"], arguments].concat()).await?;
     // Lines of progress follow the JSON object.
     let answer = serde_json::Deserializer::from_str(&output).into_iter::<Value>().next().and_then(Result::ok);
     let fields = |answer: Value| {

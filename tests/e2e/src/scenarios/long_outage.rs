@@ -42,8 +42,7 @@ pub async fn run(plan: &Plan) -> Result<Report, TestError> {
 
 async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
-    govern(cluster, &["gov", "propose", "change-parameters", &format!("max_age_ms={}", AGE.as_millis())])
-        .await?;
+    govern(cluster, &["gov", "set", &format!("max_age_ms={}", AGE.as_millis())]).await?;
     producers.write_and_wait(cluster, &mut control, RECORDS).await?;
     let before = memory(cluster)?;
 

@@ -12,7 +12,7 @@ use cybermesh_proto::Code;
 
 use crate::error::ensure;
 use crate::load::finding;
-use crate::operator::{path, run_cli};
+use crate::operator::{govern, path, run_cli};
 use crate::producers::{KafkaProducers, TOPIC};
 use crate::{Plan, TestCluster, TestError, broker};
 
@@ -46,25 +46,14 @@ async fn scenario(
 ) -> Result<Vec<(&'static str, String)>, TestError> {
     let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
     let (_, mut control) = KafkaProducers::start(cluster).await?;
-    let [policy, transforms, key, change] =
-        ["versions.yaml", "transforms.toml", "ops.key", "ops.gov"].map(|name| path(cluster, name));
+    let [policy, transforms, key] =
+        ["versions.yaml", "transforms.toml", "ops.key"].map(|name| path(cluster, name));
     std::fs::write(&policy, POLICY)?;
     std::fs::write(&transforms, TRANSFORMS)?;
-    let chain = cluster.local.chain;
-    let mut lines = vec![
-        format!("keys create {key} --role service --open-keys"),
-        format!(
-            "gov propose register-key {key}.pub --tenant acme --owner ops --reason test --until-height 100000 \
-             --genesis {chain} --out {change}"
-        ),
-    ];
-    let administrators = cluster.local.administrators.iter().take(2);
-    let options: Vec<_> = administrators.map(|file| format!("--key {}", file.display())).collect();
-    lines.extend(options.iter().map(|option| format!("gov sign {change} {option}")));
-    lines.extend([format!("gov submit {change}"), format!("policy add {policy} {}", options.join(" "))]);
-    for line in lines {
-        run_cli(cluster, &Vec::from_iter(line.split(' '))).await?;
-    }
+    run_cli(cluster, &["key", "create", &key, "--role", "service", "--open-keys"]).await?;
+    let public = format!("{key}.pub");
+    govern(cluster, &["key", "register", &public, "--tenant", "acme", "--owner", "ops"]).await?;
+    govern(cluster, &["policy", "add", &policy]).await?;
 
     let writer = Sender::new(&connection).map_err(std::io::Error::other)?;
     let mut producers = cluster.producers()?;

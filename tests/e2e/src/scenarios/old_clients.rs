@@ -205,7 +205,7 @@ impl OldClients {
         let chain = cluster.local.chain.to_string();
         for name in [NEW_RECEIPT].iter().chain(others) {
             let receipt = path(cluster, &format!("administrators/{name}"));
-            let line = format!("verify receipt --genesis {chain} --memory rust.memory");
+            let line = format!("proof verify --genesis {chain} --memory rust.memory");
             expect_success(self.command(cluster, &line).arg(&receipt)).await?;
 
             let mut python = Command::new(std::env::var_os("KAFKA_PYTHON").ok_or_else(broker::missing)?);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs::{self, File};
 
-use cybermesh_client::{Detail, HeightSource, Source as _, read_row};
+use cybermesh_client::{Detail, HeightSource, ReadHeights as _, read_row};
 use cybermesh_local::produce::Producer;
 use cybermesh_model::rows::{Held, PendingRule, Space, keys};
 use cybermesh_proto::consensus::ItemKind;

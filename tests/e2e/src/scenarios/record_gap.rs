@@ -82,6 +82,5 @@ async fn empty_all(cluster: &mut TestCluster) -> Result<(), TestError> {
 
 /// Changes a parameter, which gives a record on `control.audit.v1`.
 async fn cause_record(cluster: &TestCluster, hours: u64) -> Result<(), TestError> {
-    govern(cluster, &["gov", "propose", "change-parameters", &format!("max_age_ms={}", hours * 3_600_000)])
-        .await
+    govern(cluster, &["gov", "set", &format!("max_age_ms={}", hours * 3_600_000)]).await
 }

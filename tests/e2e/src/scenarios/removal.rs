@@ -36,7 +36,7 @@ pub async fn run(plan: &Plan, await_links: bool) -> Result<u64, TestError> {
 
 async fn scenario(cluster: &mut TestCluster, await_links: bool) -> Result<u64, TestError> {
     let mut producer = cluster.producers()?.pop().ok_or_else(|| std::io::Error::other("no producers"))?;
-    govern(cluster, &["gov", "propose", "change-validators", "--remove", &cluster.name(REMOVED)]).await?;
+    govern(cluster, &["gov", "validators", "--remove", &cluster.name(REMOVED)]).await?;
     await_remaining_nodes(cluster).await?;
     let mut client = cluster.client().await?;
     let mut end = 1;

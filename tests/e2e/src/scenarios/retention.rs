@@ -54,10 +54,9 @@ pub type Report = Vec<(&'static str, String)>;
 
 /// Runs the load and the checks.
 pub async fn run(plan: &Plan, options: Options) -> Result<Report, TestError> {
-    let mut plan = plan.clone();
-    let mut set = |name: &str, value: &str| plan.settings.push((name.to_owned(), value.to_owned()));
     // The captured messages of a long run would fill the disk.
-    set("log.capture", "");
+    let mut plan = Plan { captures: false, ..plan.clone() };
+    let mut set = |name: &str, value: &str| plan.settings.push((name.to_owned(), value.to_owned()));
     if let Some(gib) = options.max_gib {
         set("storage.max_gib", &gib.to_string());
     } else {

@@ -46,7 +46,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Vec<(&'static str, String
     reach(cluster, TILE).await?;
 
     // `TestCluster::kill_all` would report the second history as equivocation.
-    cluster.local.kill_all()?;
+    cluster.kill_processes()?;
     edit_settings(cluster, "idle_block_ms = 10\n", "idle_block_ms = 400\n")?;
     for index in 0..cluster.n() {
         copy(cluster, &cluster.name(index), &format!("backup-{index}")).await?;
@@ -79,13 +79,13 @@ async fn first_history(cluster: &mut TestCluster, witnesses: &mut Witnesses) -> 
     start_and_decide(cluster, 1, "true.cmr").await?;
     let decided = certified(cluster).await;
     cybermesh(cluster, "audit follow auditor --witnesses 2-of-3", UNHEALTHY).await?;
-    cybermesh(cluster, "verify receipt true.cmr --log auditor", 0).await?;
-    cybermesh(cluster, "verify receipt true.cmr --log auditor --witnesses 2-of-3", REFUSED).await?;
+    cybermesh(cluster, "proof verify true.cmr --log auditor", 0).await?;
+    cybermesh(cluster, "proof verify true.cmr --log auditor --witnesses 2-of-3", REFUSED).await?;
 
     witnesses.spawn(1).await?;
     cybermesh(cluster, "audit follow auditor --witnesses 2-of-3", 0).await?;
-    cybermesh(cluster, "verify receipt true.cmr --log auditor --witnesses 2-of-3", 0).await?;
-    cybermesh(cluster, "verify receipt true.cmr --log auditor --witnesses 3-of-3", REFUSED).await?;
+    cybermesh(cluster, "proof verify true.cmr --log auditor --witnesses 2-of-3", 0).await?;
+    cybermesh(cluster, "proof verify true.cmr --log auditor --witnesses 3-of-3", REFUSED).await?;
 
     witnesses.spawn(2).await?;
     reach(cluster, decided + LEAD).await?;
@@ -114,7 +114,7 @@ async fn read_with_stock_client(cluster: &TestCluster, top: u64) -> Result<(), T
 
 /// Restores the homes and decides the other event. The owner continues a copy of the log, with its key.
 async fn second_history(cluster: &mut TestCluster) -> Result<(), TestError> {
-    cluster.local.kill_all()?;
+    cluster.kill_processes()?;
     for index in 0..cluster.n() {
         copy(cluster, &format!("backup-{index}"), &cluster.name(index)).await?;
     }
@@ -136,7 +136,7 @@ async fn refuse_fork(
 
     copy(cluster, "auditor", "victim").await?;
     expect_fork(cluster, "audit follow victim").await?;
-    cybermesh(cluster, "verify fork victim/fork.cmf", 0).await?;
+    cybermesh(cluster, "proof verify --fork victim/fork.cmf", 0).await?;
     ensure(checkpoint(cluster, "victim")? == checkpoint(cluster, "auditor")?, || {
         "the second history has changed the auditor's checkpoint".into()
     })?;
@@ -168,11 +168,11 @@ async fn refuse_fork(
 
 /// Both receipts have valid certificates. Only the auditor's log or the witnesses tell them apart.
 async fn compare_receipts(cluster: &TestCluster) -> Result<(), TestError> {
-    cybermesh(cluster, "verify receipt false.cmr", 0).await?;
-    cybermesh(cluster, "verify receipt false.cmr --log owner/public --witnesses 2-of-3", REFUSED).await?;
+    cybermesh(cluster, "proof verify false.cmr", 0).await?;
+    cybermesh(cluster, "proof verify false.cmr --log owner/public --witnesses 2-of-3", REFUSED).await?;
     for log in ["auditor", "auditor/public --witnesses 3-of-3"] {
-        cybermesh(cluster, &format!("verify receipt true.cmr --log {log}"), 0).await?;
-        cybermesh(cluster, &format!("verify receipt false.cmr --log {log}"), REFUSED).await?;
+        cybermesh(cluster, &format!("proof verify true.cmr --log {log}"), 0).await?;
+        cybermesh(cluster, &format!("proof verify false.cmr --log {log}"), REFUSED).await?;
     }
     Ok(())
 }

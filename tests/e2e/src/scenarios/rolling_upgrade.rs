@@ -6,7 +6,6 @@
 //! line and kits of the first release go on. Receipts from before rest on no retired keys.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ use crate::control::ControlObserver;
 use crate::error::ensure;
 use crate::figures::{self, Figure};
 use crate::load::{Load, finding};
-use crate::operator::path;
+use crate::operator::cli;
 use crate::producers::KafkaProducers;
 use crate::runbook::{self, NEWEST, Release};
 use crate::{Plan, TestCluster, TestError};
@@ -30,6 +29,8 @@ const PACE: (usize, u64) = (200, 40);
 /// Each step also sends 20 events through Kafka.
 const EVENTS_PER_STEP: u64 = 20;
 const PAUSE_MAX_MS: u32 = 2000;
+/// The exit code of a change that too few administrators have signed.
+const NEEDS_SIGNATURES: i32 = 8;
 
 struct Scene<'a> {
     cluster: &'a mut TestCluster,
@@ -60,7 +61,7 @@ async fn scenario(
     clients.start(cluster).await?;
     producers.write_and_wait(cluster, &mut control, 1).await?;
     let first = producers.events.first().copied().ok_or_else(|| std::io::Error::other("no event"))?;
-    runbook::run(cluster, &format!("cybermesh receipt save {first} --out before.cmr")).await?;
+    runbook::run(cluster, &format!("cybermesh proof save {first} --out before.cmr")).await?;
     clients.expect_line_forwarded(cluster, "198.51.100.1").await?;
     let load = Load::paced_of(cluster, sender, PACE, u64::MAX, finding);
     let mut scene = Scene { cluster, load, producers, control };
@@ -70,7 +71,7 @@ async fn scenario(
     for (commands, release) in [(forward, &new), (back, &old), (forward, &new)] {
         scene.roll(4, commands, release).await?;
     }
-    scene.await_proposal("2").await?;
+    scene.await_ranges("2").await?;
     clients.expect_new_field_refused(scene.cluster).await?;
     runbook::stop(scene.cluster, 2).await?;
     scene.activate("2", &new).await?;
@@ -78,7 +79,7 @@ async fn scenario(
     scene.cluster.ready().await?;
 
     scene.roll(3, forward, &newest).await?;
-    scene.await_proposal("3 --force").await?;
+    scene.await_ranges("3 --force").await?;
     let lost =
         |cluster: &TestCluster| (0..4).map(|node| cluster.count_log_lines(node, "link_lost")).sum::<usize>();
     let lost_before = lost(scene.cluster);
@@ -87,8 +88,7 @@ async fn scenario(
         cluster.status(3).await.is_some_and(|status| status.reason.starts_with("upgrade needed"))
     };
     scene.cluster.until("the old node says `upgrade needed`", says_so).await?;
-    runbook::run(scene.cluster, &format!("cybermesh receipt save {first} --out old.cmr --node node-4"))
-        .await?;
+    runbook::run(scene.cluster, &format!("cybermesh proof save {first} --out old.cmr --node node-4")).await?;
     scene.step().await?;
     ensure(lost(scene.cluster) == lost_before, || "the activation has closed a link".into())?;
     runbook::follow(scene.cluster, 3, forward, &newest).await?;
@@ -101,7 +101,7 @@ async fn scenario(
     clients.expect_rule_enforced(cluster).await?;
     clients.expect_line_forwarded(cluster, "198.51.100.2").await?;
     clients.expect_line_forwarded(cluster, "198.51.100.3").await?;
-    runbook::run(cluster, &format!("cybermesh receipt save {first} --out after.cmr")).await?;
+    runbook::run(cluster, &format!("cybermesh proof save {first} --out after.cmr")).await?;
     clients.verify_receipts(cluster, &["before.cmr", "old.cmr", "after.cmr"]).await?;
     producers.check_outcomes(cluster, &mut control).await?;
     clients.await_forwarded(&Vec::from_iter(control.events.keys().map(ToString::to_string))).await?;
@@ -145,11 +145,13 @@ impl Scene<'_> {
     }
 
     /// Waits until the chain has the validators' ranges.
-    async fn await_proposal(&mut self, arguments: &str) -> Result<(), TestError> {
-        let line = format!("cybermesh gov propose upgrade {arguments} --reason test --out -");
-        self.cluster
-            .until("the ranges are reported", async |cluster| runbook::run(cluster, &line).await.is_ok())
-            .await
+    async fn await_ranges(&mut self, arguments: &str) -> Result<(), TestError> {
+        let line = format!("gov upgrade {arguments} --motion -");
+        let words = Vec::from_iter(line.split(' '));
+        let lacks_only_signatures = async |cluster: &TestCluster| {
+            cli(cluster, &words).await.is_ok_and(|done| done.status.code() == Some(NEEDS_SIGNATURES))
+        };
+        self.cluster.until("the ranges are reported", lacks_only_signatures).await
     }
 
     /// Runs the guide's commands with these arguments instead of its version.
@@ -158,7 +160,6 @@ impl Scene<'_> {
             runbook::block("Activate a protocol version")?.replace(" 2 ", &format!(" {arguments} "));
         self.producers.write(EVENTS_PER_STEP)?;
         runbook::follow(self.cluster, 0, &commands, release).await?;
-        fs::remove_file(path(self.cluster, "administrators/upgrade.gov"))?;
         let is_active =
             async |cluster: &TestCluster| cluster.all(|status| status.protocol == release.protocol_max).await;
         self.cluster.until("the version is active", is_active).await?;

@@ -57,7 +57,7 @@ pub async fn run(plan: &Plan, rate: u64) -> Result<Vec<String>, TestError> {
 }
 
 async fn scenario(cluster: &mut TestCluster, rate: u64) -> Result<Vec<String>, TestError> {
-    govern(cluster, &["gov", "propose", "change-validators", "--remove", &cluster.name(LEAVER)]).await?;
+    govern(cluster, &["gov", "validators", "--remove", &cluster.name(LEAVER)]).await?;
     cluster.kill(LEAVER)?;
     cluster.until("epoch 1 begins", async |cluster| cluster.all(|status| status.epoch == 1).await).await?;
     cluster.damaged_node = Some(VICTIM);

@@ -85,10 +85,10 @@ async fn move_keys(cluster: &mut TestCluster, plan: &Plan) -> Result<Vec<SoftTok
     for node in &cluster.local.nodes {
         let token = SoftToken::create(&node.home.with_added_extension("token"));
         let mut keys = Command::new(&plan.program);
-        keys.args(["keys", "move", "keys/validator.key", "--passphrase-command", &command]);
+        keys.args(["key", "move", "keys/validator.key", "--passphrase-command", &command]);
         keys.args(["--pkcs11", &SoftToken::uri("validator")]);
         let moved = keys.current_dir(&node.home).env(VARIABLE, token.settings()).output().await?;
-        ensure(moved.status.success(), || format!("`keys move` has failed: {moved:?}"))?;
+        ensure(moved.status.success(), || format!("`key move` has failed: {moved:?}"))?;
         tokens.push(token);
     }
     edit_settings(cluster, "[chain]", &format!("[keys]\npassphrase_command = '{command}'\n[chain]"))?;

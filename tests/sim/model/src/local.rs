@@ -223,12 +223,12 @@ impl Local {
 
     /// Performs effects until none remain. Returns whether the core scheduled a retry.
     fn perform(&mut self, effects: Vec<Effect>, context: &mut StepContext<'_>) -> bool {
-        let mut queue = VecDeque::from(effects);
+        let mut queue = VecDeque::from(reordered(effects, context.fault));
         let mut asking = false;
         while let Some(effect) = queue.pop_front() {
             asking |= matches!(effect, Effect::Schedule(Timer::Retry, _));
             if let Some(input) = self.one(effect, context) {
-                queue.extend(self.core.step(input));
+                queue.extend(reordered(self.core.step(input), context.fault));
             }
         }
         asking
@@ -301,6 +301,15 @@ impl Local {
         };
         self.sent.push(sent);
     }
+}
+
+/// Plants the fault that decides the newest ancestor first.
+fn reordered(mut effects: Vec<Effect>, fault: Option<Fault>) -> Vec<Effect> {
+    if fault == Some(Fault::AncestorsOutOfOrder) {
+        let runs = effects.chunk_by_mut(|a, b| matches!((a, b), (Effect::Decide(_), Effect::Decide(_))));
+        runs.for_each(<[Effect]>::reverse);
+    }
+    effects
 }
 
 fn message(message: Message) -> Input {

@@ -9,12 +9,13 @@ use std::sync::Arc;
 use cybermesh_consensus::{Message, Start};
 use cybermesh_fixtures::fake::{AcceptAll, decision, sign, signature, validators};
 use cybermesh_proto::consensus::{
-    Anchor, AttestationStatement, Block, CatchUpResponse, Claim, Committee, Decision, EpochRoot, Header,
-    IndexSet, OwnStatements, Proposal, Qc, QuorumSignatures, Tc, Timeout, TimeoutStatement, VoteStatement,
+    Anchor, AttestationStatement, Block, CatchUpResponse, Checked, Claim, Committee, Decision, EpochRoot,
+    Header, IndexSet, OwnStatements, Proposal, Qc, QuorumSignatures, Tc, Timeout, TimeoutStatement,
+    VoteStatement,
 };
 use cybermesh_proto::keys::Scheme;
 use cybermesh_proto::merkle::empty_root;
-use cybermesh_proto::wire::{Checked, Decoded, Fixed, List, Verified};
+use cybermesh_proto::wire::{Decoded, Fixed, List, Verified};
 use cybermesh_proto::{
     BlockId, ChainId, Count, DecisionHash, Digest, Epoch, Height, TimeUs, ValidatorIndex, View,
 };

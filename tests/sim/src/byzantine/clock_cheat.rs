@@ -11,8 +11,8 @@ use cybermesh_proto::consensus::{Header, Proposal};
 
 use super::swaps::Swaps;
 use super::{Behaviour, Context, Incoming, Outgoing};
+use crate::env::micros;
 use crate::net::{Kind, Packet};
-use crate::world::micros;
 
 #[derive(Default)]
 pub struct ClockCheat {

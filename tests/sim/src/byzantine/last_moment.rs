@@ -7,8 +7,8 @@ use std::rc::Rc;
 use cybermesh_proto::{Epoch, View};
 
 use super::{Behaviour, Context, Incoming, Outgoing};
+use crate::env::micros;
 use crate::net::{Kind, Packet};
-use crate::world::micros;
 
 #[derive(Default)]
 pub struct LastMoment {

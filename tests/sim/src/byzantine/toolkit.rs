@@ -6,12 +6,12 @@ use std::rc::Rc;
 use cybermesh_consensus::{Config, SafetyRecord};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::consensus::{
-    Anchor, BatchRef, Header, IndexSet, Proposal, Qc, Signed, Tc, Timeout, TimeoutStatement, Vote,
+    Anchor, BatchRef, Checked, Header, IndexSet, Proposal, Qc, Signed, Tc, Timeout, TimeoutStatement, Vote,
     VoteStatement,
 };
 use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::keys::ValidatorSignature;
-use cybermesh_proto::wire::{Blob, Checked, List, Wire, encode_canonical};
+use cybermesh_proto::wire::{Blob, List, Wire, encode_canonical};
 use cybermesh_proto::{BlockId, ChainId, Count, Epoch, TimeUs, ValidatorIndex, View};
 
 use super::Context;

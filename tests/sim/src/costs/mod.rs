@@ -4,7 +4,6 @@
 //! takes almost no time, and one batch is ready when each view begins. A run that violates a property returns
 //! an error instead of figures.
 
-mod meter;
 mod page;
 
 use std::sync::Mutex;
@@ -14,11 +13,12 @@ use std::thread;
 use cybermesh_proto::consensus::faults;
 use cybermesh_proto::{Height, ValidatorIndex};
 
+use crate::committees::Committees;
 use crate::plan::{Bounds, Disk, Executor, Links, Plan};
 use crate::run::Options;
-use crate::world::{Committees, World};
+use crate::world::World;
 
-pub use meter::{Meter, Sums, Times};
+pub use crate::env::{Meter, Sums, Times};
 pub use page::{PATH, page};
 
 /// The message delay: a typical latency between two cities, far below all timeouts.

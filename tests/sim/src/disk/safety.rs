@@ -7,12 +7,13 @@
 use cybermesh_consensus::record::{FILE_BYTES, SlotWrite, Writer};
 use cybermesh_consensus::{Generation, SafetyRecord, StoredRecord};
 use cybermesh_fixtures::rng::Rng;
-use cybermesh_proto::planted::{Fault, planted};
+
+use crate::planted::{Fault, planted};
 
 /// The newest two safety records, and the writes that follow them.
 #[derive(Clone, Debug)]
 pub struct SafetyFile {
-    /// The first-boot marker, which exists from `init` until the first record is synced.
+    /// The first-boot marker, which exists from `cluster init` until the first record is synced.
     marker: bool,
     /// The record before `synced`.
     older: Option<Box<SafetyRecord>>,
@@ -99,7 +100,7 @@ impl SafetyFile {
         Some((generation, self.writing.is_some()))
     }
 
-    /// Clears the pledge in the record of a stopped node, as `cybermesh rollback` does.
+    /// Clears the pledge in the record of a stopped node, as `cybermesh node rollback` does.
     pub fn clear_pledge(&mut self) {
         let Some(record) = self.synced().cloned() else { return };
         let generation = record.generation.next();

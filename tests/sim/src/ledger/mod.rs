@@ -25,8 +25,9 @@ use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_proto::{BatchId, BlockId, DecisionHash, Epoch, Height, Supported};
+use cybermesh_proto::{BatchId, BlockId, Code, DecisionHash, Epoch, Height, Supported};
 
+use crate::planted::{Fault, planted};
 use branch::Branch;
 use registry::{CachedCheck, CheckKey};
 pub use registry::{CheckContext, StateRegistry};
@@ -138,9 +139,13 @@ impl Ledger {
             |refusal| ViewError::Fault(format!("a decided batch contains an invalid item: {refusal}"));
         let ready = batches.iter().map(DecodedBatch::new).collect::<Result<Vec<_>, _>>().map_err(refused)?;
         let branch = branch::at(&before.branch, before.height())?;
-        let chain = self.chain.clone().with_supported(supported);
-        let applied =
+        let mut chain = self.chain.clone();
+        chain.supported = supported;
+        let mut applied =
             apply(branch.borrow().store(), &chain, signatures, &before.parent, &block.header, &ready)?;
+        if planted(Fault::PartlyUsedBundleSkipped) {
+            skip_partly_used_bundles(batches, &mut applied.items);
+        }
         let execution = execution(&applied);
         let agents = applied.audit_leaves.iter().filter_map(|leaf| agent_change(leaf)).collect();
         let epoch = if applied.next.is_some() { before.epoch.next() } else { before.epoch };
@@ -157,6 +162,17 @@ impl Ledger {
         });
         self.results.insert((before.decision(), block.header.id(), supported.max), Rc::clone(&executed));
         Ok(executed)
+    }
+}
+
+/// Reports all events after the first used number of a bundle as duplicates.
+fn skip_partly_used_bundles(batches: &[Batch], decided: &mut [DecidedItem]) {
+    let used = Code::EventSeqUsed.number();
+    let mut rest = decided.iter_mut();
+    for item in batches.iter().flat_map(|batch| batch.items.iter()) {
+        for event in rest.by_ref().take(item.transaction_count()).skip_while(|event| event.outcome != used) {
+            event.outcome = used;
+        }
     }
 }
 

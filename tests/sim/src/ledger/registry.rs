@@ -20,7 +20,7 @@ use cybermesh_proto::{BatchId, DecisionHash, Epoch, Height, Kid, Refusal};
 
 use super::branch::Branch;
 use super::{Ledger, State};
-use crate::world::Committees;
+use crate::committees::Committees;
 
 /// The ledger repeats 1 in 32 cached checks.
 const RECHECK_EVERY: u64 = 32;

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use cybermesh_executor::block::outlook;
 use cybermesh_executor::tree::memory::MemoryStore;
 use cybermesh_executor::tree::{TreeView as _, part};
+use cybermesh_fixtures::merkle::tile_of;
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::Digest;
 use cybermesh_proto::consensus::{Decision, DecisionCertificate};
@@ -22,7 +23,7 @@ impl State {
     pub fn snapshot_head(&self, decision: Decision, certificate: DecisionCertificate) -> SnapshotHead {
         let branch = self.branch.borrow();
         let Ok(head) = SnapshotHead::new(decision, certificate, |log, span| {
-            Ok::<_, Infallible>(span.of_leaves(&branch.leaves(log)))
+            Ok::<_, Infallible>(tile_of(span, &branch.leaves(log)))
         });
         head
     }

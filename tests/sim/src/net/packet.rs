@@ -18,8 +18,8 @@ use cybermesh_proto::wire::{Received, Wire};
 use cybermesh_proto::{Digest, Epoch, View};
 
 use super::counting::Counting;
+use crate::committees::Committees;
 use crate::fingerprint::fingerprint;
-use crate::world::Committees;
 
 /// The data with which a node verifies a packet.
 pub struct VerifyContext<'a> {

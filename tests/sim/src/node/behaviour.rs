@@ -4,12 +4,12 @@ use std::rc::Rc;
 
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::consensus::{Committee, Signed, Statement};
-use cybermesh_proto::planted::{Fault, plant, planted};
 use cybermesh_proto::{Epoch, TimeUs, ValidatorIndex, View};
 
 use super::Node;
+use crate::env::{Env, Event};
 use crate::net::Packet;
-use crate::world::{Env, Event};
+use crate::planted::{Fault, Switch, chosen, plant};
 
 /// The treatment of an outgoing packet.
 pub enum Outgoing {
@@ -52,10 +52,10 @@ pub trait Behaviour {
 /// Runs a step of the wrapped core with R15 disabled. The core would otherwise stop signing when it sees a
 /// statement that the behaviour signed.
 pub(crate) fn without_signer_recovery<T>(step: impl FnOnce() -> T) -> T {
-    let chosen = Fault::ALL.into_iter().find(|fault| planted(*fault));
-    plant(Some(Fault::RejoinVotesAtOnce));
+    let before = chosen();
+    plant(Some(Fault::Product(Switch::RejoinVotesAtOnce)));
     let done = step();
-    plant(chosen);
+    plant(before);
     done
 }
 

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use cybermesh_consensus::{Build, Effect, Failure, Halt, Input, SignedStatement, Timer, ToSign};
 use cybermesh_mempool::Input as BatchInput;
 use cybermesh_proto::consensus::{EpochChange, Signed, Statement};
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Epoch, Refusal, ValidatorIndex};
 
-use super::{Node, Work, describe};
+use super::{Node, describe};
 use crate::disk::{PayloadWrite, StateWrite, StoredCertificate};
-use crate::world::{Env, Event, micros};
+use crate::env::{Env, Event, Work, micros};
+use crate::planted::{Fault, planted};
 
 /// The payload writer of a real node holds a write back for 50 ms.
 const DEFER_US: u64 = 50_000;
@@ -44,6 +44,7 @@ impl Node {
 
     fn perform(&mut self, env: &mut Env, effect: Effect) {
         match effect {
+            Effect::Sign(statement) if self.skips_signature(&statement) => {}
             Effect::Sign(statement) => self.sign(env, *statement),
             Effect::Persist(record) => {
                 let (before, executed) = (self.disks.safety.newest(), self.process.executed);
@@ -233,7 +234,7 @@ impl Node {
         self.process.committees.get(epoch)?.index(&self.key)
     }
 
-    fn entered(&mut self, env: &mut Env, committee: &cybermesh_proto::consensus::Committee) {
+    pub(super) fn entered(&mut self, env: &mut Env, committee: &cybermesh_proto::consensus::Committee) {
         // The blocks that were decided after the last block of the old epoch are void.
         self.process.decided = committee.root.height;
         let interned = env.interner.intern(committee);

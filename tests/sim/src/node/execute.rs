@@ -9,10 +9,10 @@ use cybermesh_mempool::Input as BatchInput;
 use cybermesh_proto::BlockId;
 use cybermesh_proto::consensus::{BatchRef, Block};
 
-use super::{Node, Work};
+use super::Node;
 use crate::disk::{Applied, StateWrite};
+use crate::env::{Env, Work};
 use crate::ledger::Executed;
-use crate::world::Env;
 
 impl Node {
     pub(crate) fn decide(&mut self, env: &mut Env, block: Arc<Block>) {
@@ -112,6 +112,7 @@ impl Node {
         env.checker.executed(self.number, &executed);
         self.process.head = Some(Rc::clone(&executed.state));
         self.process.executed = Some((block.header.epoch, block.header.view));
+        self.enter_epoch_early(env, &executed);
         let applied = Applied { block, executed, synced_generation: self.synced_generation() };
         self.write_state(env, StateWrite::Applied(Rc::new(applied)));
     }

@@ -9,8 +9,8 @@ use cybermesh_proto::wire::Fixed;
 
 use super::behaviour::Context;
 use super::{Node, Process};
+use crate::env::{Env, Event};
 use crate::ledger::Executed;
-use crate::world::{Env, Event};
 
 /// A process restarts 5 ms after a kill or a finished join.
 pub(super) const RESTART_US: u64 = 5_000;
@@ -56,7 +56,7 @@ impl Node {
         });
         let (core, effects) = Core::start(start);
         self.core = Some(core);
-        self.perform_all(env, effects);
+        self.perform_all(env, super::planted::damage(effects));
         self.reclaim(env);
         if self.disks.damaged && self.is_up() {
             self.begin_join(env);

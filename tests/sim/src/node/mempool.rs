@@ -12,18 +12,18 @@ use cybermesh_consensus::Input as ConsensusInput;
 use cybermesh_consensus::codec::Inbound;
 use cybermesh_mempool::{
     Admission, BatchData, BatchDraft, BatchMachine, BlockSummary, CheckError, CheckedItem, Checker,
-    DiskSpace, Effect, Input, PoolSettings, Rechecked, Source, Start,
+    DiskSpace, Effect, Input, PoolSettings, Provider, Rechecked, Start,
 };
 use cybermesh_proto::consensus::{Batch, BatchHeader, Evidence, Item, ItemKind, SyncRequest};
 use cybermesh_proto::snapshot::PastBlock;
 use cybermesh_proto::wire::{Fixed, Verified, encode_canonical};
 use cybermesh_proto::{BatchId, BatchSeq, Code, Epoch, Height, ItemId, TimeUs, ValidatorIndex};
 
-use super::{Node, Work, describe};
+use super::{Node, describe};
 use crate::disk::{Applied, PayloadWrite};
+use crate::env::{Env, Work};
 use crate::ledger::{CheckContext, State, StateRegistry};
 use crate::net::{Kind, Packet, VerifyContext};
-use crate::world::Env;
 
 /// The mempool of a running process.
 pub(crate) struct Mempool {
@@ -120,6 +120,9 @@ impl Node {
         if self.process.needs_upgrade {
             return;
         }
+        if let Some(returned) = self.return_items(&input) {
+            self.step_mempool(env, returned);
+        }
         self.step_mempool(env, input);
         self.schedule_poll(env, env.now);
     }
@@ -196,11 +199,11 @@ impl Node {
                 let packet = Rc::clone(self.disks.payload.batch(&id)?);
                 self.broadcast(env, &packet);
             }
-            Effect::Request(id, source) => {
+            Effect::Request(id, provider) => {
                 let packet = Packet::new(Kind::SyncRequest, encode_canonical(&SyncRequest::Batch(id)), None);
-                match source {
-                    Source::Peer(peer) => self.transmit(env, peer.0, &packet),
-                    Source::Validator { index, .. } => self.send_to_validator(env, index, &packet),
+                match provider {
+                    Provider::Peer(peer) => self.transmit(env, peer.0, &packet),
+                    Provider::Validator { index, .. } => self.send_to_validator(env, index, &packet),
                 }
             }
             Effect::Serve(id, peer) => self.serve_batch(env, peer.0, id),
@@ -325,7 +328,7 @@ impl Node {
         let context = CheckContext {
             rules: &env.setup.rules,
             committees: &self.process.committees,
-            signatures: env.setup.scheme.check(),
+            signatures: super::planted::batch_verifier(env.setup.scheme.check()),
         };
         let answer = match env.ledger.check_batch(&state, context, &batch) {
             Ok(checked) => Input::CheckPassed(checked),

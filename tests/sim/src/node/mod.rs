@@ -10,11 +10,10 @@ mod execute;
 mod lifecycle;
 mod mempool;
 mod network;
-mod program;
+mod planted;
 mod prune;
 mod snapshot;
 mod upgrade;
-mod work;
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,16 +26,15 @@ use cybermesh_proto::consensus::{BatchRef, Block};
 use cybermesh_proto::{BatchId, Epoch, Height, ItemId, PROTOCOL_VERSION, Supported, TimeUs, View};
 
 use self::behaviour::{Behaviour, without_signer_recovery};
+use crate::committees::Committees;
 use crate::disk::Disks;
+use crate::env::{Env, Program};
 use crate::keys::Signer;
 use crate::ledger::{Executed, State};
 use crate::setup::START_US;
-use crate::world::{Committees, Env};
 
 use mempool::Mempool;
-pub use program::Program;
 use snapshot::Joining;
-pub use work::Work;
 
 /// A node of a run.
 pub struct Node {
@@ -205,7 +203,7 @@ impl Node {
         env.trace.line(env.now, Some(self.number), || describe::input(&input));
         let effects = match &self.behaviour {
             Some(_) => without_signer_recovery(|| core.step(input)),
-            None => core.step(input),
+            None => planted::step(core, self.number, input),
         };
         env.checker.loaded(self.number, core.committee().set.n(), core.load());
         let pace = core.pace();

@@ -16,9 +16,9 @@ use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, ValidatorIndex, View};
 
 use super::Node;
 use super::behaviour::{Context, Incoming, Outgoing};
+use crate::env::Env;
 use crate::net::{Kind, Packet, VerifyContext};
 use crate::properties::ClockReading;
-use crate::world::Env;
 
 impl Node {
     /// Verifies an arriving packet and dispatches it.

@@ -11,7 +11,7 @@ use cybermesh_proto::{Height, TimeUs};
 
 use super::Node;
 use crate::disk::{PayloadWrite, StateWrite};
-use crate::world::Env;
+use crate::env::Env;
 
 /// A node prunes 8 heights at a time, because each round reads all its batches.
 const STEP_HEIGHTS: u64 = 8;

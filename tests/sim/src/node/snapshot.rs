@@ -11,11 +11,11 @@ use cybermesh_proto::state_proof::scope_of;
 use cybermesh_proto::wire::{Fixed, List, encode_canonical};
 use cybermesh_verify::{VerifiedHead, VerifiedPart};
 
+use super::Node;
 use super::lifecycle::RESTART_US;
-use super::{Node, Work};
 use crate::disk::StateStore;
+use crate::env::{Env, Event, Work, micros};
 use crate::net::{Kind, Packet};
-use crate::world::{Env, Event, micros};
 
 /// A join in progress.
 pub(crate) struct Joining {

@@ -6,8 +6,8 @@ use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Count, Digest};
 
 use super::Node;
+use crate::env::{Env, Event, Injection, UpgradeStep};
 use crate::plan::Fault;
-use crate::world::{Env, Event, Injection, UpgradeStep};
 
 /// A fault at the boundary comes within 40 ms of the result: before, during or after its certification.
 const BOUNDARY_US: [u64; 2] = [1, 40_000];

@@ -11,7 +11,7 @@ use cybermesh_proto::consensus::{Attestation, Header, OwnStatements};
 use cybermesh_proto::{DecisionHash, Epoch, Height, ValidatorIndex, View};
 
 use super::{Checker, RunStatus};
-use crate::world::Committees;
+use crate::committees::Committees;
 
 /// A core attests at most 128 heights above its newest certificate.
 const HEIGHTS_AHEAD: u64 = 128;

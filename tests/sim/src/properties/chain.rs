@@ -5,14 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use cybermesh_proto::consensus::{Block, Decision, DecisionCertificate, Header};
+use cybermesh_proto::consensus::{Block, Checked, Decision, DecisionCertificate, Header};
 use cybermesh_proto::{BlockId, DecisionHash, Epoch, Height, ValidatorIndex};
 
 use super::Checker;
-use cybermesh_proto::wire::Checked;
+use crate::committees::Interned;
 
 use crate::ledger::Executed;
-use crate::world::Interned;
 
 /// The blocks and results of the honest nodes.
 #[derive(Debug, Default)]

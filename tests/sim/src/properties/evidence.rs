@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_consensus::Message;
-use cybermesh_proto::consensus::{Evidence, Signed, Slotted};
-use cybermesh_proto::wire::{Checked, Wire};
+use cybermesh_proto::consensus::{Checked, Evidence, Signed, Slotted};
+use cybermesh_proto::wire::Wire;
 use cybermesh_proto::{Epoch, ValidatorIndex, View};
 
 use super::{Checker, RunStatus};
-use crate::world::{Committees, Interned};
+use crate::committees::{Committees, Interned};
 
 /// The number of future views for which a core keeps statements.
 const AHEAD: u64 = 16;

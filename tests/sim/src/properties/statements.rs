@@ -8,8 +8,8 @@ use cybermesh_proto::consensus::{Proposal, Slotted, TimeoutStatement, VoteStatem
 use cybermesh_proto::{BlockId, Epoch, TimeUs, View};
 
 use super::Checker;
+use crate::committees::Committees;
 use crate::disk::Disks;
-use crate::world::Committees;
 
 const PROPOSAL: u8 = 1;
 const VOTE: u8 = 2;

@@ -4,8 +4,8 @@
 use cybermesh_proto::ItemId;
 
 use super::World;
-use super::env::Event;
 use crate::accounts::change_parameter;
+use crate::env::Event;
 use crate::setup::START_US;
 
 /// The interval of an agent's acknowledgements.

@@ -10,8 +10,7 @@
 use std::rc::Rc;
 
 use super::World;
-use super::env::{Event, Injection, Operation};
-use crate::node::Program;
+use crate::env::{Event, Injection, Operation, Program};
 use crate::plan::BadBuild;
 
 /// A node is down for 5 to 200 ms while it gets another build.

@@ -12,8 +12,8 @@ use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::event::v1 as pb;
 
 use super::World;
-use super::env::{Event, Submission};
 use crate::accounts::{PRODUCERS, agent_path, change_parameter, change_validators, transaction_ids};
+use crate::env::{Event, Submission};
 use crate::node::Node;
 use crate::plan::Change;
 use crate::setup::START_US;

@@ -5,7 +5,7 @@ use cybermesh_proto::ItemId;
 use cybermesh_proto::consensus::faults;
 
 use super::World;
-use super::env::{Event, Injection};
+use crate::env::{Event, Injection};
 use crate::properties::RunStatus;
 
 /// A node with a full disk looks for space every 250 ms.

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use cybermesh_mempool::DiskSpace;
 
 use super::World;
-use super::env::{Event, Injection, UpgradeStep};
 use crate::byzantine::behaviour;
+use crate::env::{Event, Injection, UpgradeStep};
 use crate::net::QcHider;
 use crate::node::Node;
 use crate::plan::{Fault, Storage, Target, Topology};

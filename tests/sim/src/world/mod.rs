@@ -6,17 +6,9 @@
 mod agents;
 mod bad_build;
 mod clients;
-mod committees;
 mod disk_space;
-mod env;
 mod faults;
-mod queue;
-mod trace;
 mod upgrades;
-
-pub use committees::{Committees, Interned};
-pub use env::{Env, Event, Injection, Operation, UpgradeStep, micros};
-pub use trace::Trace;
 
 use core::time::Duration;
 use std::collections::BTreeMap;
@@ -26,19 +18,19 @@ use cybermesh_consensus::Config;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Committee;
-use cybermesh_proto::planted::Fault;
 use cybermesh_proto::protocol::support_in_this_thread;
 
 use self::agents::Fleet;
 use self::clients::Clients;
-use self::committees::Interner;
-use self::queue::Queue;
+use crate::committees::Interner;
+use crate::env::{Env, Event, Queue, Trace};
 use crate::keys::Keys;
 use crate::ledger::Ledger;
 use crate::net::{Network, PacketCache};
 use crate::node::Node;
 use crate::node::behaviour::Context;
 use crate::plan::Plan;
+use crate::planted::Fault;
 use crate::properties::{Checker, Honesty, RunStatus};
 use crate::random_faults::generate;
 use crate::setup::{Shape, setup};

@@ -7,7 +7,7 @@ use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::{PROTOCOL_VERSION, Supported};
 
 use super::World;
-use super::env::{Event, Injection, UpgradeStep};
+use crate::env::{Event, Injection, UpgradeStep};
 use crate::plan::{Fault, Install};
 use crate::properties::RunStatus;
 

@@ -24,7 +24,7 @@ use cybermesh_proto::{BlockId, Count, DecisionHash, Digest, Epoch, Height, Kid, 
 use cybermesh_state::error::StateError;
 use cybermesh_state::owner::Owner;
 use cybermesh_state::store::search::{Column, Order, Paging, Query, SLICE_BYTES, Table, events};
-use cybermesh_state::store::{Commit, InitialState, ItemPosition, StateReader};
+use cybermesh_state::store::{Commit, InitialState, ItemPosition, OutboxLeaf, StateReader};
 
 use content::item_leaf;
 pub use content::{TestBatch, batch, leaf_bytes};
@@ -107,7 +107,7 @@ pub fn genesis_rows(rows: u64) -> Result<(Writes, TreeUpdate), StateError> {
 /// Wraps genesis rows and their tree for creating a store.
 #[must_use]
 pub fn initial_state<'a>(writes: &'a Writes, tree: &'a TreeUpdate) -> InitialState<'a> {
-    InitialState { writes, tree, block: BlockId(Digest::ZERO), quarantines: &[], due: None }
+    InitialState { writes, tree, block: BlockId(Digest::ZERO) }
 }
 
 /// The tenant of all generated items.
@@ -360,4 +360,11 @@ fn outbox(height: Height, rows: &[OutboundRow]) -> Outbox {
         heads_hash: heads(height).hash(),
         previous: DecisionHash(Digest::ZERO),
     }
+}
+
+/// Returns the path from one of a block's outbound leaves to the outbox root.
+#[must_use]
+pub fn outbox_path(leaves: &[OutboxLeaf], position: u32) -> Option<Vec<Digest>> {
+    let hashes: Vec<_> = leaves.iter().map(|leaf| leaf.row.leaf_hash).collect();
+    BlockTree::of_hashes(&hashes).path(position as usize)
 }

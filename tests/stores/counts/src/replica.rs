@@ -99,7 +99,7 @@ impl<'a> Replica<'a> {
         let tree = Tree::default().update(&writes, |id| Secret::ZERO.salt(Height::ZERO, id)).unwrap();
         chain.parent.state_root = tree.tree.root();
         let block = chain.trusted.genesis().first_header().id();
-        let first = InitialState { writes: &writes, tree: &tree, block, quarantines: &[], due: None };
+        let first = InitialState { writes: &writes, tree: &tree, block };
         let owner = owner();
         let memory = MemoryBudget::default();
         StateStore::create(&folder.join("state"), &owner, &memory, &first).unwrap();

@@ -124,7 +124,8 @@ fn indexes(stores: &Stores, seed: u64) -> Result<(), CrashError> {
     let reader = stores.state.reader();
     let mut searchable = Vec::new();
     for height in (reader.oldest_journal().get().max(1)..=reader.newest().height.get()).map(Height::new) {
-        for (index, leaf) in (0..).zip(reader.tx_leaves(height, |batch| stores.payload.batch(&batch.id))?) {
+        let transactions = reader.transactions(height, |batch| stores.payload.batch(&batch.id))?;
+        for (index, leaf) in (0..).zip(transactions.iter().map(|transaction| transaction.leaf())) {
             let position = ItemPosition { height, index };
             let found = reader.positions_of(&ItemId(sha256(&[leaf.item.bytes()])))?;
             ensure(found == [position], || format!("the item at {position:?} is indexed at {found:?}"))?;
@@ -158,7 +159,7 @@ fn outbox(reader: &StateReader, height: Height) -> Result<(), CrashError> {
     ensure(leaves.len() as u64 == count, || format!("wrong outbox size at height {height}"))?;
     for leaf in leaves.iter().step_by(5) {
         let bytes = leaf_bytes(leaf);
-        let path = reader.outbox_path(height, leaf.position)?.unwrap_or_default();
+        let path = cybermesh_blocks::outbox_path(&leaves, leaf.position).unwrap_or_default();
         let position = u64::from(leaf.position);
         let valid = verify_inclusion(&leaf_hash(&bytes), position, count, &path, &decision.outbox.root);
         ensure(valid.is_ok(), || format!("invalid proof for outbound leaf {position} at height {height}"))?;

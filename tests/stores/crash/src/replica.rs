@@ -120,8 +120,7 @@ impl Replica {
         if !state.exists() {
             let first = GenesisState::new(genesis()?).map_err(failed)?;
             let block = genesis()?.genesis().first_header().id();
-            let first =
-                InitialState { writes: &first.writes, tree: &first.tree, block, quarantines: &[], due: None };
+            let first = InitialState { writes: &first.writes, tree: &first.tree, block };
             StateStore::create(&state, &owner, &memory(), &first)?;
         }
         Ok(Self {
@@ -261,7 +260,8 @@ impl Replica {
         }
         let mut positions = Vec::new();
         for height in (reader.oldest_journal().get().max(1)..=newest.get()).map(Height::new) {
-            let leaves = reader.tx_leaves(height, |batch| self.payload.batch(&batch.id))?;
+            let transactions = reader.transactions(height, |batch| self.payload.batch(&batch.id))?;
+            let leaves = Vec::from_iter(transactions.iter().map(|transaction| transaction.leaf()));
             ensure(leaves.len() == 3 * usize::from(height.get() % 4 == 1), || {
                 format!("the kept height {height} lacks events of its bundle")
             })?;

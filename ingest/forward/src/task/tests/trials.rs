@@ -10,7 +10,7 @@ use crate::skip::skip_records;
 /// An idle chain that sends two of its six heights at a time.
 struct IdleChain;
 
-impl Source for IdleChain {
+impl ReadHeights for IdleChain {
     async fn read(&mut self, from: Height) -> Result<Vec<ProvenHeight>, SourceError> {
         let heights: Vec<_> = HEIGHTS.iter().skip(from.get() as usize - 1).take(2).cloned().collect();
         if heights.is_empty() {
@@ -41,7 +41,7 @@ impl Endpoint {
             begin: Begin::Oldest,
             accept_gap: false,
             timing: Timing { trial_after: Duration::ZERO, ..TIMING },
-            metrics: SinkMetrics::register(&Registry::new(), "a").unwrap(),
+            metrics: SinkMetrics::new(&Registry::new(), "a"),
         };
         Self { task: Task::new(IdleChain, sink, options), server, _folder: folder }
     }

@@ -35,6 +35,7 @@ pub(crate) fn inflate(headers: &HeaderMap, body: Bytes, bytes_max: usize) -> Res
         "gzip" => {}
         _ => return Err(unsupported("compress the body with gzip, or not at all")),
     }
+
     let mut inflated = Vec::new();
     let mut decoder = MultiGzDecoder::new(body.as_ref()).take((bytes_max as u64).saturating_add(1));
     decoder.read_to_end(&mut inflated).map_err(|error| malformed(format!("invalid gzip: {error}")))?;
@@ -114,6 +115,7 @@ impl Iterator for Records {
                 (element.trim_ascii_end(), rest.strip_prefix(b",").unwrap_or(rest))
             }
         };
+
         self.rest = Some(body.slice_ref(rest));
         Some(body.slice_ref(record))
     }

@@ -3,10 +3,10 @@
 //! Senders repeat a whole request after a status of 5xx, and drop it after 4xx. A request therefore gets such a status
 //! only if none of its records has given an event, or can still give one.
 
-pub(crate) mod body;
+mod body;
 pub(crate) mod queue;
-pub(crate) mod rejection;
-pub(crate) mod watcher;
+mod rejection;
+mod watcher;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,7 +21,6 @@ use axum::extract::State;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use body::{Records, attributes, inflate, receive};
 use cybermesh_client::BATCH_EVENTS_MAX;
 use cybermesh_kafka::source::Record;
 use cybermesh_proto::Code;
@@ -31,11 +30,13 @@ use cybermesh_service::host::{check_host, check_site};
 use cybermesh_service::limiter::LoggedIn;
 use cybermesh_service::process::blocking;
 use cybermesh_service::time::now_ms;
-use queue::{Report, Request};
-use rejection::Rejection;
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::timeout;
+
+use self::body::{Records, attributes, inflate, receive};
+use self::queue::{Report, Request};
+use self::rejection::Rejection;
 
 /// A body has at most 16 MiB, before and after inflating. Vector fills a batch to an estimated 10 MB.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -125,6 +126,7 @@ impl HttpSources {
         let host = if self.has_tls { Ok(()) } else { check_host(&head.headers) };
         let origin = host.and_then(|()| check_site(&head.headers));
         origin.map_err(|refusal| Rejection { status: StatusCode::FORBIDDEN, refusal })?;
+
         let path = head.uri.path();
         if let Some((base, route)) = path.rsplit_once("/v1/")
             && let Some(endpoint) = self.paths.get(if base.is_empty() { "/" } else { base })
@@ -141,6 +143,7 @@ impl HttpSources {
             let report = endpoint.submit(head, body).await?;
             return Ok((StatusCode::CREATED, report.events.into_iter().map(|event| event.id).collect()));
         }
+
         let endpoint = self.paths.get(path).ok_or_else(not_found)?;
         endpoint.credential.check(&head)?;
         let report = endpoint.submit(head, body).await?;
@@ -189,41 +192,44 @@ fn bytes_needed(headers: &HeaderMap, body: &Body) -> u32 {
 
 impl Endpoint {
     /// Reads a request, queues it, and waits for its report.
-    async fn submit(
-        &self,
-        Parts { method, uri, headers, .. }: Parts,
-        body: Body,
-    ) -> Result<Report, Rejection> {
+    async fn submit(&self, head: Parts, body: Body) -> Result<Report, Rejection> {
+        let Parts { method, uri, headers, .. } = head;
         if method != Method::POST {
             return Err(Rejection::new(StatusCode::METHOD_NOT_ALLOWED, Code::ApiMethod, "use POST"));
         }
+
         let memory = Arc::clone(&self.memory).acquire_many_owned(bytes_needed(&headers, &body));
         let Ok(Ok(mut memory)) = timeout(ACCEPT_TIMEOUT, memory).await else { return Err(busy()) };
         let envelope = Record { headers: attributes(&headers), time_ms: now_ms(), ..Record::default() };
         let body = receive(body, BODY_BYTES_MAX).await?;
+
+        let (accepted, mut accepted_rx) = oneshot::channel();
         // The job outlives a client that hangs up, so it holds the memory itself.
         let divided = blocking(move || -> Result<_, Rejection> {
             let body = inflate(&headers, body, BODY_BYTES_MAX)?;
             drop(memory.split(memory.num_permits().saturating_sub(body.len())));
             let records = Records::new(&headers, body)?;
-            Ok((records.clone().count(), records.enumerate(), memory))
+            let count = records.clone().count();
+            let report = watch::Sender::new(Report { records: count, pending: count, ..Report::default() });
+            let records = records.enumerate();
+            Ok(Request { records, envelope, accepted: Some(accepted), report, _memory: memory })
         });
-        let (count, records, _memory) = divided.await.map_err(|_| busy())??;
-        let (accepted, mut accepted_rx) = oneshot::channel();
-        let (report, mut report_rx) =
-            watch::channel(Report { records: count, pending: count, ..Report::default() });
-        let request = Request { records, envelope, accepted: Some(accepted), report, _memory };
+        let request = divided.await.map_err(|_| busy())??;
+
+        let mut report_rx = request.report.subscribe();
         self.queue.try_send(request).map_err(|_| busy())?;
         if timeout(ACCEPT_TIMEOUT, &mut accepted_rx).await.is_err() {
             // The task may be accepting the request at this moment.
             accepted_rx.close();
             accepted_rx.try_recv().map_err(|_| busy())?;
         }
+
         if let Ok(Err(_)) = timeout(OUTCOME_TIMEOUT, report_rx.wait_for(|report| report.pending == 0)).await {
             return Err(Rejection::unavailable(
                 "the gateway is stopping, and may have sent a part of the records",
             ));
         }
+
         let report = report_rx.borrow().clone();
         if let Some(first) = report.refusals.first() {
             let path = uri.path();

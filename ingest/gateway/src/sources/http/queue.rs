@@ -103,14 +103,14 @@ impl Report {
 }
 
 /// An event that waits for its sequence number.
-struct Mapped {
+struct Unnumbered {
     fields: Fields,
     /// The index of the record in its request.
     record: usize,
     report: watch::Sender<Report>,
 }
 
-impl Mapped {
+impl Unnumbered {
     fn refuse(&self, source: &DirectSource, refusal: &Refusal) {
         source.mapping.tally().refuse_event();
         self.report.send_modify(|report| report.add_refused(self.record, refusal));
@@ -122,7 +122,7 @@ struct Backlog {
     source: Arc<DirectSource>,
     requests: mpsc::Receiver<Request>,
     current: Option<Request>,
-    mapped: Vec<Mapped>,
+    mapped: Vec<Unnumbered>,
 }
 
 impl Backlog {
@@ -135,6 +135,7 @@ impl Backlog {
             let Some(mut request) = self.current.take().or_else(|| self.requests.try_recv().ok()) else {
                 break;
             };
+
             let is_withdrawn = request.accepted.take().is_some_and(|accepted| accepted.send(()).is_err());
             if !is_withdrawn && let Some((record, value)) = request.records.next() {
                 request.envelope.value = Some(value.into());
@@ -146,7 +147,7 @@ impl Backlog {
     }
 
     /// Fills the next batch. While the pipeline gathers, further requests join a batch that has no critical event.
-    async fn gather(mut self, pipeline: &Pipeline<Vec<Mapped>>) -> Result<Self, Failure> {
+    async fn gather(mut self, pipeline: &Pipeline<Vec<Unnumbered>>) -> Result<Self, Failure> {
         let room = pipeline.room();
         loop {
             self = blocking(move || self.fill(room)).await?;
@@ -162,16 +163,17 @@ impl Backlog {
     fn number(
         &mut self,
         room: usize,
-        (kid, mut next_seq): (Kid, u64),
+        kid: Kid,
+        mut next_seq: u64,
         state: &StreamState,
         keys: &BatchKeys,
-    ) -> (Vec<UnsignedEvent>, Vec<Mapped>) {
+    ) -> (Vec<UnsignedEvent>, Vec<Unnumbered>) {
         let mut events = Vec::new();
         let mut batch = Vec::new();
         for mapped in self.mapped.drain(..self.mapped.len().min(room)) {
-            match keys.number(mapped.fields.clone(), (kid, self.source.stream, next_seq), |event| {
-                state.check(event)
-            }) {
+            match keys
+                .number(mapped.fields.clone(), kid, self.source.stream, next_seq, |event| state.check(event))
+            {
                 Ok(event) => {
                     next_seq = next_seq.saturating_add(1);
                     events.push(event);
@@ -187,11 +189,9 @@ impl Backlog {
         match self.source.mapping.events(envelope) {
             Ok(events) => {
                 report.send_modify(|report| report.add_mapped(events.len()));
-                self.mapped.extend(events.into_iter().map(|fields| Mapped {
-                    fields,
-                    record,
-                    report: report.clone(),
-                }));
+                for fields in events {
+                    self.mapped.push(Unnumbered { fields, record, report: report.clone() });
+                }
             }
             Err(refusal) => report.send_modify(|report| report.add_refused(record, &refusal)),
         }
@@ -207,7 +207,7 @@ pub(crate) async fn submit_batches(
     requests: mpsc::Receiver<Request>,
 ) -> Result<(), Failure> {
     let kid = submitter.kid();
-    let mut pipeline = Pipeline::<Vec<Mapped>>::default();
+    let mut pipeline = Pipeline::<Vec<Unnumbered>>::default();
     let mut backlog = Backlog { source: Arc::clone(&source), requests, current: None, mapped: Vec::new() };
     let mut progress_ms = u64::MAX;
     loop {
@@ -215,6 +215,7 @@ pub(crate) async fn submit_batches(
         let can_send = has_work && pipeline.room() > 0;
         progress_ms = if has_work || !pipeline.is_idle() { progress_ms.min(now_ms()) } else { u64::MAX };
         source.mapping.tally().finish_until(progress_ms);
+
         tokio::select! {
             biased;
             Some(to_renumber) = pipeline.finished() => {
@@ -229,19 +230,22 @@ pub(crate) async fn submit_batches(
             }
             () = std::future::ready(()), if can_send => {}
         }
+
         let mut state = submitter.state().await;
-        encryptor.wait(&mut state, Vec::new(), async || submitter.state().await).await;
+        encryptor.wait(&mut state, Vec::new(), &submitter).await;
         backlog = backlog.gather(&pipeline).await?;
         let names = names(backlog.mapped.iter().map(|mapped| &mapped.fields));
-        let keys = encryptor.wait(&mut state, names, async || submitter.state().await).await;
+        let keys = encryptor.wait(&mut state, names, &submitter).await;
+
         let highest_seq = state.stream.top;
         let first_seq = unused_seq(counter.next_seq, highest_seq);
-        let (events, batch) = backlog.number(pipeline.room(), (kid, first_seq), &state, &keys);
+        let (events, batch) = backlog.number(pipeline.room(), kid, first_seq, &state, &keys);
         let Some(next_seq) = events.last().map(|last| last.seq.saturating_add(1)) else { continue };
         if first_seq != counter.next_seq {
             tracing::warn!(event = "gateway_numbers_skipped", source = source.name.as_str(), highest_seq);
         }
         counter = blocking(move || counter.advance_to(next_seq).map(|()| counter)).await??;
+
         let source = Arc::clone(&source);
         let submitter = submitter.clone();
         pipeline.send(events, |events| async move {
@@ -254,20 +258,17 @@ pub(crate) async fn submit_batches(
 /// Reports the fates of a batch to its requests. Returns the events whose numbers another program has used.
 fn report_fates(
     source: &DirectSource,
-    batch: Vec<Mapped>,
+    batch: Vec<Unnumbered>,
     events: Vec<UnsignedEvent>,
     fates: Vec<Fate>,
-) -> Vec<Mapped> {
+) -> Vec<Unnumbered> {
     let mut to_renumber = Vec::new();
     for ((mapped, event), fate) in batch.into_iter().zip(events).zip(fates) {
         match fate {
             Fate::Decided { outcome, height } => {
-                let record = mapped.record;
                 let id = event.id.to_string();
-                let outcome = outcome.to_string();
-                mapped
-                    .report
-                    .send_modify(|report| report.add_decided(Decided { record, id, outcome, height }));
+                let decided = Decided { record: mapped.record, id, outcome: outcome.to_string(), height };
+                mapped.report.send_modify(|report| report.add_decided(decided));
             }
             Fate::Refused(refusal) => mapped.refuse(source, &refusal),
             Fate::NumberTaken => to_renumber.push(mapped),

@@ -50,6 +50,7 @@ impl IntoResponse for Rejection {
             // CrowdSec reads this member of every error.
             members.insert("message".into(), note.into());
         }
+
         let advice = match status {
             StatusCode::UNAUTHORIZED => Some([(header::WWW_AUTHENTICATE, "Bearer")]),
             StatusCode::METHOD_NOT_ALLOWED => Some([(header::ALLOW, "POST")]),

@@ -23,15 +23,17 @@ const LOGIN_BYTES_MAX: usize = 256 * 1024;
 const LOGIN_MS: u64 = 3_600_000;
 
 /// Returns the password in a watcher's credentials file, which gets a random one if it is missing.
-pub(crate) fn password(file: &Path, url: &str) -> Result<String, Failure> {
+pub(super) fn password(file: &Path, url: &str) -> Result<String, Failure> {
     if !file.exists() {
         let mut random = [0; 32];
         getrandom::fill(&mut random).map_err(|error| Failure::file(file, &error.into()))?;
         let text = format!("url: {url}\nlogin: cybermesh\npassword: \"{}\"\n", Digest::new(random));
         files::create_private(file, text.as_bytes())?;
     }
+
     let remedy = "copy this file to /etc/crowdsec/local_api_credentials.yaml, and restart CrowdSec";
     tracing::info!(event = "gateway_watcher", url, file = %file.display(), remedy);
+
     let text = read_text(file)?;
     let password = text.lines().find_map(|line| line.strip_prefix("password:")).unwrap_or_default();
     Ok(password.trim().trim_matches(['"', '\'']).to_owned())
@@ -43,7 +45,7 @@ struct Login {
 }
 
 /// Answers `POST /v1/watchers/login`.
-pub(crate) async fn login(password: &Secret, headers: &HeaderMap, body: Body) -> Result<Value, Rejection> {
+pub(super) async fn login(password: &Secret, headers: &HeaderMap, body: Body) -> Result<Value, Rejection> {
     let body = inflate(headers, receive(body, LOGIN_BYTES_MAX).await?, LOGIN_BYTES_MAX)?;
     match serde_json::from_slice::<Login>(&body) {
         Ok(login) if Secret::new(login.password.as_bytes()).equals(password) => {
@@ -58,7 +60,7 @@ pub(crate) async fn login(password: &Secret, headers: &HeaderMap, body: Body) ->
 }
 
 /// Returns the answer to a route that only keeps a watcher content.
-pub(crate) fn fixed_answer(route: &str) -> Option<(StatusCode, Value)> {
+pub(super) fn fixed_answer(route: &str) -> Option<(StatusCode, Value)> {
     match route {
         "heartbeat" => Some((StatusCode::OK, json!({}))),
         "usage-metrics" => Some((StatusCode::CREATED, json!({}))),

@@ -3,8 +3,8 @@
 //! Only the polling thread commits, and it stops all partitions at each rebalance. The broker would otherwise accept a late
 //! commit for a partition that has moved.
 
-pub(crate) mod numbers;
-pub(crate) mod partition;
+mod numbers;
+mod partition;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use cybermesh_kafka::{Connection, Group, KafkaError, Polled, Rebalance, TopicPar
 use cybermesh_service::Failure;
 use cybermesh_service::time::now_ms;
 use futures::FutureExt as _;
-use partition::{Assignment, Mailbox, follow};
 
+use self::partition::{Assignment, Mailbox, follow};
 use crate::delivery::{Delivery, Running, spawn};
 use crate::{STREAMS_MAX, Settings, Source};
 
@@ -80,7 +80,6 @@ impl<'a> Member<'a> {
         settings: &'a Settings,
         open: impl Fn(&Source, u32) -> Result<Delivery, Failure> + 'a,
     ) -> Result<Self, GatewayError> {
-        let topics: Vec<_> = settings.sources.iter().map(|source| source.topic.as_str()).collect();
         Ok(Self {
             settings,
             open: Box::new(open),
@@ -88,7 +87,7 @@ impl<'a> Member<'a> {
             fetched: Vec::new(),
             checked_at: Instant::now(),
             probed_at: Instant::now(),
-            group: Group::join(connection, &settings.group, &topics, true)?,
+            group: Group::join(connection, &settings.group, &settings.topics(), true)?,
         })
     }
 
@@ -114,11 +113,8 @@ impl<'a> Member<'a> {
         }
 
         for (tp, record) in records {
-            let Some(Partition { mailbox, next_offset: Some(next_offset), .. }) =
-                self.partitions.get_mut(&tp)
-            else {
-                continue;
-            };
+            let Some(Partition { mailbox, next_offset, .. }) = self.partitions.get_mut(&tp) else { continue };
+            let Some(next_offset) = next_offset else { continue };
             *next_offset = record.offset.saturating_add(1);
             let mut mail = mailbox.lock();
             mail.bytes = mail.bytes.saturating_add(record.memory_size());
@@ -175,9 +171,7 @@ impl<'a> Member<'a> {
                 }
                 Polled::OutOfRange => return Err(GatewayError::OutOfRange),
                 Polled::TopicDeleted => {
-                    let topics =
-                        Vec::from_iter(self.settings.sources.iter().map(|source| source.topic.as_str()))
-                            .join(", ");
+                    let topics = self.settings.topics().join(", ");
                     tracing::warn!(event = "gateway_read", error = "a source topic does not exist", topics);
                 }
                 Polled::Empty => break,
@@ -210,7 +204,8 @@ impl<'a> Member<'a> {
         self.check_partition_count()?;
         let mut offsets = self.group.committed(&tps)?;
         for tp in tps {
-            let Some(source) = self.settings.source(&tp.topic) else { continue };
+            let source = self.settings.sources.iter().find(|source| source.topic == tp.topic);
+            let Some(source) = source else { continue };
             let stream = source.stream(tp.partition).ok_or_else(too_many_partitions)?;
             let (low, high) = self.group.watermarks(&tp)?;
             let committed = offsets.remove(&tp);

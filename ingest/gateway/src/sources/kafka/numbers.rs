@@ -11,17 +11,17 @@ use cybermesh_kafka::Committed;
 
 use crate::StartAt;
 use crate::chain::Conditions;
-use crate::cursor::{Checkpoint, Cursor, Origin, Position};
+use crate::cursor::{Checkpoint, Cursor, Location, Origin};
 
 const WINDOW: u64 = WINDOW_EVENTS_MAX as u64;
 
 /// The place of one owner in a partition. The owner commits each change before it sends another event.
 #[derive(Clone, Debug)]
-pub(crate) struct Numbering {
+pub(super) struct Numbering {
     /// The offset of the first unfinished record.
-    pub(crate) offset: u64,
+    pub(super) offset: u64,
     /// The origin is `MAPPING/CONDITIONS`, or only `MAPPING` while no event was sent under it.
-    pub(crate) checkpoint: Checkpoint,
+    pub(super) checkpoint: Checkpoint,
     /// The fingerprint of the mapping.
     mapping: String,
     /// The lowest number that no former owner can have used.
@@ -30,7 +30,7 @@ pub(crate) struct Numbering {
 
 impl Numbering {
     /// Continues at a commit. `log` has the valid offsets. Returns `None` if the commit has no checkpoint of this key.
-    pub(crate) fn resume(committed: &Committed, log: &RangeInclusive<u64>, origin: &Origin) -> Option<Self> {
+    pub(super) fn resume(committed: &Committed, log: &RangeInclusive<u64>, origin: &Origin) -> Option<Self> {
         let checkpoint = Checkpoint::parse(&committed.metadata)?;
         if checkpoint.origin.producer != origin.producer {
             return None;
@@ -48,7 +48,7 @@ impl Numbering {
     }
 
     /// Begins without a checkpoint, beyond the chain's highest number and the events that may still be in flight.
-    pub(crate) fn begin(
+    pub(super) fn begin(
         committed: Option<&Committed>,
         log: &RangeInclusive<u64>,
         origin: &Origin,
@@ -69,19 +69,19 @@ impl Numbering {
         Self { offset, checkpoint, mapping: origin.mapping.clone(), untouched_seq: next_seq }
     }
 
-    pub(crate) fn committed(&self) -> Committed {
+    pub(super) fn committed(&self) -> Committed {
         Committed { offset: self.offset, metadata: self.checkpoint.to_string() }
     }
 
-    pub(crate) fn cursor(&self) -> Cursor {
-        let mut cursor = Cursor::new(Position(0, self.offset), self.checkpoint.origin.clone());
+    pub(super) fn cursor(&self) -> Cursor {
+        let mut cursor = Cursor::new(Location(0, self.offset), self.checkpoint.origin.clone());
         cursor.checkpoint.next_seq = self.checkpoint.next_seq;
         cursor
     }
 
     /// Returns a new checkpoint if the next batch cannot follow from the present one. The result holds only while no batch
     /// is in flight.
-    pub(crate) fn next_checkpoint(
+    pub(super) fn next_checkpoint(
         &self,
         conditions: &Conditions,
         has_lost_numbers: bool,

@@ -11,53 +11,53 @@ use tokio::sync::Notify;
 use super::numbers::Numbering;
 use crate::StartAt;
 use crate::chain::Conditions;
-use crate::cursor::{Cursor, Origin, Position};
+use crate::cursor::{Cursor, Location, Origin};
 use crate::delivery::{Delivery, Feed};
 use crate::tally::Tally;
 use crate::window::{Finished, Item, Window};
 
 /// The things that the member and the thread hand to each other.
 #[derive(Default)]
-pub(crate) struct Mail {
-    pub(crate) records: Vec<Record>,
+pub(super) struct Mail {
+    pub(super) records: Vec<Record>,
     /// The size of these records.
-    pub(crate) bytes: usize,
+    pub(super) bytes: usize,
     /// The commit for which the thread waits.
-    pub(crate) commit: Option<Committed>,
+    pub(super) commit: Option<Committed>,
     /// The member is about to leave, so the thread begins no further batch.
-    pub(crate) is_leaving: bool,
+    pub(super) is_leaving: bool,
     /// Events may be in flight.
-    pub(crate) is_sending: bool,
+    pub(super) is_sending: bool,
     /// The arrival of the first unfinished record.
-    pub(crate) oldest_ms: Option<u64>,
+    pub(super) oldest_ms: Option<u64>,
 }
 
 /// The link between the member and the thread, for one assignment.
 #[derive(Default)]
-pub(crate) struct Mailbox {
+pub(super) struct Mailbox {
     mail: Mutex<Mail>,
-    pub(crate) arrived: Notify,
-    pub(crate) committed: Notify,
+    pub(super) arrived: Notify,
+    pub(super) committed: Notify,
 }
 
 impl Mailbox {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Mail> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Mail> {
         self.mail.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A partition at the time of its assignment.
-pub(crate) struct Assignment {
-    pub(crate) tp: TopicPartition,
-    pub(crate) stream: u32,
-    pub(crate) begin: StartAt,
-    pub(crate) committed: Option<Committed>,
+pub(super) struct Assignment {
+    pub(super) tp: TopicPartition,
+    pub(super) stream: u32,
+    pub(super) begin: StartAt,
+    pub(super) committed: Option<Committed>,
     /// The first offset of the log, and the offset after its last record.
-    pub(crate) log: RangeInclusive<u64>,
+    pub(super) log: RangeInclusive<u64>,
 }
 
 /// Delivers the records of a partition without end. The first commit tells the member where to read.
-pub(crate) async fn follow(
+pub(super) async fn follow(
     assignment: Assignment,
     delivery: Delivery,
     mailbox: Arc<Mailbox>,
@@ -66,12 +66,10 @@ pub(crate) async fn follow(
     // The stream is a part of each event, as the mapping is.
     let mapping = format!("{stream}-{}", delivery.mapping.fingerprint());
     let origin = Origin { producer: delivery.chain.producer(), mapping };
-    let numbering = match committed.as_ref().and_then(|committed| Numbering::resume(committed, &log, &origin))
-    {
+    let committed = committed.as_ref();
+    let numbering = match committed.and_then(|committed| Numbering::resume(committed, &log, &origin)) {
         Some(numbering) => numbering,
-        None => {
-            Numbering::begin(committed.as_ref(), &log, &origin, begin, delivery.chain.highest_seq().await)
-        }
+        None => Numbering::begin(committed, &log, &origin, begin, delivery.chain.highest_seq().await),
     };
 
     let mut window = Window::new(numbering.cursor(), stream);
@@ -116,11 +114,11 @@ impl KafkaFeed {
 impl Feed for KafkaFeed {
     type Error = Failure;
 
-    async fn read(&mut self, _: &mut Cursor, _: Option<Position>) -> Result<Vec<Item>, Failure> {
+    async fn read(&mut self, _: &mut Cursor, _: Option<Location>) -> Result<Vec<Item>, Failure> {
         let mut mail = self.mailbox.lock();
         mail.bytes = 0;
         let records = std::mem::take(&mut mail.records).into_iter();
-        Ok(records.map(|record| Item::new(Position(0, record.offset.saturating_add(1)), record)).collect())
+        Ok(records.map(|record| Item::new(Location(0, record.offset.saturating_add(1)), record)).collect())
     }
 
     async fn skip_numbers(&mut self, window: &mut Window, conditions: &Conditions) -> Result<bool, Failure> {

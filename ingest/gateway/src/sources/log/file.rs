@@ -15,7 +15,7 @@ use rustix::process::geteuid;
 use super::lines::{Backlog, Line, Log, READ_BYTES, READ_LINES_MAX};
 use super::rotation::{Facts, Mark, Marks, Place, is_rotated_name};
 use crate::StartAt;
-use crate::cursor::Position;
+use crate::cursor::Location;
 use crate::document::RECORD_BYTES_MAX;
 
 /// The first line identifies a file with at most 1 KiB.
@@ -47,6 +47,7 @@ impl FileLog {
         let marks = marks.unwrap_or_default();
         let mut log = Self { path: path.to_owned(), marks, open: Scan::new(), scanned_at: Instant::now() };
         log.scan()?;
+
         for mark in log.marks.files.iter_mut().filter(|_| is_new) {
             mark.offset = match (mark.file.place, begin, log.open.get(&mark.file.inode)) {
                 (Place::Current, StartAt::Oldest, _) => 0,
@@ -54,6 +55,7 @@ impl FileLog {
                 _ => mark.file.size,
             };
         }
+
         if is_new && log.current().is_none() {
             // The rotated files of the log's owner get no mark until the log appears, and must count as old then.
             log.marks.modified_ns = ns(Ok(SystemTime::now()));
@@ -85,6 +87,7 @@ impl FileLog {
                 scan.insert(facts.inode, (facts, file));
             }
         }
+
         for mark in self.marks.update(scan.values().map(|(facts, _)| facts.clone()).collect()) {
             tracing::warn!(
                 event = "gateway_lines_lost",
@@ -95,6 +98,7 @@ impl FileLog {
                         event; keep more rotated files beside the log, uncompressed"
             );
         }
+
         self.open = scan;
         self.scanned_at = Instant::now();
         Ok(())
@@ -102,14 +106,11 @@ impl FileLog {
 
     /// Lists the folder until two listings agree. A single listing can miss a file that is being renamed or copied.
     fn stable_listing(&self) -> io::Result<Scan> {
-        let identities =
-            |scan: Scan| scan.into_values().map(|(facts, _)| (facts.inode, facts.name, facts.head));
+        let identity = |(facts, _): &(Facts, File)| (facts.inode, facts.name.clone(), facts.head.clone());
         for _ in 0..SCAN_ATTEMPTS_MAX {
-            let first: Vec<_> = identities(self.listing()?).collect();
+            let first: Vec<_> = self.listing()?.values().map(identity).collect();
             let second = self.listing()?;
-            let again =
-                second.values().map(|(facts, _)| (facts.inode, facts.name.clone(), facts.head.clone()));
-            if again.eq(first) {
+            if second.values().map(identity).eq(first) {
                 return Ok(second);
             }
         }
@@ -140,6 +141,7 @@ impl FileLog {
                 beside.push((ns(file.modified()), self.path.with_file_name(name), is_rotated));
             }
         }
+
         beside.sort();
         let mut scan = Scan::new();
         scan.extend(open_file(&self.path, Place::Current)?);
@@ -156,21 +158,23 @@ impl FileLog {
 }
 
 impl Log for FileLog {
-    fn read(&mut self, open: Option<Position>, newest: Option<Position>) -> io::Result<(String, Vec<Line>)> {
+    fn read(&mut self, open: Option<Location>, newest: Option<Location>) -> io::Result<(String, Vec<Line>)> {
         self.scan_if_due()?;
         let is_unread =
             |mark: &Mark| mark.has_unread_lines() || (mark.unread_bytes() > 0 && is_finished(&mark.file));
         let mut unread: Vec<_> = self.marks.files.iter_mut().filter(|mark| is_unread(mark)).collect();
         if newest.is_none() {
-            unread.sort_by_key(|mark| open.is_none_or(|Position(number, _)| number != mark.number));
+            unread.sort_by_key(|mark| open.is_none_or(|Location(number, _)| number != mark.number));
         }
+
         for mark in unread {
             let Some((_, file)) = self.open.get(&mark.file.inode) else { continue };
-            let Position(number, offset) = newest.unwrap_or(Position(mark.number, mark.offset));
+            let Location(number, offset) = newest.unwrap_or(Location(mark.number, mark.offset));
             // An older file with late lines gets its turn once the unfinished lines are final.
             if number != mark.number {
                 break;
             }
+
             let lines = read_lines(file, &Mark { offset, ..mark.clone() })?;
             // After a truncation since the scan, the lines belong to the file's new content.
             if head_of(file)? != mark.file.head {
@@ -197,7 +201,7 @@ impl Log for FileLog {
         self.current().is_some() || (may_be_absent && self.path.parent().is_some_and(Path::is_dir))
     }
 
-    fn advance(&mut self, Position(number, offset): Position) {
+    fn advance(&mut self, Location(number, offset): Location) {
         if let Some(mark) = self.marks.files.iter_mut().find(|mark| mark.number == number) {
             mark.offset = offset;
         }
@@ -207,10 +211,8 @@ impl Log for FileLog {
         self.scan()?;
         let unread = self.marks.files.iter().filter(|mark| mark.has_unread_lines());
         let bytes = unread.clone().map(Mark::unread_bytes).fold(0, u64::saturating_add);
-        Ok(Some(Backlog {
-            bytes,
-            rotated_files: unread.filter(|mark| mark.file.place != Place::Current).count(),
-        }))
+        let rotated_files = unread.filter(|mark| mark.file.place != Place::Current).count();
+        Ok(Some(Backlog { bytes, rotated_files }))
     }
 
     fn bookmark(&self) -> serde_json::Result<serde_json::Value> {
@@ -239,7 +241,8 @@ fn read_lines(mut file: &File, mark: &Mark) -> io::Result<Vec<Line>> {
     file.seek(SeekFrom::Start(mark.offset))?;
     let added_break: &[u8] = if is_finished(&mark.file) { b"\n" } else { b"" };
     let mut input = BufReader::new(file.take(mark.unread_bytes())).chain(added_break);
-    let mut position = Position(mark.number, mark.offset);
+
+    let mut position = Location(mark.number, mark.offset);
     let mut lines = Vec::new();
     while lines.len() < READ_LINES_MAX && position.1.saturating_sub(mark.offset) < READ_BYTES {
         let Some(mut line) = Line::read(&mut input, position, RECORD_BYTES_MAX as u64)? else { break };
@@ -277,15 +280,8 @@ fn facts_of(file: &File, name: String, place: Place) -> io::Result<Facts> {
     let metadata = file.metadata()?;
     let born_ns = ns(metadata.created());
     let modified_ns = ns(metadata.modified());
-    Ok(Facts {
-        name,
-        place,
-        inode: metadata.ino(),
-        born_ns,
-        modified_ns,
-        size: metadata.len(),
-        head: head_of(file)?,
-    })
+    let head = head_of(file)?;
+    Ok(Facts { name, place, inode: metadata.ino(), born_ns, modified_ns, size: metadata.len(), head })
 }
 
 fn head_of(file: &File) -> io::Result<Option<String>> {

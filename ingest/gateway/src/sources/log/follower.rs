@@ -19,7 +19,7 @@ use super::file::{FileLog, existing};
 use super::journal::Journal;
 use super::lines::{Line, Log};
 use crate::StartAt;
-use crate::cursor::{Cursor, Origin, Position};
+use crate::cursor::{Cursor, Location, Origin};
 use crate::delivery::Feed;
 use crate::window::{Finished, Item};
 
@@ -84,6 +84,7 @@ impl Follower {
         let remedy =
             "stop the other gateway; for two logs of one kind, give each a [[source]] in a file for --config";
         lock.try_lock().map_err(|error| Failure::lock(&lock_path, &error, remedy))?;
+
         let damaged = || {
             let what = format!("{} is not the state of a file or journal source", path.display());
             Failure::usage(
@@ -91,9 +92,10 @@ impl Follower {
                 "name the right file as `state`, or move this one away to start as `begin` specifies",
             )
         };
+
         // One process owns the state, so the cursor need not tell the mappings of two processes apart.
         let origin = Origin { producer, mapping: "-".into() };
-        let mut cursor = Cursor::new(Position::default(), origin.clone());
+        let mut cursor = Cursor::new(Location::default(), origin.clone());
         let mut bookmark = Value::Null;
         if let Some(bytes) = existing(fs::read(path)).map_err(|error| Failure::file(path, &error))? {
             let state: State = serde_json::from_slice(&bytes).map_err(|_| damaged())?;
@@ -104,6 +106,7 @@ impl Follower {
                 cursor.abandon();
             }
         }
+
         let log: Box<dyn Log> = match &input {
             Input::File(file) => {
                 let marks = serde_json::from_value(bookmark).map_err(|_| damaged())?;
@@ -138,11 +141,8 @@ impl Follower {
     }
 
     pub(super) fn save_if_due(&mut self, cursor: &Cursor) -> Result<(), Failure> {
-        if self.saved.as_ref().is_some_and(|(_, at)| at.elapsed() < SAVE_INTERVAL) {
-            Ok(())
-        } else {
-            self.save(cursor)
-        }
+        let is_recent = self.saved.as_ref().is_some_and(|(_, at)| at.elapsed() < SAVE_INTERVAL);
+        if is_recent { Ok(()) } else { self.save(cursor) }
     }
 
     fn save(&mut self, cursor: &Cursor) -> Result<(), Failure> {
@@ -164,7 +164,7 @@ impl Follower {
 impl Feed for Follower {
     type Error = Failure;
 
-    async fn read(&mut self, cursor: &mut Cursor, newest: Option<Position>) -> Result<Vec<Item>, Failure> {
+    async fn read(&mut self, cursor: &mut Cursor, newest: Option<Location>) -> Result<Vec<Item>, Failure> {
         let open = cursor.open_until();
         let read = self.log.read(open, newest);
         self.is_readable = read.is_ok() && self.log.is_present();
@@ -176,6 +176,7 @@ impl Feed for Follower {
                 return Ok(Vec::new());
             }
         };
+
         let arrived_ms = self.caught_up_ms;
         if !self.log.is_full(&lines) {
             self.caught_up_ms = now_ms();
@@ -248,6 +249,7 @@ fn item(time_ms: u64, line: Line) -> Item {
     } else {
         None
     };
+
     let record = Record { offset: line.offset, value: Some(line.text), time_ms, ..Record::default() };
     Item { mapped, is_partial: line.is_cut || line.is_fragment, ..Item::new(line.position, record) }
 }

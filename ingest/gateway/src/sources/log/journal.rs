@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::lines::{Line, Log};
 use crate::StartAt;
-use crate::cursor::Position;
+use crate::cursor::Location;
 
 /// An entry has at most 128 KiB, twice an event, so a full queue takes at most 64 MiB.
 const ENTRY_BYTES_MAX: u64 = 128 * 1024;
@@ -59,7 +59,7 @@ pub(super) struct Journal {
     bookmark: Bookmark,
     process: Option<Process>,
     /// The unfinished entries with their cursors. An overlong entry has none.
-    unfinished: VecDeque<(Position, Option<String>)>,
+    unfinished: VecDeque<(Location, Option<String>)>,
 }
 
 impl Journal {
@@ -84,22 +84,17 @@ fn start(matches: &[String], bookmark: &Bookmark, is_following: bool) -> io::Res
     command.args(["--no-tail", "--all", "--output=json", &from]).args(matches);
     let spawned = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
     let mut child = spawned.map_err(|error| io::Error::other(format!("cannot run journalctl: {error}")))?;
+
     let mut input = BufReader::new(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?);
     let (lines, output) = sync_channel(ENTRIES_MAX);
     std::thread::Builder::new().name("journalctl".into()).spawn(move || {
-        while let Ok(Some(line)) = Line::read(&mut input, Position::default(), ENTRY_BYTES_MAX)
+        while let Ok(Some(line)) = Line::read(&mut input, Location::default(), ENTRY_BYTES_MAX)
             && lines.send(line).is_ok()
         {}
     })?;
-    let repeated = bookmark.cursor.clone();
-    Ok(Process {
-        child,
-        output,
-        entries: bookmark.entries,
-        repeated,
-        has_found_bookmark: false,
-        is_following,
-    })
+
+    let Bookmark { entries, cursor: repeated, .. } = bookmark.clone();
+    Ok(Process { child, output, entries, repeated, has_found_bookmark: false, is_following })
 }
 
 /// Returns whether this user can read an entry that matches, or any entry of root. Without a readable journal,
@@ -123,11 +118,12 @@ fn normalize(text: &mut Vec<u8>) -> Option<String> {
 }
 
 impl Log for Journal {
-    fn read(&mut self, _: Option<Position>, _: Option<Position>) -> io::Result<(String, Vec<Line>)> {
+    fn read(&mut self, _: Option<Location>, _: Option<Location>) -> io::Result<(String, Vec<Line>)> {
         let mut process = match self.process.take() {
             Some(process) => process,
             None => start(&self.matches, &self.bookmark, false)?,
         };
+
         let mut lines = Vec::new();
         while lines.len() < ENTRIES_MAX {
             let mut line = match process.output.try_recv() {
@@ -147,6 +143,7 @@ impl Log for Journal {
                     ));
                 }
             };
+
             let cursor = normalize(&mut line.text);
             match process.repeated.take() {
                 Some(repeated) if cursor.as_ref() == Some(&repeated) => continue,
@@ -157,12 +154,14 @@ impl Log for Journal {
                 ),
                 _ => {}
             }
+
             line.offset = process.entries;
             process.entries = process.entries.saturating_add(1);
-            line.position = Position(0, process.entries);
+            line.position = Location(0, process.entries);
             self.unfinished.push_back((line.position, cursor));
             lines.push(line);
         }
+
         self.process = Some(process);
         Ok(("journal".into(), lines))
     }
@@ -175,7 +174,7 @@ impl Log for Journal {
         self.process.as_ref().is_some_and(|process| process.is_following)
     }
 
-    fn advance(&mut self, to: Position) {
+    fn advance(&mut self, to: Location) {
         let finished = self.unfinished.partition_point(|(position, _)| *position <= to);
         if let Some((position, cursor)) =
             self.unfinished.drain(..finished).rfind(|(_, cursor)| cursor.is_some())

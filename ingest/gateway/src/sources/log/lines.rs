@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead, Read as _};
 
-use crate::cursor::Position;
+use crate::cursor::Location;
 use crate::document::shortened_json;
 
 /// One read returns at most 4,096 lines, so that a log of mostly filtered lines still fills a batch.
@@ -13,7 +13,7 @@ pub(super) const READ_BYTES: u64 = 1024 * 1024;
 /// A complete line.
 #[derive(Clone, Debug)]
 pub(crate) struct Line {
-    pub(super) position: Position,
+    pub(super) position: Location,
     /// The offset of the first byte in the file, or the number of the journal entry.
     pub(super) offset: u64,
     /// The bytes, without the line break.
@@ -29,7 +29,7 @@ impl Line {
     /// the input ends before a line break.
     pub(crate) fn read(
         input: &mut impl BufRead,
-        Position(file, offset): Position,
+        Location(file, offset): Location,
         bytes_max: u64,
     ) -> io::Result<Option<Self>> {
         let mut text = Vec::new();
@@ -43,6 +43,7 @@ impl Line {
             let room = bytes_max.saturating_sub(text.len() as u64);
             length = length.saturating_add(input.by_ref().take(room).read_until(b'\n', &mut text)? as u64);
         }
+
         let is_cut = text.pop_if(|last| *last == b'\n').is_none();
         text.pop_if(|last| *last == b'\r');
         let mut is_complete = !is_cut;
@@ -54,13 +55,9 @@ impl Line {
             length = length.saturating_add(rest.len() as u64);
             is_complete = rest.ends_with(b"\n");
         }
-        Ok(Some(Self {
-            position: Position(file, offset.saturating_add(length)),
-            offset,
-            text,
-            is_cut,
-            is_fragment: false,
-        }))
+
+        let position = Location(file, offset.saturating_add(length));
+        Ok(Some(Self { position, offset, text, is_cut, is_fragment: false }))
     }
 }
 
@@ -76,7 +73,7 @@ pub(super) struct Backlog {
 pub(super) trait Log: Send {
     /// Returns the next lines with the name of their file, and does not wait. Only one file has unfinished lines, of which
     /// `newest` is the last. Without such lines, the file of the position `open` comes first.
-    fn read(&mut self, open: Option<Position>, newest: Option<Position>) -> io::Result<(String, Vec<Line>)>;
+    fn read(&mut self, open: Option<Location>, newest: Option<Location>) -> io::Result<(String, Vec<Line>)>;
 
     /// Returns whether a read with these lines has ended at its limit or before another file, so that older lines may still wait.
     fn is_full(&self, lines: &[Line]) -> bool;
@@ -85,7 +82,7 @@ pub(super) trait Log: Send {
     fn is_present(&self) -> bool;
 
     /// Finishes the lines of one file up to this position.
-    fn advance(&mut self, to: Position);
+    fn advance(&mut self, to: Location);
 
     /// Keeps track of rotations while a batch waits for the nodes.
     fn watch(&mut self) -> io::Result<Option<Backlog>> {

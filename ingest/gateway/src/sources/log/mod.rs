@@ -15,26 +15,24 @@ use std::path::Path;
 
 use cybermesh_service::Failure;
 use cybermesh_service::time::now_ms;
-use tokio::time::{MissedTickBehavior, interval};
 
 use self::follower::Follower;
 pub(crate) use self::follower::Input;
 pub(crate) use self::lines::Line;
-use crate::delivery::{Delivery, POLL_INTERVAL, Running, spawn};
+use crate::DirectSource;
+use crate::delivery::{Delivery, POLL_INTERVAL, Running, spawn, ticker};
 use crate::window::Window;
-use crate::{DirectSource, StartAt};
 
 /// Opens the log, and follows it until a fatal error.
 pub(crate) fn start(
     delivery: Delivery,
     settings: &DirectSource,
     input: Input,
-    begin: StartAt,
     state: &Path,
 ) -> Result<Running, Failure> {
     let source = delivery.source.as_str();
     let is_missing = matches!(&input, Input::File(path) if !path.exists());
-    let (follower, cursor) = Follower::open(source, input, begin, state, delivery.chain.producer())?;
+    let (follower, cursor) = Follower::open(source, input, settings.begin, state, delivery.chain.producer())?;
     if is_missing {
         let note = "the file does not exist yet, and will be read from its start; check the path";
         tracing::warn!(event = "gateway_log_missing", source, note);
@@ -47,8 +45,7 @@ pub(crate) fn start(
 }
 
 async fn follow(delivery: Delivery, mut follower: Follower, mut window: Window) -> Result<(), Failure> {
-    let mut poll = interval(POLL_INTERVAL);
-    poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut poll = ticker(POLL_INTERVAL);
     loop {
         delivery.drain(&mut follower, &mut window).await?;
         if follower.is_readable {

@@ -93,6 +93,7 @@ impl Marks {
     pub(super) fn update(&mut self, mut found: Vec<Facts>) -> Vec<Mark> {
         found.sort_by_key(|file| (file.place == Place::Current, file.modified_ns, file.born_ns));
         let current = found.last().filter(|file| file.place == Place::Current).cloned();
+
         let mut missing = Vec::new();
         for mark in std::mem::take(&mut self.files) {
             match found.iter().position(|file| mark.is_same_file(file)) {
@@ -100,12 +101,14 @@ impl Marks {
                 None => missing.push(mark),
             }
         }
+
         let old_before_ns = self.modified_ns.saturating_sub(OLD_AFTER_NS);
         found.retain(|file| match file.place {
             Place::Current => true,
             Place::Rotated => file.head.is_some() && file.modified_ns >= old_before_ns,
             Place::Elsewhere => false,
         });
+
         let mut lost = Vec::new();
         for mark in missing {
             match found.iter().position(|file| mark.is_copied_to(file)) {
@@ -114,12 +117,14 @@ impl Marks {
                 None => {}
             }
         }
+
         for file in found {
             if !current.as_ref().is_some_and(|current| awaits_truncation(&file, current)) {
                 self.last_number = self.last_number.saturating_add(1);
                 self.files.push(Mark { number: self.last_number, offset: 0, searched: 0, file });
             }
         }
+
         self.files.sort_by_key(|mark| (mark.file.place == Place::Current, mark.number));
         self.modified_ns = current.map_or(self.modified_ns, |file| file.modified_ns);
         lost

@@ -6,7 +6,7 @@ use cybermesh_client::WINDOW_EVENTS_MAX;
 use cybermesh_kafka::source::Record;
 use redis::{ParsingError, Value};
 
-use crate::cursor::Position;
+use crate::cursor::Location;
 use crate::window::Item;
 
 /// The field that contains an entry's record.
@@ -18,16 +18,16 @@ const FIELD_OVERHEAD: usize = 16;
 
 /// An entry of a Redis stream.
 #[derive(Clone, Debug)]
-pub(crate) struct Entry {
+pub(super) struct Entry {
     /// The ID, whose first part is the time at which Redis added the entry, unless the writer chose it.
-    pub(crate) id: Position,
+    pub(super) id: Location,
     /// The names and values of the fields. Only a deleted entry that is pending in a consumer group has none.
-    pub(crate) fields: Vec<(Vec<u8>, Vec<u8>)>,
+    pub(super) fields: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 impl Entry {
     /// Returns the field `json`, or else the object of all fields, with the time of the ID.
-    pub(crate) fn item(&self) -> Item {
+    pub(super) fn item(&self) -> Item {
         let record = Record { value: Some(self.record()), time_ms: self.id.0, ..Record::default() };
         let mut item = Item::new(self.id, record);
         if self.fields.is_empty() {
@@ -54,18 +54,18 @@ fn entry_bytes(entry: &Entry) -> usize {
 }
 
 /// Returns the size of the read that follows these entries. Redis cannot limit the bytes of a reply.
-pub(crate) fn next_count(count: usize, entries: &[Entry]) -> usize {
+pub(super) fn next_count(count: usize, entries: &[Entry]) -> usize {
     let largest = entries.iter().map(entry_bytes).max().unwrap_or_default();
     let fitting = READ_BYTES.checked_div(largest).unwrap_or(usize::MAX);
     count.saturating_mul(4).min(fitting).clamp(1, WINDOW_EVENTS_MAX)
 }
 
-pub(crate) fn parse_id(text: &str) -> Result<Position, ParsingError> {
-    Position::parse(text).ok_or_else(|| "invalid ID".into())
+pub(super) fn parse_id(text: &str) -> Result<Location, ParsingError> {
+    Location::parse(text).ok_or_else(|| "invalid ID".into())
 }
 
 /// Parses the reply of `XRANGE`. The library's own type fails on a field name that is not UTF-8.
-pub(crate) fn parse_entries(reply: Vec<Value>) -> Result<Vec<Entry>, ParsingError> {
+pub(super) fn parse_entries(reply: Vec<Value>) -> Result<Vec<Entry>, ParsingError> {
     let mut entries = Vec::new();
     for entry in reply {
         let (id, words): (String, Vec<Vec<u8>>) = redis::from_redis_value(entry)?;
@@ -86,7 +86,7 @@ mod tests {
         let fields = Value::Array(vec![text(b"\xff"), text(b""), text(b"json"), text(b"{}")]);
         let entries = parse_entries(vec![Value::Array(vec![text(b"17-2"), fields])]).ok().unwrap();
         let entry = entries.first().unwrap();
-        assert_eq!(entry.id, Position(17, 2));
+        assert_eq!(entry.id, Location(17, 2));
         assert_eq!(entry.fields, [(vec![0xff], Vec::new()), (b"json".to_vec(), b"{}".to_vec())]);
     }
 
@@ -98,7 +98,7 @@ mod tests {
         let mapping = crate::Settings::parse(text).unwrap().direct.remove(0).mapping;
         let map = |host: &[u8]| {
             let fields = vec![(b"port".to_vec(), b"22".to_vec()), (b"host".to_vec(), host.to_vec())];
-            mapping.events(&Entry { id: Position(5, 0), fields }.item().record)
+            mapping.events(&Entry { id: Location(5, 0), fields }.item().record)
         };
         let event = map(b"b").unwrap().remove(0).event;
         assert_eq!((&event.payload[..], event.created_at_ms), (&br#"{"host":"b","port":"22"}"#[..], 5));
@@ -106,7 +106,7 @@ mod tests {
     }
 
     fn entry_of(fields: usize, value_bytes: usize) -> Entry {
-        Entry { id: Position::default(), fields: vec![(b"json".to_vec(), vec![0; value_bytes]); fields] }
+        Entry { id: Location::default(), fields: vec![(b"json".to_vec(), vec![0; value_bytes]); fields] }
     }
 
     #[test]

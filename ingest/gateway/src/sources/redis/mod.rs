@@ -7,7 +7,7 @@
 //! the key also acknowledges them. A gateway takes over from a dead consumer with the same signing key by acting as
 //! that consumer, which is the same race.
 
-pub(crate) mod entry;
+mod entry;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,15 +16,16 @@ use cybermesh_client::{BATCH_EVENTS_MAX, Backoff, KeySigner};
 use cybermesh_service::Failure;
 use cybermesh_service::credentials::Access;
 use cybermesh_service::time::now_ms;
-use entry::{Entry, next_count, parse_entries, parse_id};
-use redis::aio::MultiplexedConnection;
+use redis::aio::MultiplexedConnection as Connection;
 use redis::{Cmd, ParsingError, RedisError, Value};
 
+use self::entry::{Entry, next_count, parse_entries, parse_id};
 use crate::StartAt;
 use crate::chain::Nodes;
-use crate::cursor::{Cursor, Origin, Position};
+use crate::cursor::{Cursor, Location, Origin};
 use crate::delivery::{Delivery, Feed};
 use crate::encryption::Encryptor;
+use crate::mapping::Mapping;
 use crate::window::{Finished, Item, Window};
 
 /// A busy consumer takes new entries for 5 s, and then looks for dead consumers.
@@ -35,6 +36,9 @@ const BLOCK_MS: u32 = 5000;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A consumer counts as dead when its entry has been pending for 30 s, the time of two attempts at a batch.
 const DEAD_AFTER_MS: u32 = 30_000;
+
+/// The result of work on one connection.
+type Session<T> = Result<T, SessionError>;
 
 /// The reason why a step ends early.
 enum SessionError {
@@ -96,7 +100,7 @@ fn consumer_prefix(signer: &KeySigner) -> String {
 }
 
 impl RedisSource {
-    pub(crate) fn new(fingerprint: &str, encryptor: Encryptor, reading: Reading, event_stream: u32) -> Self {
+    pub(crate) fn new(mapping: &Mapping, encryptor: Encryptor, reading: Reading, event_stream: u32) -> Self {
         let stream = encryptor.source.clone();
         let consumer = format!("{}{event_stream}", consumer_prefix(&encryptor.signer));
         let key = match &reading.consumer_group {
@@ -104,8 +108,8 @@ impl RedisSource {
             None => format!("cybermesh:gateway:{}:{stream}", reading.group),
         };
         // Another `number` gives other events, as another mapping does.
-        let origin =
-            Origin { producer: encryptor.signer.kid(), mapping: format!("{fingerprint}/{event_stream}") };
+        let mapping = format!("{}/{event_stream}", mapping.fingerprint());
+        let origin = Origin { producer: encryptor.signer.kid(), mapping };
         Self { encryptor, reading, stream, event_stream, consumer, key, origin, has_resumed: false, count: 1 }
     }
 
@@ -139,13 +143,10 @@ impl RedisSource {
     }
 
     /// Delivers the entries that wait, and then waits for a new one.
-    async fn step(
-        &mut self,
-        connection: &mut MultiplexedConnection,
-        delivery: &Delivery,
-    ) -> Result<(), SessionError> {
+    async fn step(&mut self, connection: &mut Connection, delivery: &Delivery) -> Session<()> {
         let began = Instant::now();
         let Some(after) = self.drain(connection, delivery, TURN).await? else { return Ok(()) };
+
         let mut wait;
         if let Some(group) = &self.reading.consumer_group {
             if self.take_over(connection, delivery, group).await? {
@@ -159,6 +160,7 @@ impl RedisSource {
             wait.arg("COUNT").arg(1).arg("BLOCK").arg(BLOCK_MS).arg("STREAMS").arg(&self.stream);
             wait.arg(after.to_string());
         }
+
         // A consumer's turn may have ended with entries left.
         if began.elapsed() < TURN {
             delivery.mapping.tally().finish_until(now_ms().saturating_add(BLOCK_MS.into()));
@@ -170,10 +172,10 @@ impl RedisSource {
     /// Returns `None` if the key had to be written first.
     async fn drain(
         &mut self,
-        connection: &mut MultiplexedConnection,
+        connection: &mut Connection,
         delivery: &Delivery,
         turn: Duration,
-    ) -> Result<Option<Position>, SessionError> {
+    ) -> Session<Option<Location>> {
         let Some(stored) = self.read_cursor(connection).await? else { return Ok(None) };
         let mut window = Window::new(stored.clone(), self.event_stream);
         let mut feed = RedisFeed { source: self, connection, stored, began: Instant::now(), turn };
@@ -182,16 +184,13 @@ impl RedisSource {
     }
 
     /// Returns the entries after the position. In a group, these are the pending entries of this consumer.
-    async fn read_entries(
-        &self,
-        connection: &mut MultiplexedConnection,
-        after: Position,
-    ) -> Result<Vec<Entry>, SessionError> {
+    async fn read_entries(&self, connection: &mut Connection, after: Location) -> Session<Vec<Entry>> {
         let Some(group) = &self.reading.consumer_group else {
             let mut range = redis::cmd("XRANGE");
             range.arg(&self.stream).arg(format!("({after}")).arg("+").arg("COUNT").arg(self.count);
             return Ok(parse_entries(range.query_async(connection).await?)?);
         };
+
         let mut pending = self.read_group(group);
         pending.arg("STREAMS").arg(&self.stream).arg(after.to_string());
         let streams: Vec<Value> = match pending.query_async(connection).await {
@@ -204,6 +203,7 @@ impl RedisSource {
             }
             reply => reply?,
         };
+
         let (_, entries): (Value, _) =
             redis::from_redis_value(streams.into_iter().next().unwrap_or(Value::Nil))?;
         Ok(parse_entries(entries)?)
@@ -218,30 +218,24 @@ impl RedisSource {
     /// Finishes or claims the entries of one dead consumer. Returns `false` if the group has none.
     async fn take_over(
         &self,
-        connection: &mut MultiplexedConnection,
+        connection: &mut Connection,
         delivery: &Delivery,
         group: &str,
-    ) -> Result<bool, SessionError> {
+    ) -> Session<bool> {
         let mut pending = redis::cmd("XPENDING");
-        pending
-            .arg(&self.stream)
-            .arg(group)
-            .arg("IDLE")
-            .arg(DEAD_AFTER_MS)
-            .arg("-")
-            .arg("+")
-            .arg(BATCH_EVENTS_MAX);
+        pending.arg(&self.stream).arg(group).arg("IDLE").arg(DEAD_AFTER_MS);
+        pending.arg("-").arg("+").arg(BATCH_EVENTS_MAX);
         let pending: Vec<(String, Vec<u8>, u64, u64)> = pending.query_async(connection).await?;
         let Some((_, owner, ..)) = pending.first() else { return Ok(false) };
+
         let consumer = String::from_utf8_lossy(owner).into_owned();
         tracing::warn!(event = "gateway_takeover", source = self.stream.as_str(), consumer);
         if let Some(Ok(event_stream)) =
             consumer.strip_prefix(&consumer_prefix(&self.encryptor.signer)).map(str::parse)
         {
             // The consumer may have sent events already, which only its own numbers reproduce.
-            let fingerprint = delivery.mapping.fingerprint();
             let mut dead =
-                Self::new(&fingerprint, self.encryptor.clone(), self.reading.clone(), event_stream);
+                Self::new(&delivery.mapping, self.encryptor.clone(), self.reading.clone(), event_stream);
             let chain = Nodes::of_stream(self.encryptor.clone(), event_stream);
             let delivery = Delivery::new(delivery.dead_letters.clone(), chain);
             while dead.drain(connection, &delivery, Duration::ZERO).await?.is_none() {}
@@ -255,11 +249,7 @@ impl RedisSource {
     }
 
     /// Fails if the stream was replaced by one with lower IDs, whose entries no read would return.
-    async fn check_position(
-        &self,
-        connection: &mut MultiplexedConnection,
-        after: Position,
-    ) -> Result<(), SessionError> {
+    async fn check_position(&self, connection: &mut Connection, after: Location) -> Session<()> {
         match last_id(connection, &self.stream).await? {
             Some(last) if last < after => Err(SessionError::Redis(format!(
                 "the stream ends at {last}, before the gateway's position {after}; to read the stream from its \
@@ -272,12 +262,9 @@ impl RedisSource {
 
     /// Returns the stored cursor. If the key is missing or has another origin, the function writes the key first
     /// and returns `None`.
-    async fn read_cursor(
-        &mut self,
-        connection: &mut MultiplexedConnection,
-    ) -> Result<Option<Cursor>, SessionError> {
+    async fn read_cursor(&mut self, connection: &mut Connection) -> Session<Option<Cursor>> {
         let Some(cursor) = self.get(connection).await? else {
-            let mut after = Position::default();
+            let mut after = Location::default();
             if self.reading.begin == StartAt::Newest {
                 let mut newest = redis::cmd("XREVRANGE");
                 newest.arg(&self.stream).arg("+").arg("-").arg("COUNT").arg(1);
@@ -287,6 +274,7 @@ impl RedisSource {
             self.swap(connection, None, &Cursor::new(after, self.origin.clone()), Vec::new()).await?;
             return Ok(None);
         };
+
         if cursor.checkpoint.origin != self.origin {
             // Two processes that took the key from each other would sign new events for one batch without end.
             if self.has_resumed {
@@ -295,15 +283,11 @@ impl RedisSource {
                     Failure::usage(what, "give all processes of a group the same file and key").into()
                 );
             }
-            self.swap(
-                connection,
-                Some(&cursor),
-                &cursor.clone().with_origin(self.origin.clone()),
-                Vec::new(),
-            )
-            .await?;
+            let own = cursor.clone().with_origin(self.origin.clone());
+            self.swap(connection, Some(&cursor), &own, Vec::new()).await?;
             return Ok(None);
         }
+
         if !self.has_resumed {
             self.has_resumed = true;
             let source = self.stream.as_str();
@@ -314,7 +298,7 @@ impl RedisSource {
         Ok(Some(cursor))
     }
 
-    async fn get(&self, connection: &mut MultiplexedConnection) -> Result<Option<Cursor>, SessionError> {
+    async fn get(&self, connection: &mut Connection) -> Session<Option<Cursor>> {
         let stored: Option<Vec<u8>> = redis::cmd("GET").arg(&self.key).query_async(connection).await?;
         let Some(stored) = stored else { return Ok(None) };
         let damaged = || {
@@ -327,16 +311,17 @@ impl RedisSource {
     /// Writes the key and runs the commands atomically. Fails if the key no longer has the value `old`.
     async fn swap(
         &self,
-        connection: &mut MultiplexedConnection,
+        connection: &mut Connection,
         old: Option<&Cursor>,
         new: &Cursor,
         commands: Vec<Cmd>,
-    ) -> Result<(), SessionError> {
+    ) -> Session<()> {
         redis::cmd("WATCH").arg(&self.key).exec_async(connection).await?;
         if self.get(connection).await?.as_ref() != old {
             redis::cmd("UNWATCH").exec_async(connection).await?;
             return Err(SessionError::Overtaken);
         }
+
         let mut transaction = redis::pipe();
         transaction.atomic();
         for command in commands {
@@ -351,7 +336,7 @@ impl RedisSource {
 /// A source with its connection, while it has entries.
 struct RedisFeed<'a> {
     source: &'a mut RedisSource,
-    connection: &'a mut MultiplexedConnection,
+    connection: &'a mut Connection,
     /// The value of the key.
     stored: Cursor,
     began: Instant,
@@ -359,7 +344,7 @@ struct RedisFeed<'a> {
 }
 
 impl RedisFeed<'_> {
-    async fn store(&mut self, cursor: &Cursor, commands: Vec<Cmd>) -> Result<(), SessionError> {
+    async fn store(&mut self, cursor: &Cursor, commands: Vec<Cmd>) -> Session<()> {
         self.source.swap(self.connection, Some(&self.stored), cursor, commands).await?;
         self.stored = cursor.clone();
         Ok(())
@@ -369,14 +354,10 @@ impl RedisFeed<'_> {
 impl Feed for RedisFeed<'_> {
     type Error = SessionError;
 
-    async fn read(
-        &mut self,
-        cursor: &mut Cursor,
-        newest: Option<Position>,
-    ) -> Result<Vec<Item>, SessionError> {
+    async fn read(&mut self, cursor: &mut Cursor, newest: Option<Location>) -> Session<Vec<Item>> {
         let group = self.source.reading.consumer_group.as_deref();
         // A claimed entry may precede the position.
-        let after = newest.unwrap_or(if group.is_some() { Position::default() } else { cursor.after });
+        let after = newest.unwrap_or(if group.is_some() { Location::default() } else { cursor.after });
         let mut entries = self.source.read_entries(self.connection, after).await?;
         if let Some(group) = group
             && entries.is_empty()
@@ -393,11 +374,11 @@ impl Feed for RedisFeed<'_> {
         Ok(entries.iter().map(Entry::item).collect())
     }
 
-    async fn reserve(&mut self, cursor: &Cursor) -> Result<(), SessionError> {
+    async fn reserve(&mut self, cursor: &Cursor) -> Session<()> {
         if *cursor == self.stored { Ok(()) } else { self.store(cursor, Vec::new()).await }
     }
 
-    async fn finish(&mut self, cursor: &Cursor, finished: &Finished) -> Result<(), SessionError> {
+    async fn finish(&mut self, cursor: &Cursor, finished: &Finished) -> Session<()> {
         let mut commands = Vec::new();
         if let Some(group) = &self.source.reading.consumer_group {
             let ids: Vec<_> = finished.items.iter().map(|item| item.position.to_string()).collect();
@@ -412,10 +393,7 @@ impl Feed for RedisFeed<'_> {
 }
 
 /// Returns the highest ID that a stream has used, or `None` if the stream is missing or has used no ID.
-async fn last_id(
-    connection: &mut MultiplexedConnection,
-    stream: &str,
-) -> Result<Option<Position>, SessionError> {
+async fn last_id(connection: &mut Connection, stream: &str) -> Session<Option<Location>> {
     let exists: bool = redis::cmd("EXISTS").arg(stream).query_async(connection).await?;
     if !exists {
         return Ok(None);
@@ -423,5 +401,5 @@ async fn last_id(
     let mut info: BTreeMap<String, Value> =
         redis::cmd("XINFO").arg("STREAM").arg(stream).query_async(connection).await?;
     let id: String = redis::from_redis_value(info.remove("last-generated-id").unwrap_or(Value::Nil))?;
-    Ok(Some(parse_id(&id)?).filter(|id| *id != Position::default()))
+    Ok(Some(parse_id(&id)?).filter(|id| *id != Location::default()))
 }

@@ -90,29 +90,26 @@ impl Kernel for Nft {
 async fn run(arguments: &[&str], script: &str) -> Result<(), String> {
     let output = async {
         // From a pipe, `nft` would commit the first part of the script if the agent died while writing.
-        let mut input = File::from(memory_file()?);
+        let mut input = File::from(rustix::fs::memfd_create("script", rustix::fs::MemfdFlags::CLOEXEC)?);
         input.write_all(script.as_bytes())?;
         input.rewind()?;
+
+        let mut nft = Command::new("nft");
         // The table reads the text of one error.
-        timeout(
-            NFT_TIMEOUT,
-            Command::new("nft").args(arguments).env("LC_ALL", "C").stdin(input).kill_on_drop(true).output(),
-        )
-        .await?
+        nft.args(arguments).env("LC_ALL", "C").stdin(input).kill_on_drop(true);
+        timeout(NFT_TIMEOUT, nft.output()).await?
     };
+
     let output = output.await.map_err(|cause: io::Error| format!("cannot run nft: {cause}"))?;
     if output.status.success() {
         return Ok(());
     }
+
     let errors = String::from_utf8_lossy(&output.stderr);
     match errors.lines().next() {
         Some(line) => Err(format!("nft: {}", line.split_once("Error: ").map_or(line, |(_, cause)| cause))),
         None => Err(format!("nft ended with {}", output.status)),
     }
-}
-
-fn memory_file() -> io::Result<OwnedFd> {
-    Ok(rustix::fs::memfd_create("script", rustix::fs::MemfdFlags::CLOEXEC)?)
 }
 
 fn subscribe() -> io::Result<OwnedFd> {

@@ -68,9 +68,9 @@ impl<K: Kernel> Table<K> {
             head = script::empty_table();
             self.refused.clear();
         }
+
         let (old, old_lengths) = self.installed.take().unwrap_or_default();
-        let mut lengths = BTreeSet::new();
-        lengths.extend(effective.blocks.iter().map(|(net, _)| Length::of(*net)));
+        let lengths = BTreeSet::from_iter(effective.blocks.iter().map(|(net, _)| Length::of(*net)));
         head += &script::sets(&old_lengths, &lengths);
         let mut changes = changes(&old.blocks, &effective.blocks);
         for change in &mut changes {
@@ -78,10 +78,12 @@ impl<K: Kernel> Table<K> {
                 change.old = refused.old;
             }
         }
+
         if now_ms >= self.retry_ms {
             changes.extend(std::mem::take(&mut self.refused).into_values().map(|(change, _)| change));
             self.retry_ms = now_ms.saturating_add(RETRY_MS);
         }
+
         // The elements of a deleted set go with it.
         changes.retain(|change| lengths.contains(&Length::of(change.net)));
         self.refused.retain(|net, _| lengths.contains(&Length::of(*net)));

@@ -62,6 +62,7 @@ pub(super) fn empty_table() -> String {
     lines.push(format!(
         "add counter {TABLE} source\nadd counter {TABLE} destination\nadd chain {TABLE} blocks\n"
     ));
+
     for hook in ["input", "forward", "output"] {
         // The chain never asks for the state of a connection, so it also stops open ones.
         lines.push(format!(
@@ -80,6 +81,7 @@ pub(super) fn sets(old: &BTreeSet<Length>, new: &BTreeSet<Length>) -> String {
     if old == new {
         return String::new();
     }
+
     let mut lines = vec![format!("flush chain {TABLE} blocks\n")];
     for role in ["block", "wait"] {
         lines.extend(old.difference(new).map(|length| format!("delete set {TABLE} {}\n", length.set(role))));
@@ -88,6 +90,7 @@ pub(super) fn sets(old: &BTreeSet<Length>, new: &BTreeSet<Length>) -> String {
             lines.push(format!("add set {TABLE} {} {{ type {key}; flags timeout; }}\n", length.set(role)));
         }
     }
+
     for length in new {
         let block = length.set("block");
         let wait = length.set("wait");
@@ -135,6 +138,7 @@ pub(super) fn elements(changes: &[Change], now_ms: u64) -> String {
                 block.add(net, new.until_ms, now_ms);
             }
         }
+
         let [old_from_ms, from_ms] =
             [old, new].map(|interval| interval.map_or(0, |interval| interval.from_ms));
         if old_from_ms != from_ms {
@@ -147,6 +151,7 @@ pub(super) fn elements(changes: &[Change], now_ms: u64) -> String {
             }
         }
     }
+
     let mut script = String::new();
     for (length, edits) in sets {
         for (role, Edits { deleted, added }) in ["block", "wait"].into_iter().zip(edits) {

@@ -15,6 +15,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cybermesh_answers::argument;
 use cybermesh_api::{pb, status};
 use cybermesh_engine::{Admitted, BlockOutcomes, Dropped, SUBMISSION_BYTES};
 use cybermesh_model::parameters::Parameters;
@@ -27,13 +28,13 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{MissedTickBehavior, interval};
 use tonic::{Status, Streaming};
 
 use crate::access::Rights;
 use crate::chain::{CertifiedView, ReadError};
 use crate::reads::items::decide_all;
 use crate::reads::{Cost, ReadPool};
+use crate::runtime::{refused, ticker};
 use crate::transport::budget::Account;
 
 /// One call has at most 32,768 events in flight, which is about 1.5 s at 20,000 events per second.
@@ -117,19 +118,20 @@ async fn wait_shutdown(shutdown: &mut watch::Receiver<bool>) {
 
 pub(crate) async fn run(
     reads: Arc<ReadPool>,
-    (rights, account): (Rights, Arc<Account>),
+    rights: Rights,
+    account: Arc<Account>,
     mut requests: Streaming<pb::LoadRequest>,
     answers: mpsc::Sender<Result<pb::LoadReply, Status>>,
     mut shutdown: watch::Receiver<bool>,
 ) {
     let mut outcomes = reads.engine.outcomes();
-    let mut lookups = interval(LOOKUP_INTERVAL);
-    lookups.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut lookups = ticker(LOOKUP_INTERVAL);
     let mut certified = reads.engine.certified.clone();
     let mut dropped_rx = reads.engine.dropped();
     let mut admissions = FuturesUnordered::new();
     let mut load = LoadState::default();
     let mut charge = account.charge(0);
+
     while !load.is_done() {
         charge.set(load.waiting.len().saturating_mul(WAITING_BYTES).saturating_add(load.bytes));
         let answer = tokio::select! {
@@ -137,7 +139,7 @@ pub(crate) async fn run(
             biased;
             () = answers.closed() => return,
             () = wait_shutdown(&mut shutdown) => {
-                Err(status::from_refusal(&Refusal::new(Code::NodeStopping, "the node is stopping; send the events without an outcome to another node")))
+                Err(refused(Refusal::new(Code::NodeStopping, "the node is stopping; send the events without an outcome to another node")))
             }
             Some(first) = admissions.next(), if !admissions.is_empty() => {
                 let ready = std::iter::from_fn(|| admissions.next().now_or_never().flatten());
@@ -184,7 +186,7 @@ pub(crate) async fn run(
                         admissions.extend(submitted);
                         continue;
                     }
-                    Err(refusal) => Err(status::from_refusal(&refusal)),
+                    Err(refusal) => Err(refused(refusal)),
                 },
                 Ok(None) => {
                     load.input_closed = true;
@@ -195,6 +197,7 @@ pub(crate) async fn run(
                 Err(status) => Err(status),
             }
         };
+
         load.reported_height = certified.borrow_and_update().height;
         let answer = complete(&reads, &rights, answer, load.reported_height).await;
         let failed = answer.is_err();
@@ -211,7 +214,7 @@ async fn complete(
     answer: Result<pb::LoadReply, Status>,
     certified: Height,
 ) -> Result<pb::LoadReply, Status> {
-    rights.check().await.map_err(|refusal| status::from_refusal(&refusal))?;
+    rights.check().await.map_err(refused)?;
     let mut reply = answer?;
     reply.certified = certified.get();
 
@@ -232,14 +235,13 @@ async fn submit(
     bundles: Vec<Vec<u8>>,
 ) -> Result<Vec<impl Future<Output = (Queued, Result<Admitted, Refusal>)> + use<>>, Refusal> {
     if bundles.len() > BUNDLES_MAX {
-        return Err(Refusal::new(
-            Code::ApiArgument,
-            format!("bundles: a message may contain at most {BUNDLES_MAX}"),
-        ));
+        return Err(argument(format!("bundles: a message may contain at most {BUNDLES_MAX}")));
     }
+
     let checked = rights.check().await?;
     load.messages = load.messages.saturating_add(1);
     let decisions = decide_all(rights, &checked, &bundles, load.messages > SHORT_CALL_MESSAGES)?;
+
     let enqueue = |(bundle, allowed): (Vec<u8>, Result<(), Refusal>)| {
         let queued =
             load.register(Bundle::count_events(&bundle), bundle.len().saturating_add(SUBMISSION_BYTES));
@@ -288,6 +290,7 @@ impl LoadState {
             Ok(admitted) => admitted,
             Err(refusal) => return Some(status::refused(queued.number, refusal)),
         };
+
         for (position, id) in (0..).zip(admitted.ids) {
             let sent = Sent { id, number: queued.number, position };
             self.waiting.insert(sent, admitted.id);
@@ -342,6 +345,7 @@ impl LoadState {
         } else {
             block.outcomes.keys().copied().collect()
         };
+
         for id in ids {
             let Some(&outcome) = block.outcomes.get(&id) else { continue };
             // The journal has the first outcome of a duplicate.
@@ -353,6 +357,7 @@ impl LoadState {
                 sent.report(outcome, &mut applied);
             }
         }
+
         if applied.numbers.is_empty() {
             return None;
         }
@@ -373,6 +378,7 @@ impl LoadState {
         // An event can be marked twice, but has one outcome.
         marked.sort_unstable();
         marked.dedup();
+
         let outcomes = reads.run(rights, Cost::Rows, move |view| view.final_outcomes(&marked)).await?;
         let found: BTreeSet<_> =
             outcomes.iter().flat_map(|applied| applied.numbers.iter().zip(&applied.positions)).collect();
@@ -411,8 +417,9 @@ impl CertifiedView {
                 time => break time?,
             }
         };
+
         let parameters = read::<Parameters>(state, &keys::single(Space::Parameters))?.unwrap_or_default();
-        Ok((kept_since.ms()).saturating_add(parameters.ahead_ms))
+        Ok(kept_since.ms().saturating_add(parameters.ahead_ms))
     }
 
     /// Returns the final outcomes of the given items, grouped by height. The outcomes need not be certified
@@ -421,6 +428,7 @@ impl CertifiedView {
         let state = &self.engine.state;
         let mut blocks = BTreeMap::new();
         let mut outcomes = BTreeMap::new();
+
         // A block appears in the journal shortly before the head advances, so the loop ignores positions
         // above the head.
         let newest = state.newest().height;

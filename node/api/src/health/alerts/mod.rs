@@ -119,7 +119,7 @@ const ALERTS: &[Alert] = &[
         for_s: 0,
         severity: Severity::Failed,
         seen: ["no result is contradicted", "other validators contradict the node's result at height {}"],
-        remedy: "compare the builds; a node with a wrong build needs the right one and `cybermesh rollback`",
+        remedy: "compare the builds; a node with a wrong build needs the right one and `cybermesh node rollback`",
         command: STATUS,
     },
     Alert {
@@ -132,7 +132,7 @@ const ALERTS: &[Alert] = &[
             "the node attests its results",
             "the node has attested another result, and abstains from height {} on",
         ],
-        remedy: "if no certificate follows, stop the node, check its build, and run `cybermesh rollback`",
+        remedy: "if no certificate follows, stop the node, check its build, and run `cybermesh node rollback`",
         command: STATUS,
     },
     Alert {
@@ -159,7 +159,7 @@ const ALERTS: &[Alert] = &[
             "a validator violated the protocol; count in five minutes: {}",
         ],
         remedy: "stop the validator that the log line with event=misbehaved names",
-        command: "cybermesh validators list",
+        command: "cybermesh status --validators",
     },
     Alert {
         name: "SlowDisk",
@@ -297,7 +297,7 @@ const ALERTS: &[Alert] = &[
             "over a third of a key's rules were refuted, so the ready policies only propose for it; keys: {}",
         ],
         remedy: "repair the detector, and approve its true pending rules meanwhile",
-        command: "cybermesh producer list",
+        command: "cybermesh gateway list",
     },
     Alert {
         name: "QuotaNearlyUsed",
@@ -307,7 +307,7 @@ const ALERTS: &[Alert] = &[
         severity: Severity::Warning,
         seen: ["the highest usage of a quota is {} %", "a producer or tenant uses {} % of its quota"],
         remedy: "slow the producer down, or raise its quota",
-        command: "cybermesh quota show",
+        command: "cybermesh gateway list --quotas",
     },
     Alert {
         name: "AgentsSilent",
@@ -327,7 +327,7 @@ const ALERTS: &[Alert] = &[
         severity: Severity::Warning,
         seen: ["no source is silent", "sources are stale or unreachable, so attacks go unseen; sources: {}"],
         remedy: "start the gateway, restore its log, journal or broker, or forget the source",
-        command: "cybermesh producer list",
+        command: "cybermesh gateway list",
     },
     Alert {
         name: "SourcesBehind",
@@ -337,7 +337,7 @@ const ALERTS: &[Alert] = &[
         severity: Severity::Warning,
         seen: ["no source is behind", "sources are behind, so their findings come late; sources: {}"],
         remedy: "raise a full quota or quieten the detector; if the source has read nothing, check its input",
-        command: "cybermesh producer list",
+        command: "cybermesh gateway list",
     },
     Alert {
         name: "ReaderKeysEnding",
@@ -347,7 +347,7 @@ const ALERTS: &[Alert] = &[
         severity: Severity::Warning,
         seen: ["no reader runs out of keys", "readers have at most one period left; readers: {}"],
         remedy: "add periods to the reader's key file, and register them",
-        command: "cybermesh reader extend --help",
+        command: "cybermesh key extend --help",
     },
     Alert {
         name: "EventsDropped",
@@ -382,12 +382,14 @@ impl Alerts {
         if !is_met {
             return Some(Check::passed(alert.check, seen));
         }
+
         let now_ms = samples.newest.at_ms;
         let began_ms = began_ms.unwrap_or(now_ms);
         self.0.insert(alert.name, began_ms);
         if now_ms.saturating_sub(began_ms) < alert.for_s * 1000 {
             return Some(Check::passed(alert.check, seen));
         }
+
         let remedy =
             format!("{}; see docs/operating/runbooks.md#{}", alert.remedy, alert.name.to_lowercase());
         Some(Check { state: alert.severity, ..Check::warning(alert.check, seen, &remedy, alert.command) })

@@ -4,6 +4,7 @@ use cybermesh_model::condition::Condition;
 use cybermesh_model::policy::{Action, Clause, Per, Policy, Quota, Rate};
 use cybermesh_model::rows::{Account, Meter};
 use cybermesh_proto::wire::Text;
+use prometheus::Registry;
 
 use super::*;
 
@@ -41,9 +42,9 @@ fn rows(mode: Mode, rate: Rate) -> Rows {
 
 #[test]
 fn usage_is_that_of_the_busiest_producer_and_falls_with_time() {
-    let gauges = Gauges::new(&Registry::new()).unwrap();
+    let gauges = Gauges::new(&Registry::new());
     let used = |rows: Rows, now_ms| {
-        gauges.set(&rows, now_ms);
+        gauges.set(&rows, now_ms, &mut None);
         (gauges.usage_max.get(), gauges.usage.with_label_values(&["acme", "*/defaults", "1"]).get())
     };
     assert_eq!(used(rows(Mode::Enabled, RATE), 0), (90, 90));
@@ -55,8 +56,8 @@ fn usage_is_that_of_the_busiest_producer_and_falls_with_time() {
 #[test]
 fn tenant_without_a_label_has_no_series_and_still_raises_the_alert() {
     let registry = Registry::new();
-    let gauges = Gauges::new(&registry).unwrap();
-    gauges.set(&Rows { labels: TenantLabels::new(["globex"]), ..rows(Mode::Enabled, RATE) }, 0);
+    let gauges = Gauges::new(&registry);
+    gauges.set(&Rows { labels: TenantLabels::new(["globex"]), ..rows(Mode::Enabled, RATE) }, 0, &mut None);
     let names: Vec<_> = registry.gather().iter().map(|family| family.name().to_owned()).collect();
     assert_eq!(names, [DOUBTED_KEYS, HELD_BACK, QUOTA_USED]);
     assert_eq!(gauges.usage_max.get(), 90);
@@ -64,11 +65,12 @@ fn tenant_without_a_label_has_no_series_and_still_raises_the_alert() {
 
 #[test]
 fn rules_that_were_held_back_before_the_start_raise_no_alert() {
-    let gauges = Gauges::new(&Registry::new()).unwrap();
+    let gauges = Gauges::new(&Registry::new());
     let mut rows = rows(Mode::Enabled, RATE);
+    let mut before = None;
     for (too_many, expected) in [(5, 0), (8, 3), (8, 3)] {
         rows.activity[0].1.too_many = too_many;
-        gauges.set(&rows, 0);
+        gauges.set(&rows, 0, &mut before);
         assert_eq!(gauges.held_back.get(), expected);
     }
     assert_eq!(gauges.matches.with_label_values(&["acme", "*/defaults", "all"]).get(), 7);

@@ -25,7 +25,7 @@ fn event(tenant: &str, event_type: &str, created_at_ms: u64) -> SignedEvent {
 }
 
 fn metrics(tenants: &[&str]) -> Metrics {
-    Metrics::new(&Registry::new(), TenantLabels::new(tenants.iter().copied())).unwrap()
+    Metrics::new(&Registry::new(), TenantLabels::new(tenants.iter().copied()))
 }
 
 fn block<'a>(events: &[(&'a SignedEvent, Code)]) -> CertifiedBlock<'a> {
@@ -58,8 +58,8 @@ fn further_and_invented_tenants_share_one_label() {
     let mut metrics = metrics(&Vec::from_iter(names.iter().map(String::as_str)));
     let events = ["tenant-0", "tenant-260", "tenant-261", "invented"].map(|name| event(name, FINDING, 1));
     metrics.on_certified(&block(&events.each_ref().map(|event| (event, Code::EventApplied))));
-    assert_eq!(series(&metrics.outcomes), NAMED_MAX + 1);
-    let applied = |tenant| metrics.outcomes.with_label_values(&[tenant, "event.applied"]).get();
+    assert_eq!(series(&metrics.series.outcomes), NAMED_MAX + 1);
+    let applied = |tenant| metrics.series.outcomes.with_label_values(&[tenant, "event.applied"]).get();
     assert_eq!([applied("tenant-0"), applied("tenant-1"), applied(OTHER)], [1, 0, 3]);
 }
 
@@ -68,9 +68,9 @@ fn new_tenant_keeps_the_counts_unless_it_takes_the_label_of_another() {
     let (mut metrics, finding) = (metrics(&["acme"]), event("acme", FINDING, 1));
     metrics.on_certified(&block(&[(&finding, Code::EventApplied)]));
     metrics.set_labels(TenantLabels::new(["acme", "globex"]));
-    assert_eq!(metrics.outcomes.with_label_values(&["acme", "event.applied"]).get(), 1);
+    assert_eq!(metrics.series.outcomes.with_label_values(&["acme", "event.applied"]).get(), 1);
     metrics.set_labels(TenantLabels::new(["globex", "initech"]));
-    assert_eq!(series(&metrics.outcomes), 2);
+    assert_eq!(series(&metrics.series.outcomes), 2);
 }
 
 #[test]
@@ -78,8 +78,11 @@ fn refused_or_repeated_verdict_is_only_an_outcome() {
     let (mut metrics, verdict) = (metrics(&["acme"]), event("acme", "Verdict.Refute.v1", 1));
     let codes = [Code::EventApplied, Code::EventSeqUsed, Code::VerdictOwn];
     metrics.on_certified(&block(&codes.map(|code| (&verdict, code))));
-    assert_eq!(metrics.verdicts.with_label_values(&["acme", "refuted"]).get(), 1);
-    assert_eq!(codes.map(|code| metrics.outcomes.with_label_values(&["acme", code.name()]).get()), [1; 3]);
+    assert_eq!(metrics.series.verdicts.with_label_values(&["acme", "refuted"]).get(), 1);
+    assert_eq!(
+        codes.map(|code| metrics.series.outcomes.with_label_values(&["acme", code.name()]).get()),
+        [1; 3]
+    );
 }
 
 #[test]
@@ -90,13 +93,16 @@ fn acknowledgement_is_measured_by_the_oldest_new_rule_that_binds_its_agent() {
     for ((height, scope), cause) in (1..).zip(scopes).zip(&causes) {
         metrics.on_rule(&rule(scope, height, cause), 5000);
     }
-    assert_eq!(metrics.rule_delay.get_sample_sum(), 4.0 + 3.0 + 2.0 + 1.0);
-    assert_eq!(metrics.rules.with_label_values(&["acme", "deny", "policy"]).get(), 3);
+    assert_eq!(metrics.series.rule_delay.get_sample_sum(), 4.0 + 3.0 + 2.0 + 1.0);
+    assert_eq!(metrics.series.rules.with_label_values(&["acme", "deny", "policy"]).get(), 3);
     let acknowledge = |first, last| {
         let (agent, heights) =
             (Scope::new("acme/edge/fra-7").unwrap(), Height::new(first)..=Height::new(last));
         metrics.on_acknowledgement(&Acknowledgement { agent, heights, signed_ms: 10_000 });
-        (metrics.enforcement_delay.get_sample_count(), metrics.enforcement_delay.get_sample_sum())
+        (
+            metrics.series.enforcement_delay.get_sample_count(),
+            metrics.series.enforcement_delay.get_sample_sum(),
+        )
     };
     assert_eq!([acknowledge(2, 3), acknowledge(2, 5), acknowledge(5, 9)], [(0, 0.0), (1, 6.0), (2, 11.0)]);
 }

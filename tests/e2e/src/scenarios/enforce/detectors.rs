@@ -278,7 +278,7 @@ pub async fn sshd(plan: &Plan) -> Result<Table, TestError> {
             host.log_in(ATTACKER, &format!("x from {NEIGHBOUR} port 22"), "guess")?;
         }
         host.await_text("auth.log", &format!("Invalid user x from {NEIGHBOUR} port 22 from")).await?;
-        let table = host.guess_passwords("ssh", "Failed SSH login as alice").await?;
+        let table = host.guess_passwords("sshd", "Failed SSH login as alice").await?;
 
         host.take_back().await?;
         ensure(host.log_in(ATTACKER, "alice", "secret")?, || "a false positive cannot log in".into())?;
@@ -300,7 +300,7 @@ pub async fn sshd_keys(plan: &Plan) -> Result<Table, TestError> {
             ensure(!host.offer_keys(ATTACKER, 3)?, || "sshd accepts a wrong key".into())?;
         }
 
-        let table = host.expect_block("ssh", "Failed SSH login as alice").await?;
+        let table = host.expect_block("sshd", "Failed SSH login as alice").await?;
         ensure(host.offer_keys(NEIGHBOUR, 4)?, || "the neighbour cannot log in".into())?;
         Ok(table)
     })

@@ -5,8 +5,8 @@ use std::process::Command;
 use std::time::Instant;
 
 use cybermesh_client::next_seq;
+use cybermesh_client::operator::OPERATOR_STREAM;
 use cybermesh_keys::Signer as _;
-use cybermesh_local::produce::OPERATOR_STREAM;
 use cybermesh_model::rows::ProducerId;
 use rustix::process::Signal;
 

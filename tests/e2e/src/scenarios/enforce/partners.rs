@@ -65,7 +65,7 @@ pub async fn run(plan: &Plan) -> Result<Table, TestError> {
             format!("globex has a rule: {rules:?}")
         })?;
         let explained =
-            run_cli(site.cluster, &["rule", "explain", &attacker.to_string(), "--tenant", "acme"]).await?;
+            run_cli(site.cluster, &["rule", "explain", &attacker.to_string(), "--scope", "acme"]).await?;
         ensure(explained.contains("blocked by hooli, initech"), || format!("no partners in: {explained}"))?;
 
         site.rule(&format!("lift {attacker} --scope hooli")).await?;

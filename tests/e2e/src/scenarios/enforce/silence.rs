@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use cybermesh_client::{Detail, HeightSource, Source as _};
+use cybermesh_client::{Detail, HeightSource, ReadHeights as _};
 use cybermesh_proto::Height;
 use cybermesh_proto::audit::{AuditEntry, Reachability};
 use cybermesh_proto::message::pb::control::v1::AgentRecord;

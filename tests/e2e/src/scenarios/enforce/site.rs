@@ -164,7 +164,7 @@ impl Site<'_> {
     pub(super) async fn set_periods(&self, quiet_ms: u64) -> Result<(), TestError> {
         let min = format!("agent_ack_min_ms={ACK_MIN_MS}");
         let quiet = format!("agent_ack_quiet_ms={quiet_ms}");
-        govern(self.cluster, &["gov", "propose", "change-parameters", &min, &quiet]).await
+        govern(self.cluster, &["gov", "set", &min, &quiet]).await
     }
 
     /// Makes a ticket, starts the agent [`PATH`], and waits for its first acknowledgement.
@@ -215,14 +215,14 @@ impl Site<'_> {
         run_cli(self.cluster, &Vec::from_iter(line.split(' ').chain(["--key", &key]))).await.map(drop)
     }
 
-    /// Waits until `cybermesh rule coverage` names the agent [`PATH`] with this state, and returns the cause.
+    /// Waits until `cybermesh rule explain --coverage` names the agent [`PATH`] with this state, and returns the cause.
     pub(super) async fn await_coverage(
         &mut self,
         subject: impl Display,
         state: &str,
     ) -> Result<String, TestError> {
         let mut cause = String::new();
-        let words = ["rule", "coverage", &subject.to_string(), "--output", "json"];
+        let words = ["rule", "explain", "--coverage", &subject.to_string(), "--output", "json"];
         self.until(&format!("the coverage of {subject} is `{state}`"), async |site| {
             let answer: Value =
                 serde_json::from_str(&run_cli(site.cluster, &words).await?).map_err(violation)?;

@@ -109,7 +109,7 @@ impl Model {
         self.committed = Some(numbering.committed());
         let mut window = Window::new(numbering.cursor(), 0);
         let unread = self.records.iter().filter(|record| record.offset >= numbering.offset);
-        window.push(unread.map(|record| Item::new(Position(0, record.offset + 1), record.clone())).collect());
+        window.push(unread.map(|record| Item::new(Location(0, record.offset + 1), record.clone())).collect());
 
         for batch in 1..=batches {
             if changes_policy && batch == 2 {

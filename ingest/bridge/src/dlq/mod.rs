@@ -1,0 +1,13 @@
+//! Reads, retries and purges the dead letters of bridges, blocks, gateways and forwarders, for `cybermesh dlq`.
+//!
+//! No dead letter is proven, so a forged one must not displace another. All functions block.
+
+mod files;
+mod migrate;
+mod queues;
+mod retry;
+
+pub use files::FileRetry;
+pub use migrate::Migrator;
+pub use queues::{Outcomes, Queues};
+pub use retry::{ATTEMPTS_MAX, Retries, is_expired, is_retrying};

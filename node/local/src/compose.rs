@@ -1,0 +1,201 @@
+//! Creates the cluster of `compose.yaml`, whose image has no shell, for `cybermesh cluster init --volumes`.
+//!
+//! The volumes are mounted in the layout of a cluster's folder, so each file is written straight into the volume of its user:
+//!
+//! | folder | volume | mounted by |
+//! |---|---|---|
+//! | `.` | `cli` | the service `cli`: token, certificates, and the keys of administrators and producers |
+//! | `node-1` to `node-4` | `node-1` to `node-4` | one node each |
+//! | `bridge-1` to `bridge-4`, `gateway`, `forward` | the same | one service each, as the folder of a client |
+//! | `host` | `cli` | the same; the user copies it to the host, for a gateway, an agent and queries |
+//! | `grafana` | `grafana-password` | Grafana and `cli` |
+//!
+//! **Crashes.** The file `init-volumes.unfinished` exists while the volumes are filled, and no node starts before it is gone.
+//! Files are deleted only if that file exists, or if all nodes have lost their volumes.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use cybermesh_client::{Endpoints, OwnProducer};
+use cybermesh_proto::{ChainId, Digest};
+use cybermesh_server::home::{
+    CLIENT_TOKEN, ClientPlan, Cluster, ClusterPlan, FirstClient, KeyProtection, NodePlan, OPERATOR_KEY,
+    ProducerPlan, write_cluster,
+};
+use cybermesh_service::{Failure, files};
+
+use crate::client_folder::{copy_file, endpoint, endpoints, write_client_folder, write_endpoints};
+use crate::cluster::{DETECTOR, SENSOR, SENSOR_KEY, TENANT};
+use crate::{bridge_clients, first_changes, presets};
+
+/// The names of the nodes, which are also their host names and their volumes.
+const NODES: [&str; 4] = ["node-1", "node-2", "node-3", "node-4"];
+const GATEWAY: &str = "gateway";
+/// The producer with whose key the service `gateway` signs.
+const JSON_GATEWAY: &str = "json-gateway";
+const FIRST_PORT: u16 = 7400;
+const BROKER: &str = "kafka:19092";
+/// The address at which the host reaches Kafka.
+pub const PUBLISHED_BROKER: &str = "127.0.0.1:9092";
+const HOST: &str = "host";
+const AUTHORITY: &str = "client/ca.crt";
+const GRAFANA: &str = "grafana";
+/// The file with the password of Grafana's administrator.
+pub const GRAFANA_PASSWORD: &str = "grafana/password";
+const UNFINISHED: &str = "init-volumes.unfinished";
+
+/// Creates the cluster in the volumes, and returns its genesis hash. The result is `None` if the cluster exists.
+pub fn init(folder: &Path) -> Result<Option<ChainId>, Failure> {
+    let failed = |error: io::Error| Failure::file(folder, &error);
+    let marker = folder.join(UNFINISHED);
+    if !marker.try_exists().map_err(failed)? {
+        // A service whose volume is lost fails by itself, and must not keep the others from starting.
+        if has_a_home(folder).map_err(failed)? {
+            return Ok(None);
+        }
+        if !contents(folder).map_err(failed)?.is_empty() {
+            claim_leftovers(folder)?;
+        }
+        files::create_private(&marker, b"")?;
+    }
+    for path in contents(folder).map_err(failed)? {
+        let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
+        removed.map_err(|error| Failure::file(&path, &error))?;
+    }
+
+    let plan = plan();
+    let cluster = write_cluster(folder, &plan)?;
+    let listed = endpoints(&plan, &cluster.genesis, vec![BROKER.to_owned()]);
+    write_endpoints(folder, &listed)?;
+    write_services(folder, &cluster, &listed)?;
+    write_grafana_password(folder)?;
+    write_host(folder, &cluster, listed)?;
+
+    // If a power cut brought the marker back, the next run would delete a running chain.
+    fs::remove_file(&marker).and_then(|()| fs::File::open(folder)?.sync_all()).map_err(failed)?;
+    Ok(Some(cluster.genesis.chain()))
+}
+
+/// Returns the services that call the nodes. Their names are also those of their volumes and certificates.
+fn clients() -> Vec<ClientPlan> {
+    let mut clients = bridge_clients(NODES.len());
+    clients.extend([ClientPlan::new(GATEWAY, "producer"), ClientPlan::new("forward", "auditor")]);
+    clients
+}
+
+/// Completes the folders of the services. Only the gateway has a producer's key, which no other volume keeps.
+fn write_services(folder: &Path, cluster: &Cluster, listed: &Endpoints) -> Result<(), Failure> {
+    let key = PathBuf::from(format!("producers/{JSON_GATEWAY}.key"));
+    copy_file(&folder.join(&key), &folder.join(GATEWAY).join(&key))?;
+    fs::remove_file(folder.join(&key)).map_err(|error| Failure::file(&key, &error))?;
+    for ClientPlan { name, .. } in clients() {
+        let producer = (name == GATEWAY).then(|| OwnProducer { tenant: TENANT.into(), key: key.clone() });
+        write_client_folder(&folder.join(name), &Endpoints { producer, ..listed.clone() }, &cluster.genesis)?;
+    }
+    Ok(())
+}
+
+/// Returns the nodes as the host sees them, with the ports of a local cluster.
+pub fn published() -> Vec<NodePlan> {
+    (0..).take(NODES.len()).map(|index| NodePlan::local(index, FIRST_PORT)).collect()
+}
+
+/// Writes the cluster's folder for the host, and the first changes: all ready policies, and the host's ticket.
+fn write_host(folder: &Path, cluster: &Cluster, listed: Endpoints) -> Result<(), Failure> {
+    let host = folder.join(HOST);
+    for name in [AUTHORITY, CLIENT_TOKEN, OPERATOR_KEY, SENSOR_KEY, &format!("producers/{DETECTOR}.key")] {
+        copy_file(&folder.join(name), &host.join(name))?;
+    }
+    let nodes = published().iter().map(endpoint).collect();
+    let brokers = vec![PUBLISHED_BROKER.to_owned()];
+    write_client_folder(&host, &Endpoints { nodes, brokers, ..listed }, &cluster.genesis)?;
+
+    let authority = fs::read_to_string(host.join(AUTHORITY)).map_err(|error| Failure::file(&host, &error))?;
+    let mut changes = first_changes::add_policies(&presets::policies(presets::ALL)?, None)?;
+    let authority = Some(authority.trim().to_owned());
+    changes.push(first_changes::new_ticket(&host, &cluster.genesis, &published(), authority)?);
+    first_changes::write(cluster, &KeyProtection::Unencrypted, "cybermesh cluster init", changes)
+}
+
+/// Lists the entries of all volumes, without the mount points and the marker.
+fn contents(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let name = entry.file_name();
+        if name == GRAFANA
+            || NODES.iter().any(|node| name == *node)
+            || clients().iter().any(|client| name == client.name.as_str())
+        {
+            for inner in fs::read_dir(entry.path())? {
+                paths.push(inner?.path());
+            }
+        } else if name != UNFINISHED {
+            paths.push(entry.path());
+        }
+    }
+    Ok(paths)
+}
+
+fn has_a_home(folder: &Path) -> io::Result<bool> {
+    let homes = NODES.map(|node| folder.join(node));
+    Ok(contents(folder)?.iter().any(|path| homes.iter().any(|home| path.starts_with(home))))
+}
+
+/// Checks that the files without a home belong to a removed cluster. `docker compose down -v` leaves the volumes of
+/// `cli` if a `run` without `--rm` has left a container.
+///
+/// The removal of the password is the test. No other folder has that file, and the service `cli`, which sees no home
+/// either, cannot remove it.
+fn claim_leftovers(folder: &Path) -> Result<(), Failure> {
+    fs::remove_file(folder.join(GRAFANA_PASSWORD)).map_err(|error| {
+        let what =
+            format!("{} is not empty, and {GRAFANA_PASSWORD} cannot be removed: {error}", folder.display());
+        let remedy = "run `docker compose down -v --remove-orphans`, and then `docker compose up --wait`";
+        Failure::usage(what, remedy)
+    })
+}
+
+/// The keys are not encrypted, because their passphrase would have to lie in the same volume.
+fn plan() -> ClusterPlan {
+    let at = |offset: u16| SocketAddr::from((Ipv4Addr::UNSPECIFIED, FIRST_PORT + offset));
+    let node = |name: &str| NodePlan {
+        name: name.to_owned(),
+        address: format!("{name}:{FIRST_PORT}"),
+        p2p: at(0),
+        grpc: at(1),
+        http: at(2),
+        admin: at(3),
+    };
+
+    let producer = |name| {
+        let groups: &[&str] = if name == SENSOR { &presets::SENSOR_GROUPS } else { &["anomalies"] };
+        ProducerPlan::detector(name, TENANT).in_groups(groups)
+    };
+    let settings = [
+        ("access.token_replaces_certificate", "true"),
+        // Only the services of the private network reach the admin port, and Docker chooses their addresses.
+        ("admin.allowed_ips", "0.0.0.0/0,::/0"),
+    ];
+
+    ClusterPlan {
+        nodes: NODES.map(node).into(),
+        producers: [DETECTOR, SENSOR, JSON_GATEWAY].map(producer).into(),
+        operator_tenant: Some(TENANT.to_owned()),
+        partitions: 4,
+        clients: clients(),
+        first_client: FirstClient::Token,
+        settings: settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
+        ..ClusterPlan::local(0, FIRST_PORT)
+    }
+}
+
+/// Grafana runs as another user, so all users may read the file. The volume keeps it from other containers.
+fn write_grafana_password(folder: &Path) -> Result<(), Failure> {
+    let file = folder.join(GRAFANA_PASSWORD);
+    let mut random = [0; 32];
+    getrandom::fill(&mut random).map_err(|error| Failure::file(&file, &error.into()))?;
+    fs::create_dir_all(folder.join(GRAFANA)).map_err(|error| Failure::file(&file, &error))?;
+    files::replace(&file, Digest::new(random).to_string().as_bytes())
+}

@@ -1,0 +1,118 @@
+//! Proven lookups of agents, tickets, principals, keys, policies and quotas.
+//!
+//! The functions that take a [`State`] run inside [`Client::read`].
+
+use cybermesh_answers::{Error, ProvenPolicies, State};
+use cybermesh_model::policy::{Per, PolicyId, Quota};
+use cybermesh_model::rows::{Activity, AgentRow, KeyRow, Meter, Row, Space, TicketRow, Usage, keys};
+use cybermesh_proto::Height;
+use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::scope::binds;
+use cybermesh_service::Failure;
+
+use crate::rpc::Client;
+use crate::stored::read_row;
+
+impl Client {
+    /// Reads the agent with this path, and fails if there is none.
+    pub async fn existing_agent(&mut self, path: &str) -> Result<(Decision, AgentRow), Failure> {
+        let row = self.row(keys::agent(path), 0).await?;
+        let Some(value) = row.proof.value else {
+            let what = format!("no agent has the path {path} at height {}", row.decision.height);
+            return Err(Failure::not_found(what).with_remedy("`cybermesh agent list` shows all paths"));
+        };
+        Ok((row.decision, read_row(value.as_slice())?))
+    }
+
+    /// Returns whether a principal is proven absent. A client that may not read rights gets `false`.
+    pub async fn is_unknown_principal(&mut self, name: &str) -> Result<bool, Failure> {
+        match self.row(keys::by_name(Space::Principals, name), 0).await {
+            Ok(row) => Ok(row.proof.value.is_none()),
+            Err(error) if error.is_denial() => Ok(false),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// Names the state of a key at a height.
+#[must_use]
+pub fn key_state(key: &KeyRow, height: Height) -> &'static str {
+    match key.end {
+        _ if key.stolen => "revoked as stolen",
+        Some(end) if end <= height => "revoked or replaced",
+        Some(_) => "being replaced",
+        None => "active",
+    }
+}
+
+/// Reads the tickets within a scope, ordered by scope and expiry.
+pub fn tickets(state: &mut State<'_>, scope: Option<&str>) -> Result<Vec<TicketRow>, Error> {
+    let mut tickets = Vec::<TicketRow>::new();
+    for tenant in state.tenants(Space::Tickets, scope)? {
+        tickets.extend(state.rows(&tenant)?);
+    }
+    tickets.retain(|ticket| scope.is_none_or(|scope| binds(scope, ticket.scope.as_str())));
+    tickets.sort_by_key(|ticket| (ticket.scope.clone(), ticket.expires_ms));
+    Ok(tickets)
+}
+
+/// Reads the policies, with further rows of `*` and of each covered tenant.
+pub fn policies_with<R: Row>(
+    state: &mut State<'_>,
+    tenant: Option<&str>,
+) -> Result<(ProvenPolicies, Vec<R>), Error> {
+    let proven = state.all_policies(tenant)?;
+    let mut rows = Vec::new();
+    // A policy is active only in tenants.
+    for scope in proven.rows.keys().filter(|scope| *scope != ALL_TENANTS || R::SPACE != Activity::SPACE) {
+        rows.extend(state.rows(scope)?);
+    }
+    Ok((proven, rows))
+}
+
+/// One holder's usage of a quota.
+pub struct QuotaUsage {
+    /// The policy that sets the quota.
+    pub policy: PolicyId,
+    /// The quota.
+    pub quota: Quota,
+    /// The producer, or `None` for a tenant's quota and for an unused quota.
+    pub owner: Option<String>,
+    /// The usage of the limit of events.
+    pub events: Option<Meter>,
+    /// The usage of the limit of bytes.
+    pub bytes: Option<Meter>,
+}
+
+/// Reads the usage of a tenant's quotas in force. An unused quota gets one entry.
+pub fn quota_usage(state: &mut State<'_>, tenant: &str) -> Result<Vec<QuotaUsage>, Error> {
+    let usages: Vec<Usage> = state.rows(tenant)?;
+    let mut all = Vec::new();
+    for (policy, position, quota) in state.in_force(tenant)?.all_quotas() {
+        let entry = |owner, events, bytes| QuotaUsage {
+            policy: policy.clone(),
+            quota: quota.clone(),
+            owner,
+            events,
+            bytes,
+        };
+        let mut holders = Vec::new();
+        for usage in usages.iter().filter(|usage| usage.account.policy == *policy) {
+            // A node that withholds the names must not hide the usage.
+            let named = |kid| state.owner(kid).map(|name| name.unwrap_or_else(|| format!("key {kid}")));
+            let owner = usage.account.kid.map(named).transpose()?;
+            // An earlier revision may have had the other kind of quota at this position.
+            if usage.account.quota == position && owner.is_some() == (quota.per == Per::Producer) {
+                holders.push(entry(owner, usage.events, usage.bytes));
+            }
+        }
+
+        holders.sort_by_key(|holder| holder.owner.clone());
+        if holders.is_empty() {
+            holders.push(entry(None, None, None));
+        }
+        all.extend(holders);
+    }
+    Ok(all)
+}

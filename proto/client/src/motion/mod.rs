@@ -1,0 +1,253 @@
+//! Builds, signs and submits motions: the changes that k of n administrators sign.
+//!
+//! A motion's file is an encoded `SignedGovernance`. Administrators sign it in any order, and need no node for that.
+//! [`Motion::advance`] counts the signatures against the proven administrators, and submits the motion when they
+//! suffice. A motion is never sent to another chain than its own.
+
+mod headline;
+mod upgrade;
+
+use std::path::Path;
+use std::time::Duration;
+
+use cybermesh_keys::{KeySet, Signer as _};
+use cybermesh_model::rows::{Administrators, SeenTransaction, Space, keys};
+use cybermesh_proto::consensus::{Decision, ItemKind};
+use cybermesh_proto::limits::GOVERNANCE_BYTES_MAX;
+use cybermesh_proto::message::SignedGovernance;
+use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_proto::message::pb::control::v1::{GovernanceTransaction, SignedGovernance as Message};
+use cybermesh_proto::{ChainId, Code, Digest, ItemId, Kid, Refusal};
+use cybermesh_service::{Exit, Failure, files};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+pub use headline::{checked_policy, headline, parameters};
+use prost::Message as _;
+
+use crate::{Client, Cluster, Sent, read_row, send};
+
+/// A motion is valid for 500,000 heights, half of the chain's limit. Even a busy chain needs hours for these.
+pub const VALID_HEIGHTS: u64 = 500_000;
+/// A client waits 60 s for the outcome by default.
+pub const WITHIN_S: u32 = 60;
+
+/// A change with the signatures that it has so far.
+#[derive(Clone)]
+pub struct Motion {
+    /// The content of the motion's file.
+    pub bytes: Vec<u8>,
+    /// The decoded bytes.
+    pub signed: SignedGovernance,
+}
+
+/// The stage that a motion has reached.
+pub enum Stage {
+    /// The motion was not submitted, because it needs this number of signatures in total.
+    NeedsSignatures(usize),
+    /// The motion has no proven outcome, and may still be applied.
+    Undecided(Failure),
+    /// The chain has applied or rejected the motion. With 0 attempts, it had done so before.
+    Decided(Box<Sent>),
+    /// The chain has decided the motion at this height, but no node shows the outcome to this client.
+    Unreadable(u64),
+}
+
+/// What one node proves about a motion.
+enum Reading {
+    /// The motion is undecided at this height, which has these administrators.
+    Open(u64, Administrators),
+    Closed(Stage),
+}
+
+impl Motion {
+    /// Builds a motion without any signature, and checks its shape as the nodes do.
+    pub fn new(chain: ChainId, until_height: u64, reason: &str, action: Action) -> Result<Self, Failure> {
+        let mut nonce = vec![0; 16];
+        getrandom::fill(&mut nonce).map_err(|error| {
+            Failure::usage(format!("cannot read random bytes from the system: {error}"), "try again")
+        })?;
+
+        let transaction = GovernanceTransaction {
+            chain: chain.0.as_bytes().to_vec(),
+            valid_until_height: until_height,
+            nonce,
+            reason: reason.to_owned(),
+            action: Some(action),
+        };
+        let message = Message { transaction: transaction.encode_to_vec(), signatures: Vec::new() };
+        Self::decode(message.encode_to_vec(), "the motion is invalid and was not written")
+    }
+
+    /// Reads a motion's file; `-` is standard input.
+    pub fn read(file: &Path) -> Result<Self, Failure> {
+        Self::decode(files::read(file, GOVERNANCE_BYTES_MAX)?, &format!("cannot decode {}", file.display()))
+    }
+
+    fn decode(bytes: Vec<u8>, what: &str) -> Result<Self, Failure> {
+        let signed = SignedGovernance::decode_proposed(&bytes).map_err(|why| Failure::refused(what, why))?;
+        Ok(Self { bytes, signed })
+    }
+
+    /// Adds signatures. An administrator who signs twice counts once.
+    pub fn signed_by(mut self, administrators: &[KeySet]) -> Result<Self, Failure> {
+        for keys in administrators {
+            let signatures = keys.sign(&self.signed.signing_bytes())?;
+            let bytes = self.signed.signed_by(keys.key_list().kid(), signatures);
+            self = Self::decode(bytes, "cannot add the signature to the motion")?;
+        }
+        Ok(self)
+    }
+
+    /// Returns the chain that the motion names.
+    pub fn chain(&self) -> ChainId {
+        ChainId(Digest::from_slice(&self.signed.transaction().chain).unwrap_or(Digest::ZERO))
+    }
+
+    /// Refuses a motion of another chain.
+    pub fn check_chain(&self, chain: ChainId) -> Result<(), Failure> {
+        if self.chain() == chain {
+            return Ok(());
+        }
+        let refusal = Refusal::new(Code::ChainOther, format!("it names {}, not {chain}", self.chain()));
+        let remedy = "check CYBERMESH_HOME, --genesis and the origin of the file";
+        Err(Failure::refused("the motion is for another chain", refusal).with_remedy(remedy))
+    }
+
+    /// Submits the motion, unless it lacks signatures or is decided already. A signature of a key that is no current
+    /// administrator ends with a failure that [`names_stranger`] recognises.
+    pub async fn advance(&self, cluster: &Cluster, within_s: u32) -> Result<Stage, Failure> {
+        self.check_chain(cluster.chain)?;
+        let administrators = match self.newest_reading(cluster).await? {
+            Reading::Open(_, administrators) => administrators,
+            Reading::Closed(stage) => return Ok(stage),
+        };
+
+        let signers = self.signed.signers();
+        let is_stranger = |kid: &&Kid| administrators.keys.iter().all(|key_list| key_list.kid() != **kid);
+        if let Some(kid) = signers.iter().find(is_stranger) {
+            let what = format!("the signing key {kid} is not an administrator of this chain");
+            let remedy = "only current administrators may sign; `cybermesh key show FILE` prints a key's id";
+            return Err(Failure::usage(what, remedy));
+        }
+
+        let needed = self.signed.threshold(administrators.threshold.into());
+        if signers.len() < needed {
+            return Ok(Stage::NeedsSignatures(needed));
+        }
+        self.submit(cluster, within_s).await
+    }
+
+    /// Asks all nodes, because a single one may refuse, or prove an old state. Up to f nodes may never answer.
+    async fn newest_reading(&self, cluster: &Cluster) -> Result<Reading, Failure> {
+        let nodes = cluster.nodes.len();
+        let mut answers = FuturesUnordered::from_iter((0..nodes).map(|node| async move {
+            cluster.connect(node).await?.at_one_height(async |client| self.reading(client).await).await
+        }));
+
+        let mut readings = Vec::new();
+        let mut failure = Failure::new(Exit::Unhealthy, "no node is configured");
+        while readings.len() < nodes - nodes.saturating_sub(1) / 3
+            && let Some(answer) = answers.next().await
+        {
+            match answer {
+                Ok(decided @ Reading::Closed(Stage::Decided(_))) => return Ok(decided),
+                Ok(reading) => readings.push(reading),
+                Err(other) if failure.exit == Exit::Unhealthy => failure = other,
+                Err(_) => {}
+            }
+        }
+
+        let height =
+            |reading: &Reading| if let Reading::Open(height, _) = reading { *height } else { u64::MAX };
+        readings.into_iter().max_by_key(height).ok_or(failure)
+    }
+
+    async fn reading(&self, client: &mut Client) -> Result<Reading, Failure> {
+        let (decision, administrators) = client.administrators().await?;
+        let id = self.signed.id();
+        let marker = keys::seen(self.signed.transaction().valid_until_height, &id);
+        let Some(SeenTransaction { height }) = client.row(marker, decision.height.get()).await?.read()?
+        else {
+            return Ok(Reading::Open(decision.height.get(), administrators));
+        };
+
+        Ok(Reading::Closed(match client.item(id, 0).await {
+            Ok(Some(proven)) => {
+                Stage::Decided(Box::new(Sent { proven, node: client.name().to_owned(), attempts: 0 }))
+            }
+            _ => Stage::Unreadable(height.get()),
+        }))
+    }
+
+    /// Sends the motion until it has an outcome, and leaves it to the nodes to count the signatures.
+    pub async fn submit(&self, cluster: &Cluster, within_s: u32) -> Result<Stage, Failure> {
+        self.check_chain(cluster.chain)?;
+        let too_large = || Failure::usage("the motion is too large", "split the change");
+        let item = ItemKind::Governance.item(self.bytes.clone()).ok_or_else(too_large)?;
+
+        let within = Duration::from_secs(within_s.into());
+        let sent = send(&cluster.channels, &cluster.nodes, cluster.chain, &item, within).await;
+        match sent.map_err(Failure::from) {
+            Ok(sent) => Ok(Stage::Decided(Box::new(sent))),
+            Err(failure) if matches!(failure.exit, Exit::Unhealthy | Exit::VerificationFailed) => {
+                Ok(Stage::Undecided(failure))
+            }
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Fails if the chain has rejected the motion.
+    pub fn check_outcome(&self, stage: &Stage) -> Result<(), Failure> {
+        let Stage::Decided(sent) = stage else { return Ok(()) };
+        let verified = &sent.proven.verified;
+        if verified.outcome == Code::GovernanceApplied {
+            return Ok(());
+        }
+        let item = format!("the motion {} at height {}", self.signed.id(), verified.height);
+        let what = format!("not applied: {}", headline(&self.signed));
+        Err(rejected(what, verified.outcome.refusal(&item)))
+    }
+}
+
+/// Describes a change that the chain's rules forbid.
+fn rejected(what: impl Into<String>, refusal: Refusal) -> Failure {
+    Failure { exit: Exit::Error, ..Failure::refused(what, refusal) }
+}
+
+/// Signs a change with open keys, and submits it. The change must be one of the chain's first 500,000 heights.
+pub async fn apply_early(
+    cluster: &Cluster,
+    administrators: &[KeySet],
+    reason: &str,
+    action: Action,
+) -> Result<(), Failure> {
+    let motion = Motion::new(cluster.chain, VALID_HEIGHTS, reason, action)?.signed_by(administrators)?;
+    match motion.submit(cluster, WITHIN_S).await? {
+        Stage::Undecided(failure) => Err(failure),
+        stage => motion.check_outcome(&stage),
+    }
+}
+
+/// Returns whether [`Motion::advance`] has found a signer who is no administrator. A node's refusal never counts.
+pub fn names_stranger(failure: &Failure) -> bool {
+    failure.exit == Exit::Usage && failure.because.is_none()
+}
+
+impl Client {
+    /// Returns the node's newest decision and its administrators, from a list that is proven to be complete.
+    pub async fn administrators(&mut self) -> Result<(Decision, Administrators), Failure> {
+        let list = self.subtree(&keys::single(Space::Administrators), 0).await?;
+        let Some((_, newest)) = list.rows.iter().max() else {
+            return Err(Failure::not_found(format!("{} lists no administrators", self.name())));
+        };
+        Ok((list.decision, read_row(newest)?))
+    }
+
+    /// Returns the ids of the decided motions whose last valid height has not passed. Completeness is not proven.
+    pub async fn recent_motions(&mut self, decision: &Decision) -> Result<Vec<ItemId>, Failure> {
+        let (_, seen) = self.all_rows(keys::below(Space::Seen, None), decision.height.get()).await?;
+        // The name has 8 bytes for the last valid height, and then the id.
+        let ids = seen.keys().filter_map(|key| keys::name_of(key).get(8..));
+        Ok(ids.filter_map(Digest::from_slice).map(ItemId).collect())
+    }
+}

@@ -1,0 +1,213 @@
+//! Builds the events of an operator, and refuses those that would fail or do harm.
+
+use cybermesh_answers::pb;
+use cybermesh_model::protected::is_wider;
+use cybermesh_model::rows::{RuleAction, keys};
+use cybermesh_model::score::SubjectRow;
+use cybermesh_model::subject::Subject;
+use cybermesh_proto::consensus::Item;
+use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::event_type::FINDING_URN;
+use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
+use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
+use cybermesh_proto::scope::tenant_of;
+use cybermesh_proto::{Digest, ItemId};
+use cybermesh_service::Failure;
+use cybermesh_service::time::format_duration;
+use prost::Message as _;
+
+use super::lookups::{actions, scope_label};
+use super::session::Session;
+
+/// An operator's rule beats automatic ones, and leaves room above it.
+pub const PRIORITY_DEFAULT: u32 = 500;
+
+/// The description and the event of one command among several.
+pub type Step = (String, Event);
+
+/// An operator's judgement of a finding.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Verdict {
+    action: &'static str,
+    /// The end of the sentence "The finding is …".
+    pub words: &'static str,
+}
+
+impl Verdict {
+    /// The finding is true. The verdict is only recorded.
+    pub const CONFIRM: Self = Self { action: "Confirm", words: "confirmed" };
+    /// The finding is wrong. The rules that cite it end, and it leaves the score.
+    pub const REFUTE: Self = Self { action: "Refute", words: "refuted" };
+    /// The detector has mistaken harmless activity. The effect is that of [`Self::REFUTE`].
+    pub const FALSE_POSITIVE: Self = Self { action: "FalsePositive", words: "a false positive" };
+
+    /// Builds this verdict on a finding.
+    pub fn event(self, subject: &Subject, finding: ItemId) -> Event {
+        let event = event_about(subject, format!("Verdict.{}.v1", self.action));
+        let title = format!("A finding is {}", self.words);
+        Event { resource: format!("{FINDING_URN}{finding}"), title, ..event }
+    }
+}
+
+impl Session {
+    /// Builds the request that ends a rule, a pending rule or the kill switch.
+    pub fn lift(&self, action: RuleAction, subject: &Subject, reason: &str) -> Result<Event, Failure> {
+        rule_event(None, subject, &RuleRequest { action: u8::from(action).into(), ..self.terms(reason) })
+    }
+
+    /// Builds the approval of exactly this pending rule.
+    pub fn approval(&self, pending: &pb::PendingRule, reason: &str) -> Result<Event, Failure> {
+        let invalid = || self.client.mismatch("a pending rule is malformed");
+        let rule = pending.rule.as_ref().ok_or_else(invalid)?;
+        let subject = Subject::parse(&rule.kind, &rule.value).ok_or_else(invalid)?;
+        let pending = Digest::from_hex(&pending.id).ok_or_else(invalid)?.as_bytes().to_vec();
+        rule_event(None, &subject, &RuleRequest { action: rule.action, pending, ..self.terms(reason) })
+    }
+
+    /// Returns a request that has only the session's scope and a reason.
+    pub fn terms(&self, reason: &str) -> RuleRequest {
+        RuleRequest { scope: self.scope.clone(), reason: reason.into(), ..RuleRequest::default() }
+    }
+
+    /// Refuses a lifetime that the chain would refuse. `option` names the input that has set it.
+    pub fn check_ttl(&self, option: &str, ttl_ms: u64) -> Result<(), Failure> {
+        let ttl_max = self.parameters.requested_ttl_max_ms;
+        if ttl_ms > ttl_max {
+            let what = format!("a rule on this chain can last at most {}", format_duration(ttl_max));
+            return Err(Failure::usage(what, format!("choose a shorter {option}")));
+        }
+        Ok(())
+    }
+
+    /// Refuses a block that may lock out the operator's own users.
+    pub async fn refuse_risky_block(&mut self, subject: &Subject) -> Result<(), Failure> {
+        let tenant = tenant_of(&self.scope);
+        let policies = self.client.read(|state| state.in_force(tenant)).await?;
+        let is_spared = policies.spares(subject);
+        // The chain refuses a protected subject, with or without --yes.
+        if policies.protects(subject) || !(is_spared || is_wider(subject, 16, 48)) {
+            return Ok(());
+        }
+        let risk =
+            if is_spared { "overlaps a policy's never_block" } else { "is wider than /16 (IPv6: /48)" };
+        let what = format!("no rule was made, because {} {risk}", subject.value);
+        Err(Failure::usage(what, "to block it all the same, repeat the command with --yes"))
+    }
+
+    /// Returns the proven subject of a finding that the key may judge.
+    pub async fn subject_of_finding(&mut self, id: ItemId) -> Result<Subject, Failure> {
+        let proven = self.client.past_item(id).await?.ok_or_else(|| self.client.no_outcome(id))?;
+        let signed = match &proven.item {
+            Item::Event(bytes) => SignedEvent::read(bytes.as_slice()).ok(),
+            _ => proven.redriven.clone(),
+        };
+
+        let what = format!("{id} is not an event with a valid subject");
+        let invalid = || Failure::usage(&what, "pass the id of a finding");
+        let finding = signed.as_ref().ok_or_else(invalid)?.event();
+        let subject = Subject::parse(&finding.entity_kind, &finding.entity_value).ok_or_else(invalid)?;
+        self.check_verdict_scope(&finding.tenant).map(|()| subject)
+    }
+
+    /// Refuses a verdict that could reach nothing, because it acts only in its key's tenant.
+    fn check_verdict_scope(&self, scope: &str) -> Result<(), Failure> {
+        if scope == self.tenant {
+            return Ok(());
+        }
+        let what = format!("the key judges only for tenant {}, not for {}", self.tenant, scope_label(scope));
+        Err(Failure::usage(what, "pass a key of the finding's tenant with --key, and name no path"))
+    }
+
+    /// Returns the blocked subject, and the steps that allow it, refute the cited events, and lift what no verdict ends.
+    /// Each step must wait for the one before: the `allow` ends the harm at once, and after a lift no rule would cite the
+    /// events any more. A subject without a block gets no steps.
+    pub async fn false_positive(
+        &mut self,
+        named: &Subject,
+        reason: &str,
+        allow_ms: Option<u64>,
+    ) -> Result<(Subject, Vec<Step>), Failure> {
+        self.check_verdict_scope(&self.scope)?;
+        let mut steps = self.steps_for(named, reason).await?;
+        let network = named.of_attacker();
+        let of_network =
+            if network == *named { Vec::new() } else { self.steps_for(&network, reason).await? };
+        let subject = if of_network.is_empty() { named.clone() } else { network };
+        steps.extend(of_network);
+
+        // A mistyped address must not get an `allow`.
+        if let Some(ttl_ms) = allow_ms
+            && !steps.is_empty()
+        {
+            self.check_ttl("--allow", ttl_ms)?;
+            let terms = RuleRequest { ttl_ms, priority: PRIORITY_DEFAULT, ..self.terms(reason) };
+            let allow = rule_event(Some(RuleAction::Allow), &subject, &terms)?;
+            steps.insert(0, (format!("allow for {}", format_duration(ttl_ms)), allow));
+        }
+        Ok((subject, steps))
+    }
+
+    /// Returns the verdicts and the lifts that free a subject.
+    async fn steps_for(&mut self, subject: &Subject, reason: &str) -> Result<Vec<Step>, Failure> {
+        let mut blocks = self.rules_of(subject).await?;
+        blocks.retain(|rule| rule.action() != pb::RuleAction::Allow);
+        let mut findings = Vec::new();
+        for rule in blocks.iter().filter(|rule| rule.cause.is_some()) {
+            // An approved rule cites its approval last.
+            let cited = rule.rests_on.len().saturating_sub(rule.by.is_some().into());
+            let ids = rule.rests_on.iter().take(cited).filter_map(|id| Digest::from_hex(id));
+            findings.extend(ids.map(ItemId));
+        }
+
+        // With these entries left, the next event would block the subject again by its score.
+        if let Some(score) = self.client.get::<SubjectRow>(keys::score(&self.scope, subject)).await?
+            && !blocks.is_empty()
+        {
+            findings.extend(score.entries.iter().map(|entry| entry.event));
+        }
+
+        let mut steps = Vec::new();
+        for id in findings {
+            let step = (format!("refute {id}"), Verdict::FALSE_POSITIVE.event(subject, id));
+            if !steps.contains(&step) {
+                steps.push(step);
+            }
+        }
+        for action in actions(&blocks) {
+            steps.push((format!("lift any other {}", action.name()), self.lift(action, subject, reason)?));
+        }
+        Ok(steps)
+    }
+}
+
+/// Builds the request for a rule with this action, or with `None` the request to lift or approve a rule. The kill switch
+/// is the action `Suspend` on [`Subject::automatic_rules`].
+pub fn rule_event(
+    action: Option<RuleAction>,
+    subject: &Subject,
+    request: &RuleRequest,
+) -> Result<Event, Failure> {
+    let event_type = match action {
+        Some(RuleAction::Deny) if !request.list.is_empty() => "Rule.DenyList.v1",
+        Some(RuleAction::Allow) if !request.list.is_empty() => "Rule.AllowList.v1",
+        Some(RuleAction::Deny) => "Rule.Deny.v1",
+        Some(RuleAction::Allow) => "Rule.Allow.v1",
+        Some(RuleAction::Quarantine) => "Rule.Quarantine.v1",
+        Some(RuleAction::Suspend) => "Rule.Suspend.v1",
+        None if request.pending.is_empty() => "Rule.Lift.v1",
+        None => "Rule.Approve.v1",
+    };
+
+    let payload = request.encode_to_vec();
+    // The chain would also reject an invalid request, but without naming the field.
+    rule_request(&payload, action.is_none()).map_err(|refusal| {
+        let remedy = "give a --reason of one line and 1 to 256 bytes, and a --ttl above 0";
+        Failure::usage(format!("invalid rule request: {}", refusal.note), remedy)
+    })?;
+    let event = event_about(subject, event_type.into());
+    Ok(Event { content_type: RULE_REQUEST_TYPE.into(), payload: payload.into(), ..event })
+}
+
+fn event_about(Subject { kind, value }: &Subject, r#type: String) -> Event {
+    Event { r#type, entity_kind: kind.to_string(), entity_value: value.to_string(), ..Event::default() }
+}

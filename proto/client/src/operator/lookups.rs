@@ -1,0 +1,176 @@
+//! Reads the rules, pending rules and offers of a session's scope, before and after a command.
+
+use std::time::Duration;
+
+use cybermesh_answers::{ms, pb};
+use cybermesh_model::policy::DAY_MS;
+use cybermesh_model::rows::{Offer, Origin, RuleAction, RuleRow, keys};
+use cybermesh_model::subject::Subject;
+use cybermesh_model::winner::{matches, ranked};
+use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::scope::is_tenant;
+use cybermesh_service::{Exit, Failure};
+
+use super::session::{Session, lags};
+use crate::ProvenItem;
+
+/// A hint delays an operator's request by at most 5 s, however many rules the chain has.
+const HINT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Runs a query whose result is only a hint. A slow or failed query gives `None`, and does not stop the command.
+pub async fn hint<T, E>(query: impl Future<Output = Result<T, E>>) -> Option<T> {
+    tokio::time::timeout(HINT_TIMEOUT, query).await.ok()?.ok()
+}
+
+/// Returns the question about a subject in a scope.
+pub fn about(Subject { kind, value }: &Subject, scope: Option<&str>) -> pb::GetSubjectRequest {
+    let tenant = scope.unwrap_or_default().into();
+    pb::GetSubjectRequest { tenant, subject: value.to_string(), kind: kind.to_string(), ..Default::default() }
+}
+
+/// Names a scope in a sentence.
+pub fn scope_label(scope: &str) -> String {
+    match scope {
+        ALL_TENANTS => "all tenants".into(),
+        path if path.contains('/') => format!("scope {path}"),
+        tenant => format!("tenant {tenant}"),
+    }
+}
+
+/// Says how to undo a rule, if it is the entry of a list.
+pub fn list_advice(rule: &RuleRow) -> Option<String> {
+    let opposite = if rule.action.blocks() { "allow" } else { "deny" };
+    Some(format!(
+        "list {} has {}, and a lift changes no list; use `cybermesh rule {opposite}` with a long --ttl, or sync a file without that entry",
+        rule.list.as_ref()?,
+        rule.subject.value
+    ))
+}
+
+impl Session {
+    /// Returns the pending rules of exactly this scope, for one subject or for all.
+    pub async fn pending_rules(&mut self, subject: Option<&Subject>) -> Result<pb::PendingRuleList, Failure> {
+        let question = pb::ListPendingRulesRequest { tenant: self.scope.clone(), ..Default::default() };
+        let mut found = self.client.ask_all(question).await?;
+        let is_wanted = |rule: &pb::Rule| {
+            let is_about = |it: &Subject| it.kind.as_str() == rule.kind && it.value.as_str() == rule.value;
+            rule.scope == self.scope && subject.is_none_or(is_about)
+        };
+        found.pending_rules.retain(|pending| pending.rule.iter().any(is_wanted));
+        Ok(found)
+    }
+
+    /// Returns the pending rule that an applied request has made, if any.
+    pub async fn proposed_by(
+        &mut self,
+        request: &ProvenItem,
+        subject: &Subject,
+    ) -> Result<Option<pb::PendingRule>, Failure> {
+        self.outcome_at_own_node(request.id).await?;
+        let found = self.pending_rules(Some(subject)).await?;
+        // An older state would hide the pending rule.
+        if found.as_of.unwrap_or_default().height < request.verified.height.get() {
+            return Err(lags());
+        }
+
+        let expires_ms = request.verified.time_us.ms().saturating_add(DAY_MS);
+        let is_own = |rule: &pb::Rule| rule.by == Some(self.kid.to_string());
+        let mut all = found.pending_rules.into_iter();
+        Ok(all.find(|pending| pending.rule.iter().any(is_own) && ms(pending.expires_at) == expires_ms))
+    }
+
+    /// Returns the offer of a subject to the partners of the tenant, if the client may read it.
+    pub async fn offer(&mut self, subject: &Subject) -> Result<Option<Offer>, Failure> {
+        if !is_tenant(&self.scope) {
+            return Ok(None);
+        }
+        match self.client.row(keys::offer(&self.scope, subject), 0).await {
+            Err(error) if error.is_denial() => Ok(None),
+            row => row?.read(),
+        }
+    }
+
+    /// Says whether a subject is blocked after a command, and why. The text is only a [`hint`].
+    pub async fn summary_after(&mut self, command: &ProvenItem, subject: &Subject) -> Option<String> {
+        self.outcome_at_own_node(command.id).await.ok()?;
+        let answer = hint(self.client.ask(about(subject, Some(&self.scope)))).await?;
+        if answer.as_of.as_ref()?.height < command.verified.height.get() {
+            return None;
+        }
+        Some(if answer.blocked() { format!("{}: {}", answer.summary, answer.why) } else { answer.summary })
+    }
+
+    /// Returns the strongest of the `wanted` rules that cover a subject. The result is only a [`hint`].
+    pub async fn strongest(
+        &mut self,
+        subject: &Subject,
+        wanted: impl Fn(&RuleRow) -> bool,
+    ) -> Option<RuleRow> {
+        // The scope `*` meets the rules of every tenant.
+        let path = if self.scope == ALL_TENANTS { None } else { Some(self.scope.as_str()) };
+        let counts = |rule: &RuleRow| rule.action == RuleAction::Suspend || wanted(rule);
+        let found = self.client.read(|state| {
+            let rules = state.rules(path, &|rule| matches(rule, subject) && counts(rule))?;
+            Ok(ranked(&rules, path, state.now_ms).first().copied().cloned())
+        });
+        hint(found).await?
+    }
+
+    /// Returns what a lift of exactly this subject can end: rules, pending rules and the offer.
+    pub(super) async fn rules_of(&mut self, subject: &Subject) -> Result<Vec<pb::Rule>, Failure> {
+        let mut found = Vec::from_iter(self.offer(subject).await?.map(|offer| pb::Rule::from(&offer.rule)));
+        for action in [RuleAction::Deny, RuleAction::Allow, RuleAction::Quarantine] {
+            for origin in [Origin::Requested, Origin::Policy, Origin::Shared] {
+                let row = self.client.row(keys::rule(subject, &self.scope, origin, action.into()), 0).await?;
+                found.extend(row.read::<RuleRow>()?.as_ref().map(pb::Rule::from));
+            }
+        }
+
+        match self.pending_rules(Some(subject)).await {
+            Err(failure) if failure.exit == Exit::Access => {}
+            list => found.extend(list?.pending_rules.into_iter().filter_map(|pending| pending.rule)),
+        }
+        found.retain(|rule| rule.list.is_none());
+        Ok(found)
+    }
+
+    /// Returns the subject and the action to lift. An IPv6 address without such a rule stands for its /64.
+    pub async fn find_target(
+        &mut self,
+        named: &Subject,
+        chosen: Option<RuleAction>,
+    ) -> Result<(Subject, RuleAction), Failure> {
+        let mut subjects = vec![named.clone(), named.of_attacker()];
+        subjects.dedup();
+        for subject in subjects {
+            let mut found = actions(&self.rules_of(&subject).await?);
+            found.retain(|action| chosen.is_none_or(|chosen| chosen == *action));
+            match found.as_slice() {
+                [] => {}
+                [action] => return Ok((subject, *action)),
+                several => {
+                    let actions: Vec<_> = several.iter().map(|action| action.name()).collect();
+                    let what = format!("{} has several rules: {}", subject.value, actions.join(", "));
+                    return Err(Failure::usage(what, "choose one with --action"));
+                }
+            }
+        }
+
+        // The client may lack the right to read a pending rule or an offer.
+        let Some(action) = chosen else { return Err(self.no_rule(named).await) };
+        Ok((named.clone(), action))
+    }
+
+    /// Returns the error for a subject that has no rule to lift.
+    pub async fn no_rule(&mut self, subject: &Subject) -> Failure {
+        let advice = self.strongest(subject, |_| true).await.as_ref().and_then(list_advice);
+        let explain = "`cybermesh rule explain` shows the rules that cover it; name a rule's prefix instead, or its scope with --scope";
+        let what = format!("{} has no rule for {} that a lift ends", subject.value, scope_label(&self.scope));
+        Failure::not_found(what).with_remedy(advice.as_deref().unwrap_or(explain))
+    }
+}
+
+pub(super) fn actions(rules: &[pb::Rule]) -> Vec<RuleAction> {
+    let all = RuleAction::ALL.into_iter();
+    all.filter(|action| rules.iter().any(|rule| rule.action == *action as i32)).collect()
+}

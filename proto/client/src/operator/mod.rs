@@ -1,0 +1,23 @@
+//! Signs an operator's commands, sends them, and waits for their proven outcomes.
+//!
+//! Network, tenant and sequence number come from the cluster, so a [`Session`] stores nothing. A caller builds the event
+//! of a command, and passes it to [`Session::decide`].
+//!
+//! | to | look first with | build with |
+//! |---|---|---|
+//! | deny, allow, quarantine | [`Session::check_ttl`], [`Session::refuse_risky_block`] | [`rule_event`] |
+//! | suspend, resume | [`Session::check_ttl`] | [`rule_event`], [`Session::lift`] |
+//! | lift | [`Session::find_target`] | [`Session::lift`], [`Session::false_positive`] |
+//! | approve | [`Session::pending_rules`] | [`Session::approval`] |
+//! | judge | [`Session::subject_of_finding`] | [`Verdict::event`] |
+//!
+//! [`sync`] makes a list equal to a file.
+
+mod commands;
+mod lookups;
+mod session;
+pub mod sync;
+
+pub use commands::{PRIORITY_DEFAULT, Step, Verdict, rule_event};
+pub use lookups::{about, hint, list_advice, scope_label};
+pub use session::{OPERATOR_STREAM, Session};

@@ -1,0 +1,110 @@
+//! Parses a published list of addresses, prefixes or names. A line in an unknown form gives no entry.
+
+use std::collections::BTreeSet;
+
+use cybermesh_answers::parse_subject;
+use cybermesh_model::subject::Subject;
+
+/// A hosts file blocks names by giving them one of these addresses.
+const SINKS: [&str; 4] = ["0.0.0.0", "127.0.0.1", "::", "::1"];
+/// Hosts files begin with these names of the machine itself.
+const OWN_NAMES: [&str; 5] = ["localhost", "localhost.localdomain", "local", "ip6-localhost", "ip6-loopback"];
+/// The first 5 bad lines are named. A file can have millions.
+const BAD_LINES_MAX: usize = 5;
+
+/// The content of a list's file.
+#[derive(Default)]
+pub struct ListFile {
+    /// The subjects of all good lines.
+    pub subjects: BTreeSet<Subject>,
+    /// The number and the beginning of the first lines in an unknown form, and then a count of the others.
+    pub bad_lines: Vec<String>,
+    /// Whether a line looks like HTML.
+    pub is_web_page: bool,
+}
+
+/// Parses the text of a list.
+pub fn parse(text: &str) -> ListFile {
+    let mut file = ListFile::default();
+    let mut unnamed = 0_usize;
+    for (index, line) in text.lines().enumerate() {
+        // Each of several joined files may begin with a byte order mark.
+        let line = &line.trim_start_matches('\u{feff}').trim().replace('\t', " ");
+        file.is_web_page |= line.starts_with('<');
+        match parse_line(line) {
+            Some(subjects) => file.subjects.extend(subjects),
+            None if file.bad_lines.len() == BAD_LINES_MAX => unnamed += 1,
+            None => file.bad_lines.push(format!("line {} `{line:.40}`", index + 1)),
+        }
+    }
+
+    if unnamed > 0 {
+        file.bad_lines.push(format!("and {unnamed} more"));
+    }
+    file
+}
+
+fn parse_line(line: &str) -> Option<Vec<Subject>> {
+    // A `#` within a word begins no comment: an ad blocker's `shop.example##.banner` must not block the shop.
+    let words = line.split(';').next()?.split_whitespace().take_while(|word| !word.starts_with('#'));
+    match Vec::from_iter(words).as_slice() {
+        [] => Some(Vec::new()),
+        [word] => Some(vec![subject(word)?]),
+        [word, count] if count.parse::<u64>().is_ok() => Some(vec![subject(word)?]),
+        [sink, names @ ..] if SINKS.contains(sink) => {
+            names.iter().copied().filter(|name| !OWN_NAMES.contains(name)).map(subject).collect()
+        }
+        _ => None,
+    }
+}
+
+/// A name needs two labels, so that a server's `Forbidden.` is no entry.
+fn subject(word: &str) -> Option<Subject> {
+    parse_subject(word, "").ok().filter(|subject| subject.value.as_str().contains(['.', ':']))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forms_of_published_lists_give_their_subjects() {
+        for (text, expected) in [
+            ("; DROP <https://list.example>\n192.0.2.0/24 ; SBL1\n", "192.0.2.0/24"),
+            ("#\n# netset\n\n192.0.2.1 # seen\n192.0.2.1/32\n", "192.0.2.1"),
+            ("# IP\tnumber of lists\n192.0.2.1\t9\n", "192.0.2.1"),
+            ("127.0.0.1 localhost\n0.0.0.0 A.example b.example. # ads\n", "a.example b.example"),
+            ("\u{feff}2001:DB8::/32\r\n2001:db8::1", "2001:db8::/32 2001:db8::1"),
+            ("*.bad.example", "*.bad.example"),
+        ] {
+            let file = parse(text);
+            let values = Vec::from_iter(file.subjects.iter().map(|subject| subject.value.as_str()));
+            assert_eq!(values.join(" "), expected);
+            assert!(file.bad_lines.is_empty() && !file.is_web_page, "{text}");
+        }
+    }
+
+    #[test]
+    fn flood_of_bad_lines_is_only_counted() {
+        assert_eq!(parse(&"x\n".repeat(1000)).bad_lines[4..], ["line 5 `x`", "and 995 more"]);
+        assert_eq!(parse("x\ty").bad_lines, ["line 1 `x y`"]);
+    }
+
+    #[test]
+    fn unknown_forms_are_named_and_give_no_entry() {
+        for line in [
+            "192.0.2.300",
+            "192.0.2.1 - 192.0.2.9",
+            "192.0.2.0 255.255.255.0",
+            "192.0.2.1 printer.example",
+            "https://shop.example/malware",
+            "shop.example##.banner",
+            "Forbidden.",
+            "*.com",
+        ] {
+            let file = parse(&format!("# list\n{line}\n"));
+            assert_eq!(file.bad_lines, [format!("line 2 `{line}`")]);
+            assert!(file.subjects.is_empty(), "{line}");
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! Makes the entries of a list equal to a file.
+//!
+//! A sync keeps no state, so the next one completes an interrupted one. It succeeds only when proven rows show
+//! every change, which costs far less than a receipt for each command.
+
+pub mod file;
+pub mod plan;
+
+use cybermesh_answers::{Error, State, plural};
+use cybermesh_model::rows::{PendingRule, RuleAction, RuleCounts, RuleRow, Space, keys};
+use cybermesh_model::subject::Subject;
+use cybermesh_proto::message::pb::event::v1::RuleRequest;
+use cybermesh_proto::scope::tenant_of;
+use cybermesh_proto::{Code, Outcome};
+use cybermesh_service::{Exit, Failure};
+
+use self::plan::Plan;
+use super::{Session, rule_event};
+use crate::check_recent;
+
+/// A change is sent at most 3 times. The last bundles of an interrupted run can take the numbers of the first round.
+const ROUNDS_MAX: usize = 3;
+
+/// The list as it should be.
+pub struct Goal {
+    /// The wanted subjects.
+    pub file: file::ListFile,
+    /// The action of all entries.
+    pub action: RuleAction,
+    /// The request that sets an entry.
+    pub request: RuleRequest,
+    /// Entries that expire until this time are renewed.
+    pub renew_until_ms: u64,
+    /// Whether new entries may be wider than /12 (IPv6: /28).
+    pub accepts_wide: bool,
+}
+
+/// The difference between a goal and one proven state.
+pub struct Comparison {
+    /// The commands that are still needed.
+    pub plan: Plan,
+    /// The subjects of the file that no list may block.
+    pub spared: Vec<String>,
+    /// The subjects whose change waits for a second operator.
+    pub pending: Vec<String>,
+    /// The number of new entries that fit after the removals.
+    pub room: u64,
+}
+
+impl Goal {
+    fn owns(&self, rule: &RuleRow) -> bool {
+        rule.scope.as_str() == self.request.scope
+            && rule.list.as_ref().is_some_and(|list| list.as_str() == self.request.list)
+    }
+
+    /// Compares the goal with the chain. The function refuses an old state,
+    /// in which a lagging or lying node could show that nothing is to do.
+    pub async fn compare_recent(&self, session: &mut Session) -> Result<Comparison, Failure> {
+        let (recency, found) =
+            session.client.read(|state| Ok((check_recent(state.decision), self.compare(state)?))).await?;
+        recency.map(|()| found)
+    }
+
+    fn compare(&self, state: &mut State<'_>) -> Result<Comparison, Error> {
+        let tenant = tenant_of(&self.request.scope);
+        let parameters = state.parameters()?;
+        let rules = state.rules(Some(self.request.scope.as_str()), &|rule| self.owns(rule))?;
+        let mut pending = Vec::new();
+        // Without approvals, a feed's credential needs no right to read pending rules.
+        if parameters.approvals > 1 {
+            pending = state.rows::<PendingRule>(tenant)?;
+            pending.retain(|row| self.owns(&row.rule) && row.expires_ms > state.now_ms);
+        }
+
+        let policies = state.in_force(tenant)?;
+        let (spared, wanted): (Vec<&Subject>, Vec<&Subject>) =
+            self.file.subjects.iter().partition(|subject| self.action.blocks() && policies.spares(subject));
+        let wanted = wanted.into_iter().map(|subject| (self.action, subject.clone())).collect();
+        let plan = Plan::new(&wanted, &rules, &pending, self.renew_until_ms, self.accepts_wide);
+
+        let counts = state.row::<RuleCounts>(&keys::subtree(Space::RuleCounts, tenant))?.unwrap_or_default();
+        let pool = if self.action.blocks() { counts.denied } else { counts.allowed };
+        let freed = plan.remove.iter().filter(|entry| entry.0 == self.action).count() as u64;
+        Ok(Comparison {
+            plan,
+            spared: spared.iter().map(|subject| subject.value.to_string()).collect(),
+            pending: pending.iter().map(|row| row.rule.subject.value.to_string()).collect(),
+            room: pool.room_for(&self.request.list, self.action.blocks(), parameters.rules_max) + freed,
+        })
+    }
+
+    /// Sends commands until a comparison finds no difference, and returns that comparison.
+    pub async fn reach(&self, session: &mut Session, mut found: Comparison) -> Result<Comparison, Failure> {
+        let removal = RuleRequest { ttl_ms: 0, ..self.request.clone() };
+        let mut sample = None;
+        for _ in 0..ROUNDS_MAX {
+            if found.plan.commands() == 0 {
+                break;
+            }
+            // The removals are decided first, because they make room.
+            let Plan { remove, add, renew, .. } = found.plan;
+            for (entries, request) in [(remove, &removal), ([add, renew].concat(), &self.request)] {
+                let events =
+                    entries.iter().map(|(action, subject)| rule_event(Some(*action), subject, request));
+                let ids = session.decide_all(&events.collect::<Result<Vec<_>, _>>()?).await?;
+                sample = ids.first().copied().or(sample);
+            }
+            found = self.compare_recent(session).await?;
+        }
+
+        // The last round has sent only changes that had failed before, so any of its outcomes tells why.
+        let code = match (found.plan.commands(), sample) {
+            (0, _) => return Ok(found),
+            (_, Some(id)) => session.outcome_at_own_node(id).await?,
+            (_, None) => Outcome::of(Code::EventSeqUsed),
+        };
+        let missing = plural(found.plan.commands(), "change");
+        let what = format!("list {} lacks {missing}; one ended with {code}", self.request.list);
+        Err(Failure { exit: Exit::Error, ..Failure::usage(what, code.remedy()) })
+    }
+}

@@ -1,0 +1,95 @@
+//! Ids that people name by their first hex digits.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use cybermesh_api::pb;
+use cybermesh_proto::{Digest, ItemId};
+use cybermesh_service::Failure;
+
+use crate::Client;
+
+/// The first 8 to 64 hex digits of an id.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Prefix(String);
+
+impl Prefix {
+    /// Parses 8 to 64 hex digits.
+    pub fn parse(text: &str) -> Option<Self> {
+        let is_valid = (8..=64).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_valid.then(|| Self(text.to_ascii_lowercase()))
+    }
+
+    /// Parses an id that selects what a key signs. A forger could match fewer than 16 digits.
+    pub fn parse_long(text: &str) -> Result<Self, &'static str> {
+        Self::parse(text)
+            .filter(|_| text.len() >= 16)
+            .ok_or("write at least the first 16 hex digits of the id")
+    }
+
+    /// Returns the prefix with all digits of an id.
+    pub fn of(id: Digest) -> Self {
+        Self(id.to_string())
+    }
+
+    /// Returns the id, if the prefix has all its digits.
+    pub fn whole(&self) -> Option<Digest> {
+        Digest::from_hex(&self.0)
+    }
+
+    /// Returns whether the id begins with these digits.
+    pub fn matches(&self, id: &Digest) -> bool {
+        id.to_string().starts_with(&self.0)
+    }
+
+    /// Returns the only id that matches. `noun` names what the ids stand for.
+    pub fn pick(&self, noun: &str, ids: impl IntoIterator<Item = Digest>) -> Result<Digest, Failure> {
+        let found = BTreeSet::from_iter(ids.into_iter().filter(|id| self.matches(id)));
+        if found.len() > 1 {
+            let ids = Vec::from_iter(found.iter().map(Digest::to_string)).join(", ");
+            let what = format!("{self} matches more than one {noun}: {ids}");
+            return Err(Failure::usage(what, "give more digits"));
+        }
+        found.first().copied().ok_or_else(|| Failure::not_found(format!("found no {noun} {self}")))
+    }
+
+    /// Completes the id of a decided item. The id has this prefix; that no other has it is only the node's word.
+    pub async fn item(&self, client: &mut Client) -> Result<ItemId, Failure> {
+        if let Some(id) = self.whole() {
+            return Ok(ItemId(id));
+        }
+        let id = self.0.as_bytes().chunks(2).flat_map(hex::decode).flatten().collect();
+        let reply = client.raw().item(pb::ItemRequest { id, ..Default::default() }).await;
+        let ids = client.reply_of(reply)?.ids;
+        self.pick("item", ids.iter().filter_map(|id| Digest::from_slice(id))).map(ItemId)
+    }
+}
+
+impl fmt::Display for Prefix {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_service::Exit;
+
+    use super::*;
+
+    #[test]
+    fn only_a_unique_prefix_picks_an_id() {
+        let ids = ["abcdef011", "abcdef012"].map(|start| Digest::from_hex(&format!("{start:0<64}")).unwrap());
+        let pick =
+            |text| Prefix::parse(text).unwrap().pick("key", ids.repeat(2)).map_err(|failure| failure.exit);
+        assert_eq!(pick("ABCDEF012"), Ok(ids[1]));
+        assert_eq!(pick("abcdef01"), Err(Exit::Usage));
+        assert_eq!(pick("abcdef02"), Err(Exit::NotFound));
+    }
+
+    #[test]
+    fn too_few_digits_are_refused() {
+        assert_eq!(["abcdef0", "abcdefgh"].map(Prefix::parse), [None, None]);
+        assert!(Prefix::parse_long("0123456789abcde").is_err());
+    }
+}

@@ -1,0 +1,171 @@
+//! Reads the proven roles, principals and registered keys, and builds the changes of rights.
+
+pub mod parse;
+mod wanted;
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+
+use cybermesh_api::pb::node_client::NodeClient;
+use cybermesh_api::pb::{IdentityReply, IdentityRequest};
+use cybermesh_model::rows::{KeyRow, PrincipalRow, RoleRow, Row, Space, keys};
+use cybermesh_proto::Digest;
+use cybermesh_proto::access::{ADMINISTRATOR, uses_api_keys};
+use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::message::pb::control::v1::{SetPrincipal, SetRights};
+use cybermesh_service::Failure;
+pub use wanted::{RightsFile, Wanted, role_row};
+
+use crate::error::reply_of;
+use crate::{Client, ClientError, Cluster, Endpoint, read_row};
+
+/// The rights of one height.
+pub struct ProvenRights {
+    /// The cluster.
+    pub cluster: Cluster,
+    /// The connection to one of its nodes.
+    pub client: Client,
+    /// The decision at which all rows are read.
+    pub decision: Decision,
+}
+
+impl ProvenRights {
+    /// Connects at the newest certified height.
+    pub async fn open(cluster: Cluster) -> Result<Self, Failure> {
+        let mut client = cluster.client().await?;
+        // The node refuses a single row to a client without the right, whereas a list would only be empty.
+        let decision = client.row(keys::by_name(Space::Roles, ADMINISTRATOR), 0).await?.decision;
+        Ok(Self { cluster, client, decision })
+    }
+
+    /// Returns a role. The absence of a role is proven, too.
+    pub async fn role(&mut self, name: &str) -> Result<Option<RoleRow>, Failure> {
+        self.row(Space::Roles, name).await
+    }
+
+    /// Adds the `wanted` roles to `roles`, with every role from which any of them inherits. The function refuses a
+    /// role that neither `roles` nor the chain has.
+    pub async fn add_roles(
+        &mut self,
+        roles: &mut BTreeMap<String, RoleRow>,
+        mut wanted: Vec<String>,
+    ) -> Result<(), Failure> {
+        wanted.extend(roles.values().flat_map(parents));
+        while let Some(name) = wanted.pop() {
+            let Entry::Vacant(missing) = roles.entry(name) else { continue };
+            let role = self.role(missing.key()).await?.ok_or_else(|| unknown_role(missing.key()))?;
+            wanted.extend(parents(&role));
+            missing.insert(role);
+        }
+        Ok(())
+    }
+
+    /// Returns a principal. The absence of a principal is proven, too.
+    pub async fn principal(&mut self, name: &str) -> Result<Option<PrincipalRow>, Failure> {
+        self.row(Space::Principals, name).await
+    }
+
+    /// Returns a principal that must exist.
+    pub async fn existing_principal(&mut self, name: &str) -> Result<PrincipalRow, Failure> {
+        self.principal(name).await?.ok_or_else(|| unknown_principal(name))
+    }
+
+    /// Returns the row that a change replaces. Only `auth register` makes the first API key, so an unknown name of
+    /// that kind is a mistake.
+    pub async fn principal_to_change(&mut self, name: &str) -> Result<PrincipalRow, Failure> {
+        if uses_api_keys(name) {
+            return self.existing_principal(name).await;
+        }
+        Ok(self.principal(name).await?.unwrap_or_default())
+    }
+
+    async fn row<R: Row>(&mut self, space: Space, name: &str) -> Result<Option<R>, Failure> {
+        self.client.row(keys::by_name(space, name), self.decision.height.get()).await?.read()
+    }
+
+    /// Returns all rows of the space of roles or of principals, with their names.
+    pub async fn list<R: Row>(&mut self, space: Space) -> Result<BTreeMap<String, R>, Failure> {
+        let (_, rows) = self.client.all_rows(keys::below(space, None), self.decision.height.get()).await?;
+        let name = |key: &[u8]| String::from_utf8_lossy(keys::name_of(key)).into_owned();
+        rows.iter().map(|(key, value)| read_row::<R>(value).map(|row| (name(key), row))).collect()
+    }
+
+    /// Returns the changes that suspend or resume principals.
+    pub async fn suspension(&mut self, names: &[String], suspended: bool) -> Result<SetRights, Failure> {
+        let mut changes = SetRights::default();
+        for name in BTreeSet::from_iter(names) {
+            let row = match self.principal(name).await? {
+                Some(row) => row,
+                // A user may have rights through groups alone, and a certificate may only open connections for tokens.
+                None if suspended && !uses_api_keys(name) => PrincipalRow::default(),
+                None => return Err(unknown_principal(name)),
+            };
+            if row.suspended != suspended {
+                changes.principals.push(principal_change(name, &PrincipalRow { suspended, ..row }));
+            }
+        }
+        Ok(changes)
+    }
+}
+
+/// Says that the chain has no principal of this name.
+pub fn unknown_principal(name: &str) -> Failure {
+    Failure::not_found(format!("the chain has no principal {name}")).with_remedy("see `cybermesh auth list`")
+}
+
+/// Says that the chain has no role of this name.
+pub fn unknown_role(name: &str) -> Failure {
+    Failure::not_found(format!("the chain has no role {name}")).with_remedy("see `cybermesh authz role list`")
+}
+
+/// Returns the names of the roles from which a role inherits directly.
+pub fn parents(role: &RoleRow) -> Vec<String> {
+    role.inherits.iter().map(|name| name.as_str().to_owned()).collect()
+}
+
+/// Builds the change that stores an edited row, whose revision is still the one that was read.
+fn principal_change(name: &str, row: &PrincipalRow) -> SetPrincipal {
+    let mut api_keys: Vec<_> = row.api_keys.iter().map(|hash| hash.as_bytes().to_vec()).collect();
+    api_keys.sort();
+    let grants = row.grants.iter().map(Into::into).collect();
+    SetPrincipal { name: name.to_owned(), revision: row.revision, grants, api_keys, suspended: row.suspended }
+}
+
+/// Builds the change of rights that stores one edited row.
+pub fn set_principal(name: &str, row: &PrincipalRow) -> SetRights {
+    SetRights { roles: Vec::new(), principals: vec![principal_change(name, row)] }
+}
+
+impl Cluster {
+    /// Reads all keys that were ever registered, by their ids. The list is proven to be complete.
+    pub async fn registered_keys(&self) -> Result<(Decision, BTreeMap<Digest, KeyRow>), Failure> {
+        let id = keys::single(Space::Keys);
+        let mut client = self.client().await?;
+        let list = client.at_one_height(async |client| Ok(client.subtree(&id, 0).await?)).await?;
+
+        let mut rows = BTreeMap::new();
+        for (key, value) in &list.rows {
+            let Some(kid) = Digest::from_slice(keys::name_of(key)) else { continue };
+            rows.insert(kid, read_row(value)?);
+        }
+        Ok((list.decision, rows))
+    }
+
+    /// Returns the first reachable node, with its claim about this client's credential. Nothing is proven, because a
+    /// credential without grants cannot fetch the genesis.
+    pub async fn identity(&self) -> Result<(&Endpoint, IdentityReply), Failure> {
+        let mut failure = Failure::not_found("no node is configured");
+        for node in &self.nodes {
+            match self.identity_at(node).await {
+                Err(error) if error.is_outage() => failure = error.into(),
+                reply => return Ok((node, reply?)),
+            }
+        }
+        Err(failure)
+    }
+
+    async fn identity_at(&self, node: &Endpoint) -> Result<IdentityReply, ClientError> {
+        let reply = NodeClient::new(self.channels.open(node).await?).identity(IdentityRequest {}).await;
+        reply_of(&node.name, reply)
+    }
+}

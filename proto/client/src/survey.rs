@@ -1,0 +1,53 @@
+//! Asks all nodes of a cluster for their status at once. A silent node delays the result only briefly.
+
+use std::time::Duration;
+
+use cybermesh_api::pb;
+use cybermesh_proto::consensus::{Decision, ValidatorSet};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, timeout_at};
+
+use crate::{Client, ClientError, Cluster, Endpoint};
+
+/// A survey waits 20 s for the first node's answer.
+const FIRST_ANSWER_MAX: Duration = Duration::from_secs(20);
+/// The other nodes then have 3 s. A frozen node accepts connections, and would hold back the whole report.
+const LATER_ANSWERS_MAX: Duration = Duration::from_secs(3);
+
+/// The answer of one node.
+pub struct NodeStatus {
+    /// The node's own word.
+    pub status: pb::Status,
+    /// The newest proven decision.
+    pub newest: Option<Decision>,
+    /// The proven validators after that decision.
+    pub validators: ValidatorSet,
+}
+
+/// Returns one answer for each node, in the order of the cluster.
+pub async fn survey(cluster: &Cluster) -> Vec<Result<NodeStatus, ClientError>> {
+    let silence = |node: &Endpoint| ClientError::unreachable(&node.name, "no answer came in time");
+    let mut answers = Vec::from_iter(cluster.nodes.iter().map(silence).map(Err));
+
+    let nodes = cluster.nodes.iter().enumerate();
+    let mut asked: FuturesUnordered<_> =
+        nodes.map(|(index, node)| async move { (index, ask(cluster, node).await) }).collect();
+    let mut deadline = Instant::now() + FIRST_ANSWER_MAX;
+    while let Ok(Some((index, answer))) = timeout_at(deadline, asked.next()).await {
+        if answer.is_ok() {
+            deadline = deadline.min(Instant::now() + LATER_ANSWERS_MAX);
+        }
+        answers[index] = answer;
+    }
+    answers
+}
+
+async fn ask(cluster: &Cluster, node: &Endpoint) -> Result<NodeStatus, ClientError> {
+    let mut client = Client::connect(&cluster.channels, node, cluster.chain).await?;
+    let (status, newest) = client.status().await?;
+    if let Some(newest) = &newest {
+        client.follow_past(newest).await?;
+    }
+    Ok(NodeStatus { status, newest, validators: client.light_client().committee().set.clone() })
+}
