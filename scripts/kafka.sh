@@ -16,7 +16,7 @@
 # the ACLs of a bridge, for the group `cybermesh` and for the group of their own name.
 # The user `consumer` has no ACL. All users share one password.
 # The file `client` contains the superuser's settings in the format of
-# `cybermesh dlq --kafka-settings`; under `run`, KAFKA_CLIENT names that file.
+# `cybermesh dlq list --kafka-settings`; under `run`, KAFKA_CLIENT names that file.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . scripts/env.sh

@@ -68,7 +68,7 @@ fn one_event_meets_the_policy_of_the_chain_and_a_short_id_withdraws_a_ticket() {
     fs::write(cluster.path("trusted.yaml"), POLICY).unwrap();
     cluster.change("policy add trusted.yaml");
     cluster.ok(&format!(
-        "auth register probe --role producer --tenant acme --signs --group zeek {}",
+        "auth register probe --role producer --signs --group zeek {}",
         crate::cli_access::TWO_KEYS
     ));
 

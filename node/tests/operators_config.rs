@@ -8,7 +8,8 @@ fn pairs(list: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 fn read(file: &str, variables: &[(&str, &str)], flags: &[(&str, &str)]) -> Result<Config, String> {
-    Config::layered(file, pairs(variables), &pairs(flags)).map_err(|error| error.to_string())
+    Config::layered(file, pairs(variables), &pairs(flags))
+        .map_err(|error| format!("{}: {}", error.what, error.note()))
 }
 
 #[test]

@@ -51,8 +51,10 @@ impl Node {
 
     /// Returns the error from opening the stores. The read-only check must give the same error.
     fn refused(&self) -> String {
-        let checked = self.home.check_stores().err().unwrap().to_string();
-        let refused = self.home.stores().err().unwrap().to_string();
+        let checked =
+            self.home.check_stores().err().map(|error| format!("{}: {}", error.what, error.note())).unwrap();
+        let refused =
+            self.home.stores().err().map(|error| format!("{}: {}", error.what, error.note())).unwrap();
         assert_eq!(checked, refused);
         refused
     }

@@ -88,3 +88,30 @@ fn each_common_mistake_is_answered_with_the_right_words() {
     let (exit, what, _) = Workspace::new().fails(&["rule", "list"], &[("CYBERMESH_HOME", "mistyped")]);
     assert!(exit == 2 && what.contains("CYBERMESH_HOME is \"mistyped\""), "{what}");
 }
+
+#[test]
+fn missing_passphrase_key_or_genesis_is_answered_with_its_remedy() {
+    let workspace = Workspace::new();
+    let change =
+        format!("gov set rules_max=9000 --offline --until-height 9 --genesis {}", workspace.genesis());
+    for (line, answer) in [
+        ("cluster init --dir new --passphrase-file missing".to_owned(), "--open-keys"),
+        (format!("{change} --key admin-1.key"), "administrators/"),
+        ("proof verify event.cmr".to_owned(), "neither `cybermesh dev`"),
+    ] {
+        let output = workspace.run(&Vec::from_iter(line.split(' ')), &[]);
+        assert!(String::from_utf8_lossy(&output.stderr).contains(answer), "{line}: {output:?}");
+    }
+}
+
+#[test]
+fn node_that_joins_outside_dev_gives_local_processes_no_role() {
+    let workspace = Workspace::new();
+    let chain = workspace.json(&["cluster", "init", "--dir", "net", "--open-keys"]);
+    let line =
+        "cluster init --join net/genesis.cbor --dir new --add-to net --port 7440 --open-keys --genesis";
+    workspace.json(&Vec::from_iter(line.split(' ').chain(chain["genesis"].as_str())));
+
+    let config = std::fs::read_to_string(workspace.folder.path().join("new/config.toml")).unwrap();
+    assert!(config.contains("node-4") && !config.contains("local_role"), "{config}");
+}

@@ -14,8 +14,8 @@ use cybermesh_kafka::{EmbeddedBroker, KafkaError};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::{ChainId, Code};
 use cybermesh_server::home::{ClusterPlan, NodePlan, make_cluster};
-use cybermesh_service::Failure;
 use cybermesh_service::tls::TlsSettings;
+use cybermesh_service::{Failure, files};
 
 use crate::bridge::LocalBridge;
 use crate::client_folder::endpoints;
@@ -164,7 +164,18 @@ impl LocalCluster {
             node.child = Some(started);
             node.starts += 1;
         }
-        self.endpoints().write(&self.folder).map_err(|error| Failure::home_file(&self.folder, &error))
+
+        let mut endpoints = self.endpoints();
+        endpoints.nodes.extend(self.added_nodes());
+        endpoints.write(&self.folder).map_err(|error| Failure::home_file(&self.folder, &error))
+    }
+
+    /// Returns the nodes that the user has added to `endpoints.json`, and runs by hand.
+    pub(crate) fn added_nodes(&self) -> Vec<Endpoint> {
+        let bytes = files::read(&self.folder.join(Endpoints::FILE), Endpoints::BYTES_MAX).unwrap_or_default();
+        let listed = Endpoints::from_json(&bytes).map(|listed| listed.nodes).unwrap_or_default();
+        let own = [self.planned.nodes.clone(), self.endpoints().nodes].concat();
+        listed.into_iter().filter(|node| own.iter().all(|known| known.name != node.name)).collect()
     }
 
     /// Starts every node that is not running.

@@ -178,7 +178,14 @@ async fn register(arguments: Register) -> Result<Answer, Failure> {
 /// Keeps the first answer also after a failure, because it names the folder, and maybe a motion.
 fn with_signing_key(first: Answer, second: Result<Answer, Failure>) -> Answer {
     match second {
-        Ok(second) => first.followed_by("signing_key", second),
+        Ok(mut second) => {
+            let commands =
+                [&first, &second].map(|answer| answer.to_json()["next"].as_str().map(str::to_owned));
+            if let [Some(for_rights), Some(for_key)] = commands {
+                second = second.field("sign both", format!("{for_rights}; {for_key}"));
+            }
+            first.followed_by("signing_key", second)
+        }
         Err(failure) => {
             let second = Answer::new("the signing key is not registered")
                 .field("because", failure.to_string())

@@ -114,7 +114,13 @@ pub(super) struct Protection {
 
 impl Protection {
     pub(super) fn read(&self) -> Result<KeyProtection, Failure> {
-        if self.open_keys { Ok(KeyProtection::Unencrypted) } else { self.passphrase.protection() }
+        if self.open_keys {
+            return Ok(KeyProtection::Unencrypted);
+        }
+        self.passphrase.protection().map_err(|failure| {
+            let remedy = format!("{}; --open-keys stores the keys unencrypted", failure.next_step());
+            failure.with_remedy(remedy)
+        })
     }
 }
 
@@ -170,6 +176,13 @@ pub(super) fn install(arguments: &Install) -> Result<Answer, Failure> {
 pub(super) fn how_to_add(name: &str, public: &Path) -> String {
     let command = format!("cybermesh gov validators --add {name}={}", public.display());
     format!("the administrators add the validator: {command} [--remove OLD] --key …")
+}
+
+/// Returns the command that starts a new home. A node never prompts for its passphrase.
+pub(super) fn start_command(home: &Path, protection: &KeyProtection) -> String {
+    let is_typed = matches!(protection, KeyProtection::Passphrase { file: None, command: None, .. });
+    let option = if is_typed { " --set keys.passphrase_file=FILE" } else { "" };
+    format!("cybermesh start --home {}{option}", home.display())
 }
 
 pub(super) fn certify(arguments: &Certify) -> Result<Answer, Failure> {

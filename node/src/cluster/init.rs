@@ -20,7 +20,7 @@ use cybermesh_server::home::{
 use cybermesh_service::Failure;
 use cybermesh_terminal::Answer;
 
-use super::card::{NETWORK, Protection};
+use super::card::{NETWORK, Protection, start_command};
 use super::join::JoinArgs;
 use crate::shared::first_changes::named_policies;
 use crate::shared::node_home::pairs;
@@ -336,12 +336,11 @@ fn describe_files(answer: Answer, dir: &Path, plan: &ClusterPlan) -> Answer {
         )
     };
     let bridge = plan.clients.first().map(|bridge| path(&bridge.name));
-    let is_typed = matches!(plan.protection, KeyProtection::Passphrase { file: None, command: None, .. });
-    let options = path("node-1") + if is_typed { " --set keys.passphrase_file=FILE" } else { "" };
+    let start = start_command(&dir.join("node-1"), &plan.protection);
 
     answer
         .optional("operator", plan.operator_tenant.as_ref().map(|_| path(OPERATOR_KEY)))
         .field("clients", clients)
         .optional("bridges", bridge.map(|home| format!("CYBERMESH_HOME={home} cybermesh bridge, and so on")))
-        .field("next", format!("cybermesh start --home {options}, and likewise for the other nodes"))
+        .field("next", format!("{start}, and likewise for the other nodes"))
 }

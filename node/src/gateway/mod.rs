@@ -29,6 +29,7 @@ use sources::SourceArgs;
 /// Turn the logs of detectors into signed events.
 #[derive(Args)]
 #[command(subcommand_negates_reqs = true, args_conflicts_with_subcommands = true)]
+#[command(after_help = "A first start begins at the log's end. `gateway check` shows the earlier records.")]
 pub(crate) struct Arguments {
     #[command(subcommand)]
     command: Option<Command>,

@@ -81,7 +81,8 @@ enum Group {
     /// Turn the log of a detector (sensor) into signed events; list the detectors.
     ///
     /// Without a verb, the command reads log files, Kafka, Redis, HTTP or a socket until Ctrl-C. A new detector first
-    /// needs a folder with a key, which `cybermesh auth register --signs` makes.
+    /// needs a folder with a key, which `cybermesh auth register --signs` makes. To send the earlier records of a log,
+    /// give its source `begin = "oldest"` in --config before the first start.
     Gateway(Box<crate::gateway::Arguments>),
     /// Enforce rules on this host, or manage tickets and agents.
     ///

@@ -73,6 +73,22 @@ fn each_example_and_each_common_task_parses() {
 }
 
 #[test]
+fn hints_for_blocking_and_for_a_new_sensor_are_complete_commands() {
+    for old in ["block", "unblock", "rule block", "rule unblock", "sensor add", "detector add", "gateway add"]
+    {
+        let hint =
+            refusal(&format!("cybermesh {old}")).unwrap().replace("SUBJECT", "203.0.113.7").to_lowercase();
+        assert_eq!(refusal(hint.split('`').nth(3).unwrap()), None, "{hint}");
+    }
+}
+
+#[test]
+fn help_of_the_gateway_shows_how_to_follow_a_log_and_where_it_begins() {
+    let help = refusal("cybermesh gateway -h").unwrap();
+    assert!(help.contains("cybermesh gateway --suricata") && help.contains("log's end"), "{help}");
+}
+
+#[test]
 fn only_the_first_page_explains_the_common_options() {
     assert!(COMMON_OPTIONS.iter().all(|common| !common.within(&program()).is_empty()));
 
@@ -245,8 +261,9 @@ fn documents_and_messages_name_only_commands_and_options_that_exist() {
         let is_page = file.extension().is_some_and(|extension| extension == "md");
         let text = if is_page { text.replace(['\n', ';'], "`") } else { text };
         let lines = text.split("`cybermesh ").skip(1).filter_map(|rest| rest.split(['`', '\n', ';']).next());
-        // A key file begins with the name of the program, too.
-        for line in lines.filter(|line| !line.starts_with("key file")) {
+        // Some files begin with the name of the program, too.
+        let first_lines = ["key file", "agent key 1", "snapshot 1"];
+        for line in lines.filter(|line| !first_lines.iter().any(|first| line.starts_with(first))) {
             unknown.extend(
                 unknown_word(&program, line).map(|word| format!("{}: {word} in `{line}`", file.display())),
             );

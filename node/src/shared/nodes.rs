@@ -307,7 +307,8 @@ impl GenesisArg {
             (None, Some(home)) => Ok(read_endpoints(home.as_ref())?.genesis),
             (None, None) => Err(Failure::usage(
                 "no trusted genesis hash is configured",
-                "pass --genesis, or set CYBERMESH_HOME",
+                "pass --genesis, or set CYBERMESH_HOME; you choose the chain to trust, so an offline command \
+                 follows neither `cybermesh dev` nor the working directory",
             )),
         }
     }

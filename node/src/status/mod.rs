@@ -76,20 +76,28 @@ fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
 
     let furthest = answered().max_by_key(|node| node.newest.as_ref().map(|decision| decision.height));
     let mut lines = Vec::from_iter(cluster.nodes.iter().zip(&replies).map(|(node, reply)| line(node, reply)));
+    let mut removed = Vec::new();
     if !nodes.is_single()
         && let Some(furthest) = furthest
     {
         lines.extend(unlisted(furthest, &cluster.nodes));
+        removed.extend(
+            cluster.nodes.iter().map(|node| node.name.clone()).filter(|name| furthest.removed.contains(name)),
+        );
     }
 
     let decided = || answered().filter_map(|node| node.newest.as_ref());
     let has_rival = |own: &Decision| decided().any(|other| other.height == own.height && other != own);
     let has_conflict = decided().any(has_rival);
-    let ready = answered().filter(|node| node.status.state() == pb::NodeState::Ready).count();
+    let counted = cluster.nodes.iter().zip(&replies).filter(|(node, _)| !removed.contains(&node.name));
+    let ready = counted
+        .flat_map(|(_, reply)| reply)
+        .filter(|node| node.status.state() == pb::NodeState::Ready)
+        .count();
     let has_begun = answered().any(|node| node.status.certified > 0);
     let newest = furthest.and_then(|node| node.newest.as_ref());
 
-    let all = lines.len();
+    let all = lines.len() - removed.len();
     let headline = match newest {
         _ if has_conflict => {
             "SAFETY VIOLATION: two decisions are certified at one height; more validators are faulty than the cluster tolerates".into()
@@ -102,6 +110,9 @@ fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
     if let Some(newest) = newest {
         let version = newest.next_protocol_version;
         answer = answer.field("proven", as_of(newest)).field_as("protocol", version.to_string(), version);
+    }
+    if !removed.is_empty() {
+        answer = answer.field_as("removed", format!("{} (not counted)", removed.join(", ")), removed);
     }
     let answer = answer.entries("nodes", &COLUMNS, &lines, |line| line.cells.clone());
 

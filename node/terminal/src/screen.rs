@@ -6,6 +6,8 @@ use cybermesh_proto::message::text_is_clean;
 
 /// The two spaces before each column.
 const GAP: u16 = 2;
+/// A cell above 1,024 bytes is not wrapped. Wrapping takes quadratic time, and a node chooses the text.
+const WRAPPED_BYTES_MAX: usize = 1024;
 
 /// The abilities of an output. The default is a pipe, which has none.
 #[derive(Clone, Copy, Default)]
@@ -34,18 +36,31 @@ impl Screen {
 
     /// Renders rows, of which the first is the header, and never cuts a word.
     ///
-    /// A table that is too wide wraps its cells. If that does not suffice, each row becomes a paragraph of fields.
+    /// A table that is too wide wraps its cells. If that does not suffice, the table is split.
     pub(crate) fn table(self, rows: &[Vec<String>], cell_width_max: usize) -> String {
         let mut lines = aligned(rows, cell_width_max);
         if let Some(width) = self.width.filter(|_| !self.fits(&lines)) {
             lines = wrapped(rows, width);
         }
         if !self.fits(&lines) {
-            return rows[1..].iter().map(|row| format!("\n{}", self.fields(&rows[0], row))).collect();
+            return self.split(rows, cell_width_max);
         }
 
         lines[0] = self.paint(&lines[0], Style::new().cyan());
         format!("\n{}\n", lines.join("\n"))
+    }
+
+    /// Renders narrower tables that repeat the first column. If no two columns fit, each row becomes a paragraph.
+    fn split(self, rows: &[Vec<String>], cell_width_max: usize) -> String {
+        let count = rows[0].len();
+        let has_room = |end: &usize| match self.width {
+            Some(width) if *end == 2 => self.fits(&wrapped(&part(rows, 1, 2), width)),
+            _ => self.fits(&aligned(&part(rows, 1, *end), cell_width_max)),
+        };
+        let Some(end) = (2..count).rfind(has_room) else {
+            return rows[1..].iter().map(|row| format!("\n{}", self.fields(&rows[0], row))).collect();
+        };
+        [part(rows, 1, end), part(rows, end, count)].map(|rows| self.table(&rows, cell_width_max)).concat()
     }
 
     fn fits(self, lines: &[String]) -> bool {
@@ -56,6 +71,12 @@ impl Screen {
 /// Replaces the control, invisible and reordering characters of a text that an attacker may have written.
 pub fn printable(text: &str) -> String {
     text.replace(|character: char| !text_is_clean(character.encode_utf8(&mut [0; 4]), 1, 4), "\u{fffd}")
+}
+
+/// Returns the first column and the columns `start..end`.
+fn part(rows: &[Vec<String>], start: usize, end: usize) -> Vec<Vec<String>> {
+    let kept = rows.iter().map(|row| row.iter().take(1).chain(row.iter().take(end).skip(start)));
+    kept.map(|row| row.cloned().collect()).collect()
 }
 
 fn cells(rows: &[Vec<String>], column: usize) -> impl Iterator<Item = &str> {
@@ -75,6 +96,10 @@ fn aligned(rows: &[Vec<String>], cell_width_max: usize) -> Vec<String> {
 }
 
 fn wrapped(rows: &[Vec<String>], width: u16) -> Vec<String> {
+    if rows.iter().flatten().any(|cell| cell.len() > WRAPPED_BYTES_MAX) {
+        return aligned(rows, width.into());
+    }
+
     let mut table = comfy_table::Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
     table.set_width(width).add_rows(rows);
@@ -109,9 +134,23 @@ mod tests {
             let text = table(Some(width), title);
             assert!(text.lines().all(|line| line.len() <= usize::from(width)), "{width}{text}");
             assert!(title.split(' ').chain([ID, ADDRESS]).all(|word| text.contains(word)), "{width}{text}");
-            assert_eq!(text.contains(&format!("id       {ID}")), width < 58, "{width}{text}");
+            assert_eq!(text.contains(&format!("id       {ID}")), width < 48, "{width}{text}");
         }
         assert_eq!(table(Some(100), title), table(None, title));
+    }
+
+    #[test]
+    fn wide_table_becomes_tables_that_repeat_the_first_column() {
+        let rows = ["node state build", "a ready 0.1.0", "b"]
+            .map(|row| Vec::from_iter(row.split(' ').map(String::from)));
+        let text = Screen { width: Some(15), has_colours: false }.table(&rows, 300);
+        assert_eq!(text, "\n  node  state\n  a     ready\n  b\n\n  node  build\n  a     0.1.0\n  b\n");
+    }
+
+    #[test]
+    fn huge_cell_is_not_wrapped() {
+        let title = ["word"; 300].join(" ");
+        assert!(table(Some(80), &title).contains(&title));
     }
 
     #[test]

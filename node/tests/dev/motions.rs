@@ -91,7 +91,9 @@ fn key_is_revoked_by_the_start_of_its_id(dev: &Dev) {
 fn client_begins_without_rights(dev: &Dev) {
     change(dev, "auth register ci --token");
     ask(dev, 4, "authz check ci chain");
-    change(dev, "authz grant ci viewer");
+    // This chain has two tenants, so no tenant is the default.
+    ask(dev, 2, "authz grant ci viewer");
+    change(dev, "authz grant ci viewer --tenant acme");
     ask(dev, 0, "authz check ci events --tenant acme");
     ask(dev, 4, "authz check ci events --tenant globex");
     change(dev, "authz revoke ci viewer");

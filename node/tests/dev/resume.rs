@@ -65,6 +65,7 @@ fn gateway(dev: &Dev) -> (Running, File) {
     until("the gateway follows its log", || {
         fs::read_to_string(dev.path("gateway.log")).unwrap().contains("gateway_following")
     });
+    assert!(fs::read_to_string(dev.path("gateway.log")).unwrap().contains("begins at the log's end"));
     (gateway, log)
 }
 
@@ -157,4 +158,34 @@ fn killed_first_start_is_completed_and_each_wait_is_named() {
     let _third = Running(spawn(state, &options));
     until_printed(state, RUNS);
     assert!(state.join("cluster/agent/agent.json").exists());
+}
+
+#[test]
+fn recipe_of_the_help_replaces_a_validator_and_dev_resumes_without_the_old_one() {
+    let mut dev = Dev::start_with(&["--bus", "none"]);
+    std::os::unix::fs::symlink(".", dev.path("net")).unwrap();
+    let recipe = include_str!("../../src/program/tasks.txt").split_once("Replace a validator").unwrap().1;
+    let recipe = recipe.replace("\\\n", "").replace("7440", &reserve_ports().to_string());
+    let recipe = recipe.replace("$GENESIS", &dev.endpoints.genesis.to_string());
+    let lines = Vec::from_iter(recipe.lines().filter_map(|line| line.trim().strip_prefix("cybermesh ")));
+
+    dev.expect(lines[0], "then", lines[2]);
+    dev.exits(0, lines[1]);
+    let mut start = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
+    let _node = Running(start.args(lines[2].split(' ')).current_dir(dev.path("")).spawn().unwrap());
+    let is_ready = |status: &serde_json::Value| status["result"].to_string().contains("4 of 4 nodes ready");
+    assert_eq!(dev.until_line("status", is_ready)["removed"][0], "node-4");
+
+    stop(&mut dev, Signal::INT);
+    dev.0.process = spawn(dev.folder.path(), &[]);
+    assert!(until_printed(dev.folder.path(), RUNS).contains("skipping node-4"));
+    assert_eq!(dev.until_line("status", is_ready)["nodes"][3]["node"], "node-5");
+
+    // A sensor needs two motions, and the answer ends with both commands.
+    let sensor = dev
+        .exits(8, "auth register s2 --role producer --tenant acme --signs --key administrators/admin-1.key");
+    let commands = sensor["signing_key"]["sign_both"].as_str().unwrap().replace("cybermesh ", "");
+    for line in commands.replace("admin.key", "administrators/admin-2.key").split(';') {
+        dev.exits(0, line);
+    }
 }

@@ -23,6 +23,8 @@ pub struct NodeStatus {
     pub newest: Option<Decision>,
     /// The proven validators after that decision.
     pub validators: ValidatorSet,
+    /// The names of the validators of the genesis that are not among them.
+    pub removed: Vec<String>,
 }
 
 /// Returns one answer for each node, in the order of the cluster.
@@ -49,5 +51,10 @@ async fn ask(cluster: &Cluster, node: &Endpoint) -> Result<NodeStatus, ClientErr
     if let Some(newest) = &newest {
         client.follow_past(newest).await?;
     }
-    Ok(NodeStatus { status, newest, validators: client.light_client().committee().set.clone() })
+
+    let validators = client.light_client().committee().set.clone();
+    let founders = client.light_client().genesis().genesis().validators.iter();
+    let removed = founders.filter(|founder| validators.iter().all(|member| member.name != founder.name));
+    let removed = removed.map(|founder| founder.name.as_str().to_owned()).collect();
+    Ok(NodeStatus { status, newest, validators, removed })
 }

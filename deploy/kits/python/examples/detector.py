@@ -1,7 +1,4 @@
-"""A detector: reports each address as a critical anomaly, and then prints the proven changes of rules until Ctrl-C.
-
-python examples/detector.py 198.51.100.7
-"""
+"""A detector: reports each argument as an attacking address, and prints proven changes of rules until Ctrl-C."""
 
 import sys
 from cybermesh import NEXT, Home

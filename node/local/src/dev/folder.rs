@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, ValueEnum};
 use cybermesh_kafka::{EmbeddedBroker, KafkaError};
 use cybermesh_keys::KeyRole;
+use cybermesh_proto::access::ADMINISTRATOR;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{ChangeParameters, Parameter};
 use cybermesh_proto::{ChainId, Code, Digest};
@@ -101,6 +102,15 @@ impl DevFolder {
         Ok(Self { path, stored, _lock: lock })
     }
 
+    /// Returns the settings for a later node of the cluster in this folder. Only a folder of `dev` has any.
+    #[must_use]
+    pub fn node_settings(path: &Path) -> Vec<(String, String)> {
+        if !path.join(FILE).exists() {
+            return Vec::new();
+        }
+        vec![("access.local_role".to_owned(), ADMINISTRATOR.to_owned()), reserve_setting()]
+    }
+
     /// Returns the cluster without starting it.
     pub fn cluster(&self, broker: Option<&EmbeddedBroker>) -> Result<LocalCluster, Failure> {
         let damaged = || Failure::usage(format!("{FILE} has no valid genesis hash"), "choose a new --dir");
@@ -182,7 +192,7 @@ impl Stored {
             ],
             operator_tenant: Some(TENANT.to_owned()),
             clients: if self.bus == Bus::Kafka { bridge_clients(self.nodes.into()) } else { Vec::new() },
-            settings: vec![("storage.reserve_mib".to_owned(), RESERVE_MIB.to_string())],
+            settings: vec![reserve_setting()],
             ..ClusterPlan::local(self.nodes, self.first_port)
         }
     }
@@ -200,6 +210,10 @@ fn create_chain(folder: &Path, plan: &ClusterPlan) -> Result<ChainId, Failure> {
 
     first_changes::write(&cluster, &plan.administrators_protection, "cybermesh dev", actions)?;
     Ok(cluster.genesis.chain())
+}
+
+fn reserve_setting() -> (String, String) {
+    ("storage.reserve_mib".to_owned(), RESERVE_MIB.to_string())
 }
 
 fn broker_failed(error: KafkaError) -> Failure {

@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use cybermesh_agent::{Ticket, enrol};
+use cybermesh_api::pb::NodeState;
+use cybermesh_client::survey::survey;
 use cybermesh_kafka::EmbeddedBroker;
 use cybermesh_proto::Code;
 use cybermesh_service::process::blocking;
@@ -27,13 +29,40 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Starts the nodes, waits until they have applied the first changes, and then starts the bridges.
 pub async fn start(cluster: &mut LocalCluster) -> Result<(), Failure> {
+    for node in cluster.added_nodes() {
+        println!("{} joined later; run it with `cybermesh start --home` and its folder", node.name);
+    }
+
     wait(cluster, async |cluster| cluster.obstacle()).await?;
     cluster.start_all()?;
-    wait(cluster, async |cluster| cluster.unready().await).await?;
+    wait(cluster, async |cluster| {
+        skip_removed(cluster).await;
+        cluster.unready().await
+    })
+    .await?;
+    // This call takes the removed nodes out of endpoints.json.
+    cluster.start_all()?;
+
     wait(cluster, async |cluster| undecided(cluster)).await?;
     check_first_changes(cluster)?;
     // The command does not wait for the bridges, because the broker keeps the records until their groups have formed.
     if cluster.broker().is_some() { cluster.start_bridges() } else { Ok(()) }
+}
+
+/// Stops and forgets each node whose removal a ready node proves, because a removed node never becomes ready.
+async fn skip_removed(cluster: &mut LocalCluster) {
+    let replies = survey(&cluster.to_cluster()).await;
+    let ready = replies.iter().flatten().filter(|node| node.status.state() == NodeState::Ready);
+
+    for name in ready.flat_map(|node| &node.removed) {
+        if let Some(index) = cluster.nodes.iter().position(|node| node.plan.name == *name)
+            && cluster.kill(index).is_ok()
+        {
+            println!("skipping {name}, which was removed from the validators");
+            cluster.nodes.remove(index);
+            cluster.bridges.remove(index);
+        }
+    }
 }
 
 /// Enrols the agent `acme/dev`. A repeated call completes an interrupted one.
@@ -86,14 +115,14 @@ fn check_first_changes(cluster: &LocalCluster) -> Result<(), Failure> {
 /// Waits until `awaited` names nothing more, or a node exits. A busy machine can exceed any time limit.
 async fn wait(
     cluster: &mut LocalCluster,
-    awaited: impl AsyncFn(&LocalCluster) -> Option<String>,
+    awaited: impl AsyncFn(&mut LocalCluster) -> Option<String>,
 ) -> Result<(), Failure> {
     let mut noted = Instant::now();
     let mut ticker = interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         check_alive(cluster)?;
-        let Some(what) = awaited(&*cluster).await else { return Ok(()) };
+        let Some(what) = awaited(&mut *cluster).await else { return Ok(()) };
         if noted.elapsed() >= NOTE_INTERVAL {
             println!("waiting for {what}");
             noted = Instant::now();
@@ -108,7 +137,7 @@ pub async fn supervise(cluster: &mut LocalCluster) -> Result<(), Failure> {
     loop {
         ticker.tick().await;
         if let Some((index, status)) = cluster.take_exited() {
-            println!("node {} exited ({status}); restarting it", index + 1);
+            println!("{} exited ({status}); restarting it", cluster.nodes[index].plan.name);
             cluster.start(index)?;
         }
         for index in 0..cluster.bridges.len() {
@@ -124,5 +153,9 @@ fn check_alive(cluster: &mut LocalCluster) -> Result<(), Failure> {
     let Some((index, status)) = cluster.take_exited() else { return Ok(()) };
     let log = cluster.nodes.get(index).map(LocalNode::log).unwrap_or_default();
     let last = Vec::from_iter(log.lines().skip(log.lines().count().saturating_sub(4))).join("\n");
-    Err(Failure::setup(Code::NodeHalted, format!("node {} exited ({status})", index + 1), last))
+    Err(Failure::setup(
+        Code::NodeHalted,
+        format!("{} exited ({status})", cluster.nodes[index].plan.name),
+        last,
+    ))
 }

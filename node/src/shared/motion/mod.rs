@@ -130,6 +130,8 @@ pub(crate) fn open_administrators(
     passphrase: &PassphraseFile,
 ) -> Result<Vec<KeySet>, Failure> {
     let open = |file: &PathBuf| {
+        let remedy = "check the path; a new cluster's folder has these keys as administrators/admin-N.key";
+        std::fs::metadata(file).map_err(|error| Failure::file(file, &error).with_remedy(remedy))?;
         let keys = passphrase.open(file)?;
         check_administrator(file, keys.role()).map(|()| keys)
     };

@@ -38,7 +38,9 @@ pub(crate) fn start(
         tracing::warn!(event = "gateway_log_missing", source, note);
     }
 
-    tracing::info!(event = "gateway_following", source, state = %state.display());
+    let note = "a first start begins at the log's end, unless --config sets begin = 'oldest'; \
+                `cybermesh gateway check` shows the earlier records";
+    tracing::info!(event = "gateway_following", source, state = %state.display(), note);
     let mut window = Window::new(cursor, settings.stream);
     window.may_drop = settings.has_preset;
     spawn("log_source", move || follow(delivery, follower, window))
