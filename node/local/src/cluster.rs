@@ -226,7 +226,8 @@ impl LocalCluster {
     /// Returns the addresses of the nodes and the broker.
     #[must_use]
     pub fn endpoints(&self) -> Endpoints {
-        Endpoints { nodes: self.nodes.iter().map(LocalNode::endpoint).collect(), ..self.planned.clone() }
+        let nodes = self.nodes.iter().map(LocalNode::endpoint).collect();
+        Endpoints { genesis: self.chain, nodes, ..self.planned.clone() }
     }
 
     /// Returns the settings with which a command reaches the nodes.

@@ -27,7 +27,7 @@ const BUDGETS: &[(&str, usize)] = &[
     ("node/console/verifier", 523),
     ("node/engine", 3_921),
     ("node/join", 411),
-    ("node/local", 2_201),
+    ("node/local", 2_202),
     ("node/net", 3_223),
     ("node/server", 5_444),
     ("node/terminal", 500),
