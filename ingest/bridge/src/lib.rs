@@ -24,7 +24,7 @@ mod inbound;
 mod member;
 mod metrics;
 mod outbound;
-pub mod serve;
+mod serve;
 mod topics;
 
 pub use context::Settings;

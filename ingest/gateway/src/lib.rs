@@ -37,7 +37,7 @@ mod mapping;
 mod person;
 mod reporter;
 mod rules;
-pub mod serve;
+mod serve;
 mod settings;
 mod source;
 mod sources;

@@ -15,7 +15,7 @@ mod embedded;
 mod group;
 mod producer;
 mod reader;
-pub mod scan;
+mod scan;
 pub mod source;
 pub mod text;
 mod topics;

@@ -31,7 +31,7 @@ mod link;
 mod membership;
 mod metrics;
 pub mod outputs;
-pub mod run;
+mod run;
 mod secret;
 mod status;
 mod stored;

@@ -7,7 +7,7 @@
 
 pub mod audit_log;
 mod folder;
-pub mod follow;
+mod follow;
 mod history;
 mod log;
 mod node;
