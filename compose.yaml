@@ -1,4 +1,4 @@
-# Four validators with their bridges, Apache Kafka, a gateway, a forwarder, Prometheus and Grafana on one machine.
+# Four validators with their bridges, Apache Kafka, a gateway, a forwarder, the console, Prometheus and Grafana on one machine.
 # docs/operating/containers.md is the guide.
 #
 #   docker compose up --wait                      builds the image, creates a chain once, and starts everything
@@ -67,6 +67,7 @@ services:
       - bridge-4:/srv/cluster/bridge-4
       - gateway:/srv/cluster/gateway
       - forward:/srv/cluster/forward
+      - console:/srv/cluster/console
       - grafana-password:/srv/cluster/grafana
 
   node-1:
@@ -114,6 +115,18 @@ services:
     <<: *client
     command: [forward, --config, /srv/settings/forward.toml, --data, /srv/client/data, --metrics, "127.0.0.1:7403"]
     volumes: ["forward:/srv/client", "./deploy/compose:/srv/settings:ro"]
+
+  # Serves the pages, and signs with the operator's key. `docker compose exec console cybermesh console --code` admits a browser.
+  console:
+    <<: *client
+    command: [console, --published, --listen, "0.0.0.0:7480"]
+    healthcheck: {disable: true}
+    depends_on:
+      init: {condition: service_completed_successfully}
+    tmpfs: [/tmp]
+    volumes: ["console:/srv/client:ro"]
+    # `docker compose port console 7480` names the port. On a fixed one, another user could leave a script in your browser first.
+    ports: ["127.0.0.1::7480"]
 
   # `docker compose run --rm cli status` runs a command as the cluster's administrator. The profile keeps `up` from starting it.
   cli:
@@ -228,6 +241,7 @@ volumes:
   bridge-4:
   gateway:
   forward:
+  console:
   cli:
   kafka:
   kafka-config:

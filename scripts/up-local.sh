@@ -70,14 +70,12 @@ issue_ticket() {
 }
 
 say_how() {
-    local genesis
-    genesis=$(sed -n 's/^ *"genesis": "\([0-9a-f]*\)".*/\1/p' "$net/endpoints.json")
     cat <<WORDS
 
 Four validators, their bridges, Apache Kafka and Prometheus run on this machine's loopback.
-  console: http://127.0.0.1:7402/#genesis=$genesis (the token is in $net/client.token)
   export CYBERMESH_HOME=$net PATH=${program%/*}:\$PATH
   cybermesh status
+  cybermesh console                                           see attacks and unblock in a browser
   cybermesh gateway --suricata /var/log/suricata/eve.json --home-network 192.168.0.0/16
   sudo cybermesh agent --join $net/agent.ticket --nftables
   cybermesh rule deny 198.51.100.7 --reason test              block an address; \`rule lift\` ends that

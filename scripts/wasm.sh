@@ -1,5 +1,5 @@
 #!/bin/sh
-# Builds the console's verifier into $CARGO_TARGET_DIR/console/verifier.wasm, which node/api/build.rs embeds.
+# Builds the console's verifier into $CARGO_TARGET_DIR/console/verifier.wasm, which node/console/server/build.rs embeds.
 # The module's bytes do not depend on the folders of the clone, of cargo or of the build products, on a mirror, or on rust-src.
 set -eu
 cd "$(dirname "$0")/.."

@@ -27,4 +27,4 @@ LD_PRELOAD='' python3 deploy/release/sbom.py "$program" --features aws >"$image/
 echo 'node:x:65532:65532::/srv/node:' >"$image/etc/passwd"
 install -d -m 1777 "$image/tmp"
 # A new volume gets the owner of the folder on which it is first mounted.
-install -d -o 65532 -g 65532 "$image"/srv/{node,client,cluster,cluster/{grafana,gateway,forward,{node,bridge}-{1..4}}}
+install -d -o 65532 -g 65532 "$image"/srv/{node,client,cluster,cluster/{grafana,gateway,forward,console,{node,bridge}-{1..4}}}

@@ -1,4 +1,4 @@
-// Sends GET requests to the node and reads its streams. This module verifies nothing; `chain.js` does.
+// Sends requests to the node and reads its streams. This module verifies nothing; `chain.js` does.
 
 /** @typedef {import('./types.js').Query} Query */
 /** @typedef {import('./types.js').StreamMessage} StreamMessage */
@@ -14,6 +14,13 @@ const RECONNECT_MS = 1000;
 const ANSWER_BYTES_MAX = 96 * 1024 * 1024;
 /** The limit covers the largest record and the largest event in base64. */
 const MESSAGE_CHARS_MAX = 1024 * 1024;
+/** An honest node's remedy fits into 300 characters. */
+const SAID_CHARS_MAX = 300;
+/** A browser opens six connections. Four reads leave one for a stream, and one for an action. */
+const READS_MAX = 4;
+
+/** Whether the analyst's own `cybermesh console` serves the page, and not a node. */
+export const isLocal = Boolean(globalThis.document?.querySelector('meta[name=console][content=local]'));
 
 /** A request that the node refused or did not answer. */
 export class ApiError extends Error {
@@ -38,11 +45,20 @@ export class ApiError extends Error {
 
 /** @param {unknown} cause */
 function unreachable(cause, status = 0) {
-  const remedy = 'Check that the node runs, or open the console of another node.';
+  let meaning = 'The node does not answer.';
+  let remedy = 'Check that the node runs, or open the console of another node.';
+  // `fetch` reports a refused connection as a TypeError.
+  if (isLocal && cause instanceof TypeError) {
+    meaning = 'Your console has stopped.';
+    remedy = 'Start `cybermesh console` again, and open the new address that it prints.';
+  } else if (isLocal) {
+    meaning = 'No node answers.';
+    remedy = 'Check your network, and that the nodes run.';
+  }
   const detail = cause instanceof Error ? cause.message : String(cause);
   return new ApiError(status, {
     code: 'console.unreachable',
-    meaning: 'The node does not answer.',
+    meaning,
     remedy,
     detail,
   });
@@ -59,14 +75,40 @@ export function invalidReply(detail, status = 200) {
   });
 }
 
+/** A lying node could suggest any command, so its texts keep only single words and the two commands that admit a user. @param {unknown} text */
+export function withoutCommands(text) {
+  return String(text ?? '').replace(/`([^`]*)`?/g, (_, code) =>
+    /^([\w.*-]+|cybermesh (login|console))$/.test(code) ? code : '[command left out]',
+  );
+}
+
+/** Clips and quotes a node's free texts, so that they cannot pass for the console's advice. @param {unknown[]} texts */
+export function nodeSays(...texts) {
+  const words = texts
+    .filter(Boolean)
+    .map((text) => withoutCommands(text).replace(/["\p{Pi}\p{Pf}]/gu, "'"))
+    .map((text) => (text.length > SAID_CHARS_MAX ? `${text.slice(0, SAID_CHARS_MAX)}…` : text));
+  return words.length > 0 ? `The node says: “${words.join(' ')}”` : '';
+}
+
 /**
  * Converts a problem document. A gateway error without one means that the node behind a proxy does not answer.
  * @param {number} status
  * @param {any} problem
  */
 function refusal(status, problem) {
+  const { code, title, remedy, detail } = problem ?? {};
   if (status === 502 || status === 504)
-    return unreachable(problem?.detail ?? `HTTP status ${status}`, status);
+    return unreachable(nodeSays(detail) || `HTTP status ${status}`, status);
+  return problemError(Number(status), {
+    code: /^[a-z][a-z\d_.]{0,47}$/.test(code) ? code : null,
+    title: 'The request was refused.',
+    detail: nodeSays(title, detail && `(${detail})`, remedy),
+  });
+}
+
+/** @param {number} status @param {any} problem */
+function problemError(status, problem) {
   if (typeof problem?.code !== 'string') return invalidReply(`HTTP status ${status}`, status);
   const [meaning, remedy, detail] = [problem.title, problem.remedy, problem.detail].map((text) =>
     String(text ?? ''),
@@ -131,6 +173,9 @@ function parseMessage(text) {
 export class Api {
   #token;
   #origin;
+  #reads = 0;
+  /** The reads that wait for a connection. Their timers have not started. @type {((value?: unknown) => void)[]} */
+  #waiting = [];
 
   /**
    * @param {() => string|null} token Returns the current bearer token.
@@ -152,7 +197,8 @@ export class Api {
   async *#chunks(path, query, silenceMs, signal) {
     const url = new URL(this.#origin + path);
     for (const [name, value] of Object.entries(query)) {
-      if (value != null && value !== '') url.searchParams.set(name, String(value));
+      for (const each of [value].flat())
+        if (each != null && each !== '') url.searchParams.append(name, String(each));
     }
     // `fetch` throws on other characters in a header, whereas the node answers a wrong token with 401.
     const token = this.#token()?.replace(/[^!-~]/g, '?');
@@ -204,6 +250,7 @@ export class Api {
    * @param {AbortSignal} [signal]
    */
   async bytes(path, query = {}, signal) {
+    if (++this.#reads > READS_MAX) await new Promise((resolve) => this.#waiting.push(resolve));
     const deadline = AbortSignal.timeout(REQUEST_MS);
     try {
       return await concatenate(
@@ -211,6 +258,9 @@ export class Api {
       );
     } catch (error) {
       throw error === deadline.reason ? unreachable(error) : error;
+    } finally {
+      this.#reads--;
+      this.#waiting.shift()?.();
     }
   }
 
@@ -224,6 +274,29 @@ export class Api {
     const value = parseJson(new TextDecoder().decode(await this.bytes(path, query, signal)));
     if (typeof value !== 'object' || value === null) throw invalidReply('the answer is not a JSON object');
     return value;
+  }
+
+  /**
+   * Asks `cybermesh console` itself, with a POST if there is a body.
+   * @param {string} path
+   * @param {object} [body]
+   * @param {AbortSignal} [signal]
+   * @returns {Promise<any>}
+   */
+  async local(path, body, signal) {
+    const fail = (/** @type {unknown} */ cause) => Promise.reject(unreachable(cause));
+    const response = await fetch(`${this.#origin}/local/${path}`, {
+      method: body ? 'POST' : 'GET',
+      body: body && JSON.stringify(body),
+      headers: { authorization: `Bearer ${this.#token()}`, 'content-type': 'application/json' },
+      // Under `no-referrer`, some browsers send the origin `null`.
+      referrerPolicy: 'same-origin',
+      redirect: 'error',
+      signal: AbortSignal.any([AbortSignal.timeout(REQUEST_MS), ...(signal ? [signal] : [])]),
+    }).catch(fail);
+    const answer = parseJson(await response.text().catch(fail));
+    if (!response.ok || !answer) throw problemError(response.status, answer);
+    return answer;
   }
 
   /**

@@ -1,14 +1,14 @@
 // Says how far a value is proven, and renders the values that several pages of the console show.
 
-import { clipped, h, isolated, patch } from './dom.js';
-import { SEVERITIES, clock, listed, number, plural, relative, severityName, short } from './format.js';
-import { failedProof, lead, mark, note, nowrap, tableAround, tableRow, toned } from './parts.js';
+import { ApiError } from './api.js';
+import { h, isolated, patch } from './dom.js';
+import { SEVERITIES, clock, listed, msOf, number, plural, relative, severityName, short } from './format.js';
+import { explanation, failedProof, lead, loading, mark, note, refusalBox, toned } from './parts.js';
 import { lookedUp } from './proof.js';
-import { href, subjectLink, tenantOf } from './routes.js';
 
 /** @import { Content } from './dom.js' */
 /** @import { AsOf, Rule } from 'answers' */
-/** @import { Failure, Result } from './types.js' */
+/** @import { Failure, Result, Trouble } from './types.js' */
 
 /** An answer has the first 16 kill switches. */
 const SWITCHES_MAX = 16;
@@ -21,6 +21,32 @@ export function isOverdue(timeMs) {
   return Date.now() - timeMs > DECISION_AGE_MS;
 }
 
+/** Says why even a proven list may hide a trouble. @param {string} what @param {AsOf} asOf @param {string} href @returns {Trouble[]} */
+export function gaps(what, { time, all_tenants, withheld }, href) {
+  if (isOverdue(msOf(time)))
+    return [{ tone: 'warning', text: `The node shows no recent state of the ${what}.`, href, isDoubt: true }];
+  if (all_tenants && withheld.length === 0) return [];
+  return [{ tone: 'neutral', text: `The node shows you only a part of the ${what}.`, href, isDoubt: true }];
+}
+
+/**
+ * Returns the value of a source. If its proof has not arrived, the node's answer stays, with a warning.
+ * @template T @param {{value: T | ApiError | undefined, reported?: T}} source @returns {[T | ApiError | undefined, Content]}
+ */
+export function orReported({ value, reported }) {
+  if (!(value instanceof ApiError && reported)) return [value, null];
+  const title = h('strong', {}, "The proof has not arrived, so this page is only the node's word.");
+  return [
+    reported,
+    h(
+      'div',
+      { class: 'notice warning', 'data-key': 'unproven', 'data-code': value.code },
+      title,
+      explanation(value),
+    ),
+  ];
+}
+
 /** Sets the age and the tone of a badge about the newest state. @param {HTMLElement} badge */
 export function showAge(badge) {
   const timeMs = Number(badge.dataset.decided);
@@ -28,47 +54,78 @@ export function showAge(badge) {
   if (badge.lastElementChild) patch(badge.lastElementChild, relative(timeMs));
 }
 
-/** @param {string} reason */
-export function unchecked(reason) {
-  return h('span', { class: 'badge neutral', 'data-proof': 'unchecked' }, `not checked: ${reason}`);
+/** @param {string} text @param {string} title */
+function unproven(text, title) {
+  return h(
+    'div',
+    { class: 'proven' },
+    h('span', { class: 'badge neutral', 'data-proof': 'unchecked', title }, text),
+  );
+}
+
+/** Draws the value of a source, or says why it is missing. @template T @param {T | ApiError | undefined} value @param {(value: T) => any} draw @returns {any} */
+export function whenLoaded(value, draw) {
+  if (value === undefined) return loading();
+  return value instanceof ApiError ? refusalBox(value) : draw(value);
+}
+
+/**
+ * Like `whenLoaded`, but a failed proof also replaces the value.
+ * @template T @param {Result<T> | ApiError | undefined} result
+ * @param {(value: T, result: Exclude<Result<T>, {proof: 'failed'}>) => any} draw
+ */
+export function whenProven(result, draw) {
+  return whenLoaded(result, (known) =>
+    known.proof === 'failed' ? failedProof(known.failure) : draw(known.value, known),
+  );
+}
+
+/** Returns the value of a source, unless it is loading or refused. @template T @param {T | ApiError | undefined} value */
+export function loaded(value) {
+  return value instanceof ApiError ? undefined : value;
+}
+
+/** @template T @param {Result<T> | ApiError | null | undefined} result */
+export function valueOf(result) {
+  return !result || result instanceof ApiError || result.proof === 'failed' ? null : result.value;
 }
 
 /**
  * Returns the badge of a result.
  * @param {Exclude<Result<unknown>, {proof: 'failed'}>} result
- * @param {{past?: boolean}} [options] A `past` result shows its time of day, and all others show their age.
+ * @param {{past?: boolean}} [options] A `past` result does not age.
  */
 export function proven(result, { past = false } = {}) {
   if (result.proof === 'unchecked') {
-    return h(
-      'div',
-      { class: 'proven' },
-      unchecked(result.reason === 'no-genesis' ? 'no genesis hash is pinned' : 'this console cannot verify'),
-    );
+    return result.reason === 'pending'
+      ? unproven('Not yet proven…', 'The node reports this. The browser does not have the proof yet.')
+      : unproven('Not proven: no genesis hash is pinned', 'Pin the hash at the top of the page.');
   }
+  const title = `This browser has checked the proof for height ${number(result.height)}.`;
   const badge = h(
     'span',
-    { class: 'badge ok', 'data-proof': 'verified', 'data-decided': past ? null : result.time_ms },
+    { title, class: 'badge ok', 'data-proof': 'verified', 'data-decided': past ? null : result.time_ms },
     mark(),
-    `proven at height ${number(result.height)}, `,
-    h('span', {}, clock(result.time_ms)),
+    'Proven ',
+    h('span'),
   );
   if (!past) showAge(badge);
   return h('div', { class: 'proven' }, badge);
 }
 
 /** Returns the badge of a list or a count, which has no proof. @param {Content} [hint] */
-export function reportedList(hint = 'Select an event to verify it.') {
-  const badge = h(
-    'span',
-    { class: 'badge neutral', 'data-proof': 'unchecked' },
-    'reported by the node, without proof',
+export function reportedList(hint) {
+  const badge = unproven(
+    'Reported by the node',
+    'Lists of events and counts have no proof. Each event has its own.',
   );
-  return h('div', { class: 'proven' }, badge, hint && note(hint));
+  if (hint) badge.append(note(hint));
+  return badge;
 }
 
-/** Says from when an answer is complete, if it does not cover its whole range. @param {{as_of: AsOf}} answer */
-export function partialNote({ as_of: { complete_since } }) {
+/** Says from when an answer is complete, if it does not cover its whole range. @param {{as_of: AsOf, covers_since?: string | null}} answer */
+export function partialNote({ as_of: { complete_since }, covers_since }) {
+  if (covers_since) return note(`Counts only the newest events, since ${clock(covers_since, 'minutes')}.`);
   return (
     complete_since !== null &&
     note(toned('warning', `The answer is complete only since ${clock(complete_since)}.`))
@@ -97,7 +154,7 @@ export function failedPage(failure) {
 export function severity(id) {
   if (id === null) return h('span', { class: 'muted' }, 'unknown');
   const tone = id >= SEVERITIES.length || id < 4 ? null : id === 4 ? 'warning' : 'failed';
-  return h('span', { class: tone && `chip ${tone}` }, severityName(id));
+  return h('span', { class: `chip ${tone ?? 'neutral'}` }, severityName(id));
 }
 
 /** @param {string} scope */
@@ -113,10 +170,9 @@ export function reason(rule) {
 
 /**
  * Says for which tenants a list is complete.
- * @param {{proof: string, reason?: string, value: {as_of: AsOf}}} result @param {'rules' | 'agents' | 'rules and agents'} [content]
+ * @param {{proof: string,  value: {as_of: AsOf}}} result @param {'rules' | 'agents' | 'rules and agents'} [content]
  */
-export function completeness({ proof, reason: cause, value: { as_of } }, content = 'rules') {
-  if (cause === 'no-verifier') return `Without the verifier, the list of ${content} may be incomplete.`;
+export function completeness({ proof, value: { as_of } }, content = 'rules') {
   const claim = `The list of ${content} ${proof === 'verified' ? 'is proven complete for' : 'covers'}`;
   const { tenants, all_tenants: all } = as_of;
   const refused = as_of.withheld.length > 0 ? ` The node has refused ${listed(as_of.withheld)}.` : '';
@@ -154,12 +210,7 @@ export function switchNotice(first, about = '') {
         ),
       ),
       first.map(describe),
-      note(
-        count === SWITCHES_MAX && 'Further ones may stand. ',
-        'The rules of operators stay in force. ',
-        h('code', {}, 'cybermesh rule resume'),
-        ' ends a switch.',
-      ),
+      note(count === SWITCHES_MAX && 'Further ones may stand. ', 'The rules of operators stay in force.'),
     )
   );
 }
@@ -172,35 +223,4 @@ export function actionCell({ action, scope, suspended_for = [] }) {
     suspended_for.length > 0 &&
       note(toned('warning', isOff ? 'suspended' : isolated(`suspended for ${listed(suspended_for)}`))),
   ];
-}
-
-/** @param {Rule[]} rules */
-export function rulesTable(rules) {
-  const columns = ['Subject', 'Action', 'Scope', 'Priority', 'Until', 'Reason', 'Agents'];
-  const rows = rules.map((rule) =>
-    tableRow(
-      columns,
-      [
-        rule.action === 'suspend'
-          ? 'automatic rules and deny lists'
-          : subjectLink(rule.kind, rule.value, tenantOf(rule.scope), clipped),
-        actionCell(rule),
-        isolated(scopeName(rule.scope)),
-        number(rule.priority),
-        [nowrap(clock(rule.expires_at, 'minutes')), note(relative(rule.expires_at))],
-        [
-          reason(rule),
-          rule.title && note('Title of its event, reported by the node: ', isolated(rule.title)),
-        ],
-        (rule.action === 'deny' || rule.action === 'quarantine') &&
-          h(
-            'a',
-            { href: href(['coverage', rule.kind, rule.value], { tenant: tenantOf(rule.scope) }) },
-            'coverage',
-          ),
-      ],
-      [rule.kind, rule.value, rule.scope, rule.action, rule.origin, rule.list].join(' '),
-    ),
-  );
-  return tableAround(columns, h('tbody', {}, rows));
 }

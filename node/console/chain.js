@@ -1,28 +1,28 @@
 // Asks the node about the chain, and verifies each answer against the pinned genesis hash.
 //
 // The verifier gets the question together with the proofs, and builds the value from the proven bytes. Without a pinned
-// hash, the verifier uses the node's own genesis, and every result is `unchecked`. Without a verifier, the value
-// is the node's own answer. Refused and unanswered requests throw an `ApiError`.
+// hash, the verifier uses the node's own genesis, and every result is `unchecked`. Refused
+// and unanswered requests throw an `ApiError`.
 
-import { nullFor } from './api.js';
-import { msOf } from './format.js';
-import { atOneHeight, fetchLists } from './lists.js';
+import { ApiError, nullFor } from './api.js';
+import { atOneHeight, fetchLists, inWorker } from './lists.js';
 import { bytesFromBase64, loadVerifier } from './verifier.js';
 
 /** @import { Api } from './api.js' */
 /** @import { Verifier } from './verifier.js' */
 /** @import { Height } from 'answers' */
 /** @import { Epoch, Explained, Failure, Finding, ItemDetails, ItemResult, Lookup, ReceiptReport, Result } from './types.js' */
-/** @import { AgentList, RuleList, Subject } from 'answers' */
+/** @import { AgentList, PendingRuleList, RuleList, Subject } from 'answers' */
 /** @import { Trust, Validators } from './types.js' */
+/** @typedef {(reported: Result<any> & {proof: 'unchecked'}) => void} Early Gets the node's own answer, if the proof needs further lists. */
 /** @typedef {{get(): string|null, set(value: string): void}} Stored A text that outlives the page. */
 
 /** Heartbeats that are older than 30 s say nothing about the present, even allowing for a wrong clock. */
 const HEARTBEAT_AGE_MS = 30_000;
 /** A page resolves at most 16 names and 16 findings, because each one costs a request. */
 const LOOKUPS_MAX = 16;
-/** A list shows the newest 1,000 rules, because a browser cannot lay out the 425,000 that a tenant may have. */
-const RULES_MAX = 1000;
+/** The page verifies 1,000 fetched rows itself, in a few ms. More rows go to a worker, so that the page stays responsive. */
+const ROWS_IN_PAGE_MAX = 1000;
 /** A full cache of names and findings is emptied. */
 const CACHED_MAX = 1024;
 
@@ -40,21 +40,20 @@ export async function openChain(api, pinned, memory) {
   /** @type {Trust} */
   const trust = { proof: 'unchecked', reason: null, failure: null, pinned, node_genesis: null };
   if (!verifier) {
-    const node_genesis = String((await api.json('/v1/status')).chain);
-    if (!pinned || pinned === node_genesis)
-      return new Chain(api, null, { ...trust, node_genesis, reason: 'no-verifier' });
-    const failure = {
-      code: 'genesis.other',
-      meaning: 'The genesis does not match the trusted hash, so it belongs to a different chain.',
-      remedy: 'Get the genesis and its hash from a source that you trust.',
-      detail: `the node reports the genesis hash ${node_genesis}, but the trusted hash is ${pinned}`,
-    };
-    return new Chain(api, null, { ...trust, node_genesis, proof: 'failed', failure });
+    throw new ApiError(404, {
+      code: 'console.verifier',
+      meaning: 'The program was built without the verifier, or this browser has WebAssembly switched off.',
+      remedy: 'Switch WebAssembly on, or build the program with `make`.',
+      detail: '',
+    });
   }
   const genesis = await api.bytes('/v1/genesis');
   const hash = verifier.call('genesis_hash', {}, genesis);
   trust.node_genesis = hash.ok ? hash.value : null;
-  const opened = hash.ok ? verifier.call('open', { genesis: pinned ?? trust.node_genesis }, genesis) : hash;
+  /** @type {import('./verifier.js').Call} */
+  const opening = ['open', { genesis: pinned ?? trust.node_genesis }, genesis];
+  verifier.setup.push(opening);
+  const opened = hash.ok ? verifier.call(...opening) : hash;
   if (!opened.ok) return new Chain(api, verifier, { ...trust, proof: 'failed', failure: opened.failure });
   return new Chain(
     api,
@@ -76,10 +75,12 @@ export class Chain {
   #epoch = 0;
   /** @type {Map<string, any>} */
   #cache = new Map();
+  /** Whether a proof has needed a large download, which the pages then repeat only if they must. */
+  isLarge = false;
 
   /**
    * @param {Api} api
-   * @param {Verifier|null} verifier
+   * @param {Verifier} verifier
    * @param {Trust} trust
    * @param {Stored|null} [memory]
    */
@@ -94,12 +95,12 @@ export class Chain {
    * Fetches an answer and verifies it. If the epoch changes meanwhile, the function asks again.
    * @param {string} operation The name of a call of `Query`.
    * @param {string} path
-   * @param {{named?: object, query?: import('./types.js').Query, whole?: boolean}} request `named` has the fields that
+   * @param {{named?: object, query?: import('./types.js').Query, whole?: boolean, early?: Early}} request `named` has the fields that
    *   the path contains. With `whole`, the verifier returns all pages of a list.
    * @param {AbortSignal} [signal]
    * @returns {Promise<Result<any> & {reply?: any}>}
    */
-  async #prove(operation, path, { named, query, whole }, signal) {
+  async prove(operation, path, { named, query, whole, early }, signal) {
     const question = Object.fromEntries(
       Object.entries({ ...query, ...named }).filter(([, value]) => value !== null),
     );
@@ -107,35 +108,32 @@ export class Chain {
     if (failure) return { proof: 'failed', failure };
     // The loop terminates, because each further round needs a verified epoch change.
     for (;;) {
-      const behind = this.verifier && (await this.#recall(this.verifier));
+      const behind = await this.#recall(this.verifier);
       if (behind) return { proof: 'failed', failure: behind };
       const epoch = this.#epoch;
       const { verifier } = this;
-      const ask = () =>
-        this.#api.json(path, { ...query, proof: Boolean(verifier) || operation === 'GetEvent' }, signal);
-      if (!verifier) {
-        const reply = await ask();
-        const { height = null, time } = reply.as_of ?? reply.decision ?? reply;
-        return {
-          proof: 'unchecked',
-          reason: 'no-verifier',
-          value: reply,
-          height,
-          time_ms: msOf(time),
-          reply,
-        };
-      }
       const { reply, answer } = await atOneHeight(async () => {
-        const reply = await ask();
+        const reply = await this.#api.json(path, { ...query, proof: true }, signal);
+        const request = { question, whole, reply };
+        let answer = verifier.call(operation, request);
+        let rows = 0;
         // The loop terminates, because each round adds proven lists of one state.
-        for (;;) {
-          const answer = verifier.call(operation, { question, whole, reply });
-          if (!answer.ok || !answer.value.missing) return { reply, answer };
-          reply.proof.lists.push(...(await fetchLists(this.#api, verifier, answer.value, signal)));
+        while (answer.ok && answer.value.missing) {
+          early?.({ proof: 'unchecked', reason: 'pending', value: reply, height: null, time_ms: null });
+          for (const list of await fetchLists(this.#api, verifier, answer.value, signal)) {
+            reply.proof.lists.push(list);
+            rows += list.rows.length;
+          }
+          this.isLarge ||= rows > ROWS_IN_PAGE_MAX;
+          answer =
+            rows > ROWS_IN_PAGE_MAX
+              ? await inWorker(verifier, [operation, request], signal)
+              : verifier.call(operation, request);
         }
+        return { reply, answer };
       });
-      // Another tab may have verified a later epoch meanwhile.
-      if (!this.#remember(verifier).ok) continue;
+      // Another request or tab may have verified a later epoch meanwhile.
+      if (!this.#remember(verifier).ok || epoch !== this.#epoch) continue;
       if (answer.ok)
         return reason
           ? { ...answer.value, reply, proof: 'unchecked', reason }
@@ -185,6 +183,7 @@ export class Chain {
     // The epoch changes before a refused one stay valid.
     const epoch = verifier.call('epoch', {});
     if (epoch.ok) this.#epoch = epoch.value;
+    if (this.#epoch !== from_epoch) verifier.setup.push(['follow', { reply }]);
     this.#remember(verifier);
     return answer.ok ? null : answer.failure;
   }
@@ -200,13 +199,13 @@ export class Chain {
    * @returns {Promise<Result<Validators>>}
    */
   async validators(signal) {
-    const result = await this.#prove('ListValidators', '/v1/validators', {}, signal);
+    const result = await this.prove('ListValidators', '/v1/validators', {}, signal);
     if (result.proof === 'failed') return result;
     this.#node = String(result.value.node);
-    const checked = this.verifier?.call('presence', { reply: result.reply, now_ms: Date.now() });
-    if (checked && !checked.ok) return { proof: 'failed', failure: checked.failure };
+    const checked = this.verifier.call('presence', { reply: result.reply, now_ms: Date.now() });
+    if (!checked.ok) return { proof: 'failed', failure: checked.failure };
 
-    const { newest_age_ms = null, validators: beats = [] } = checked?.value.value ?? {};
+    const { newest_age_ms = null, validators: beats = [] } = checked.value.value ?? {};
     /** @type {Validators['validators']} */
     const validators = result.value.validators;
     for (const [index, one] of validators.entries()) {
@@ -227,19 +226,12 @@ export class Chain {
   }
 
   /**
-   * Returns the epochs, newest first. Without a verifier, the list has only the current epoch.
+   * Returns the epochs, newest first.
    * @param {AbortSignal} [signal]
    * @returns {Promise<Result<Epoch[]>>}
    */
-  async epochs(signal) {
-    const result = await this.#prove('epochs', '/v1/validators', {}, signal);
-    if (this.verifier || result.proof === 'failed') return result;
-    const { epoch, quorum, validators } = /** @type {Validators} */ (result.value);
-    const unknown = { protocol: null, from_height: null, joined: [], left: [], new_keys: [] };
-    return {
-      ...result,
-      value: [{ epoch, quorum, validators: validators.map(({ name }) => name), ...unknown }],
-    };
+  epochs(signal) {
+    return this.prove('epochs', '/v1/validators', {}, signal);
   }
 
   /**
@@ -249,7 +241,7 @@ export class Chain {
    * @returns {Promise<Result<Height>>}
    */
   block(height, range = {}, signal) {
-    return this.#prove(
+    return this.prove(
       'GetHeight',
       `/v1/blocks/${height || 'newest'}`,
       { named: { height }, query: range },
@@ -264,7 +256,7 @@ export class Chain {
    * @returns {Promise<ItemResult>}
    */
   async event(id, signal) {
-    let result = await this.#prove(
+    let result = await this.prove(
       'GetEvent',
       `/v1/events/${encodeURIComponent(id)}`,
       { named: { id }, query: { records: true } },
@@ -292,16 +284,15 @@ export class Chain {
    * @returns {Promise<Result<ItemDetails>>}
    */
   item(id, signal) {
-    return this.#prove('GetEvent', `/v1/events/${encodeURIComponent(id)}`, { named: { id } }, signal);
+    return this.prove('GetEvent', `/v1/events/${encodeURIComponent(id)}`, { named: { id } }, signal);
   }
 
   /**
-   * Verifies a receipt against the genesis and the epochs of this chain. The result is null without a verifier.
+   * Verifies a receipt against the genesis and the epochs of this chain.
    * @param {Uint8Array} receipt
-   * @returns {ReceiptReport|null}
+   * @returns {ReceiptReport}
    */
   recheck(receipt) {
-    if (!this.verifier) return null;
     const memory = this.verifier.call('memory', {});
     const genesis = this.trust.pinned ?? this.trust.node_genesis ?? '';
     return this.verifier.receipt(receipt, genesis, {
@@ -315,10 +306,13 @@ export class Chain {
    * @param {string} value
    * @param {string|null} [tenant] Without a tenant, the function shows the highest score that the client may read.
    * @param {AbortSignal} [signal]
+   * @param {Early} [early]
    * @returns {Promise<Result<Explained>>}
    */
-  async subject(kind, value, tenant = null, signal) {
-    const result = await this.score(kind, value, tenant, signal);
+  async subject(kind, value, tenant = null, signal, early) {
+    const result = await this.score(kind, value, tenant, signal, (reported) =>
+      early?.({ ...reported, value: { ...reported.value, kind, value, findings: [], evidence: [] } }),
+    );
     if (result.proof === 'failed') return result;
     const { scores, rule, other_rules } = result.value;
     /** @type {Finding[]} */
@@ -328,46 +322,63 @@ export class Chain {
       LOOKUPS_MAX,
     );
     const evidence = cited.map((event) => findings.find((one) => one.event === event) ?? { event });
-    // The lookups go to the events behind the rules, and then to the strongest findings.
-    for (const finding of [...new Set([...evidence, ...findings])].slice(0, LOOKUPS_MAX))
-      Object.assign(finding, await this.#finding(finding.event, signal));
     return { ...result, value: { ...result.value, findings, evidence } };
   }
 
   /**
-   * Returns a subject without the titles and `evidence` that need further requests.
+   * Adds the proven facts of their events to the findings behind the rules, and then to the strongest ones.
+   * @param {Explained} subject @param {AbortSignal} [signal]
+   */
+  async lookUpFindings({ evidence, findings }, signal) {
+    for (const finding of [...new Set([...evidence, ...findings])].slice(0, LOOKUPS_MAX))
+      Object.assign(finding, await this.#finding(finding.event, signal));
+  }
+
+  /**
+   * Returns a subject without `findings` and `evidence`.
    * @param {string} kind
    * @param {string} value
    * @param {string|null} tenant
    * @param {AbortSignal} [signal]
+   * @param {Early} [early]
    * @returns {Promise<Result<Subject>>}
    */
-  score(kind, value, tenant, signal) {
-    return this.#prove(
+  score(kind, value, tenant, signal, early) {
+    return this.prove(
       'GetSubject',
       `/v1/subjects/${encodeURIComponent(value)}`,
-      { named: { subject: value }, query: { kind, tenant, curve: true } },
+      { named: { subject: value }, query: { kind, tenant, curve: true }, early },
       signal,
     );
   }
 
   /**
-   * Returns the rules of `*` and of the client's tenants, all at one height.
-   * @param {AbortSignal} [signal]
+   * Returns a page of the newest rules of `*` and of the client's tenants.
+   * @param {AbortSignal} signal @param {import('./types.js').Query} filter @param {Early} [early]
    * @returns {Promise<Result<RuleList>>}
    */
-  rules(signal) {
-    return this.#prove('ListRules', '/v1/rules', { query: { newest: true, page_size: RULES_MAX } }, signal);
+  rules(signal, filter, early) {
+    return this.prove('ListRules', '/v1/rules', { query: { ...filter, newest: true }, early }, signal);
+  }
+
+  /**
+   * Returns all pending rules of the client's tenants.
+   * @param {AbortSignal} [signal] @param {Early} [early]
+   * @returns {Promise<Result<PendingRuleList>>}
+   */
+  pending(signal, early) {
+    return this.prove('ListPendingRules', '/v1/rules/pending', { whole: true, early }, signal);
   }
 
   /**
    * Returns the agents of the client's tenants, all at one height. With a subject, each bound agent has its coverage.
    * @param {AbortSignal} [signal]
    * @param {{kind?: string, subject?: string, tenant?: string|null}} [question]
+   * @param {Early} [early]
    * @returns {Promise<Result<AgentList>>}
    */
-  agents(signal, question = {}) {
-    return this.#prove('ListAgents', '/v1/agents', { query: question, whole: true }, signal);
+  agents(signal, question = {}, early) {
+    return this.prove('ListAgents', '/v1/agents', { query: question, whole: true, early }, signal);
   }
 
   /**
@@ -391,7 +402,7 @@ export class Chain {
   async name(kid, signal) {
     const path = `/v1/state/key/${encodeURIComponent(kid)}`;
     const found = await this.#cached(path, () =>
-      this.#prove('GetRow', path, { named: { kind: 'key', value: kid } }, signal),
+      this.prove('GetRow', path, { named: { kind: 'key', value: kid } }, signal),
     );
     return found?.code ? found : (found?.registration?.owner ?? null);
   }

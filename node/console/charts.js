@@ -70,7 +70,7 @@ export function shareBar(shares) {
 /** Returns the smallest round number that is at least `value` and has a round half. @param {number} value */
 function roundUp(value) {
   const unit = 10 ** Math.floor(Math.log10(Math.max(value, 2)));
-  return unit * ([1, 2, 4, 6, 8].find((step) => step * unit >= value) ?? 10);
+  return unit * ([1, 2, 4, 6, 8].find((step) => step * unit >= Math.max(value, 2)) ?? 10);
 }
 
 /** @typedef {{label: string, from: number, to: number, top: number, format: (value: number) => string}} Axes `label` is for screen readers. */
@@ -117,13 +117,20 @@ function frame(axes, ...content) {
   );
 }
 
-/** Draws one bar for each interval. @param {string} label @param {{since: number, until: number, step_ms: number}} range @param {Point[]} bars */
-export function barChart(label, { since, until, step_ms }, bars) {
+/**
+ * Draws one bar for each interval.
+ * @param {string} label @param {{since: number, until: number, step_ms: number}} range @param {Point[]} bars
+ * @param {(since: number, until: number) => string} [link] Returns the page that a click on a bar opens.
+ */
+export function barChart(label, { since, until, step_ms }, bars, link) {
   const peak = bars.reduce((most, [, value]) => Math.max(most, value), 0);
   const format = (/** @type {number} */ value) =>
     value >= 1e6 ? `${number(value / 1e6)}M` : value >= 1000 ? `${number(value / 1000)}k` : number(value);
   // The newest interval has only begun, and gets its full width.
-  const to = bars.reduce((end, [time]) => Math.max(end, time + step_ms), until);
+  const to = bars.reduce(
+    (end, [time]) => Math.max(end, time + step_ms),
+    Math.ceil(until / step_ms) * step_ms,
+  );
   const axes = {
     label: `${label}. The peak is ${number(peak)}.`,
     from: since,
@@ -138,13 +145,15 @@ export function barChart(label, { since, until, step_ms }, bars) {
       .filter(([, value]) => value > 0)
       .map(([time, value]) => {
         // A small count beside a large one must stay visible.
-        const edge = Math.min(y(value), 98.5);
+        const edge = Math.min(y(value), 96);
         return svg(
           'rect',
           {
             class: 'count',
+            'data-href': link?.(time, time + step_ms),
+            rx: 2,
             x: `${x(time)}%`,
-            width: `${0.85 * (x(time + step_ms) - x(time))}%`,
+            width: `${0.75 * (x(time + step_ms) - x(time))}%`,
             y: `${edge}%`,
             height: `${100 - edge}%`,
           },

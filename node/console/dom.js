@@ -6,8 +6,8 @@
 
 /** Control and format characters are invisible, and some of them reorder the text around them. */
 const INVISIBLE = /[\p{Cc}\p{Cf}\p{Cs}\p{Zl}\p{Zp}\p{Default_Ignorable_Code_Point}]/gu;
-/** A heading or a cell shows 60 characters of a producer's text. */
-const CLIPPED_MAX = 60;
+/** A heading or a cell shows 90 characters of a producer's text. */
+const CLIPPED_MAX = 90;
 
 /** Replaces each invisible character with its code point. @param {string} text */
 export function printable(text) {
@@ -82,6 +82,7 @@ export function replace(parent, ...content) {
 /**
  * Makes the content of `parent` equal to `content` and keeps the existing nodes, so that focus and selection survive.
  * `data-key` identifies an element among its siblings. Listeners of the new elements are not carried over.
+ * An element with `data-keep` is inserted itself, with its listeners. An open `details` stays open.
  * @param {Element} parent @param {Content[]} content
  */
 export function patch(parent, ...content) {
@@ -89,7 +90,10 @@ export function patch(parent, ...content) {
     `${node.nodeName} ${node instanceof Element ? node.getAttribute('data-key') : ''}`;
   const unused = [...parent.childNodes];
   for (const fresh of toNodes(content)) {
-    const index = unused.findIndex((old) => identity(old) === identity(fresh));
+    const isKept = (/** @type {Node} */ node) => node instanceof Element && node.hasAttribute('data-keep');
+    const index = unused.findIndex((old) =>
+      isKept(old) || isKept(fresh) ? old === fresh : identity(old) === identity(fresh),
+    );
     if (index < 0) {
       parent.insertBefore(fresh, unused[0] ?? null);
       continue;
@@ -101,12 +105,19 @@ export function patch(parent, ...content) {
   for (const old of unused) old.remove();
 }
 
+/** Wraps content that has listeners or state of its own. Pass the result directly to `patch`. @param {Content} content */
+export function kept(content) {
+  return h('div', { class: 'stack', 'data-keep': '' }, content);
+}
+
 /** @param {Node} old @param {Node} fresh */
 function patchNode(old, fresh) {
   if (!(old instanceof Element && fresh instanceof Element)) {
     old.nodeValue = fresh.nodeValue;
     return;
   }
+
+  if (old instanceof HTMLDetailsElement) fresh.toggleAttribute('open', old.open);
   for (const name of old.getAttributeNames()) {
     if (!fresh.hasAttribute(name)) old.removeAttribute(name);
   }

@@ -1,12 +1,11 @@
 // One event: its timeline beside its proof, and its content.
 
-import { failures } from './agents.js';
+import { failures } from './coverage.js';
 import { ApiError } from './api.js';
-import { failureSentence, proven, scopeName, severity, unchecked } from './badges.js';
-import { falsePositiveCommand } from './commands.js';
-import { h, isolated, quoted, replace } from './dom.js';
+import { failureSentence, proven, scopeName, severity } from './badges.js';
+import { h, isolated, kept, quoted, replace } from './dom.js';
 import { clock, listed, number, parseHash, percent, plural, sentence, short } from './format.js';
-import { card, facts, failedProof, lead, note, refusalBox, toned } from './parts.js';
+import { card, facts, failedProof, lead, note, panel, refusalBox, toned } from './parts.js';
 import { COPY_REJECTED, RETIRED_KEYS, lookedUp, proofPanel, proofState, stepItem } from './proof.js';
 import { KINDS, blockLink, href, subjectLink } from './routes.js';
 import { refusalAsValue } from './view.js';
@@ -138,27 +137,22 @@ function timeline(item, report) {
       time(item.time, 'the time of the block'),
     ),
     outcomeStep(item),
-    report?.ok
-      ? stepItem(
-          null,
-          `Certified by ${signers.length} of ${plural(report.signers.length, 'validator')}`,
-          h('p', {}, `${listed(signers)} signed the decision.`),
-        )
-      : stepItem(
-          'neutral',
-          'Certified',
-          h('p', {}, 'The node reports a certificate, which this console cannot check.'),
-        ),
+    report?.ok &&
+      stepItem(
+        null,
+        `Certified by ${signers.length} of ${plural(report.signers.length, 'validator')}`,
+        h('p', {}, `${listed(signers)} signed the decision.`),
+      ),
     recordsStep(item.records),
   );
 }
 
-/** Says what a finding does now. The records of its block show only the changes at that time. @param {Event} event @param {Result<Subject> | ApiError} result */
+/** Says what a finding does now. The records of its block show only the changes at that time. @param {Event} event @param {Result<Subject> | ApiError | undefined} result */
 function effectCard({ id, tenant }, result) {
-  if (result instanceof ApiError) return null;
+  if (!result || result instanceof ApiError) return null;
   if (result.proof === 'failed') return card('Effect', failedProof(result.failure));
   const { kind, value, scores, rule: winner, other_rules } = result.value;
-  const { findings = [], score_bp = 0 } = scores[0] ?? {};
+  const { findings = [], score_bp = 0, is_read } = scores[0] ?? {};
   const rules = winner ? [winner, ...other_rules] : other_rules;
   const finding = findings.find(({ event }) => event === id);
   const citing = rules.filter(({ rests_on }) => rests_on.includes(id));
@@ -166,9 +160,16 @@ function effectCard({ id, tenant }, result) {
   const share = finding
     ? `This finding weighs ${percent(finding.current_bp)} in `
     : 'This event does not count in ';
-  return card(
+  return panel(
     'Effect',
-    h('p', {}, share, score, citing.length === 0 && 'No rule in force cites this event.'),
+    [h('a', { href: href(['subject', kind, value], { tenant }) }, 'Open the subject'), proven(result)],
+    h(
+      'p',
+      {},
+      h('strong', {}, isolated(result.value.summary), '. '),
+      is_read && [share, score],
+      citing.length === 0 && 'No rule in force cites this event.',
+    ),
     citing.map((rule) =>
       h(
         'p',
@@ -176,11 +177,6 @@ function effectCard({ id, tenant }, result) {
         `The ${rule.action} rule for ${scopeName(rule.scope)} rests on this event, and ends at ${clock(rule.expires_at, 'minutes')}.`,
       ),
     ),
-    proven(result),
-    (finding || citing.some(({ cause }) => cause)) && [
-      note('If the finding is wrong, mark it as a false positive:'),
-      falsePositiveCommand(id),
-    ],
   );
 }
 
@@ -218,7 +214,11 @@ function content(event, details) {
       [
         'Case',
         event.correlation_id &&
-          h('a', { href: href(['case', event.correlation_id]) }, isolated(event.correlation_id)),
+          h(
+            'a',
+            { href: href(['events'], { correlation_id: event.correlation_id }) },
+            isolated(event.correlation_id),
+          ),
       ],
       ['Producer key', h('code', {}, event.producer)],
       [
@@ -260,16 +260,16 @@ function content(event, details) {
 
 /**
  * Returns the buttons that check a changed copy of the receipt, and the original again.
- * @param {Chain} chain @param {Uint8Array} receipt @param {ReceiptReport & {ok: true}} report @param {HTMLElement} panel
+ * @param {Chain} chain @param {Uint8Array} receipt @param {ReceiptReport & {ok: true}} report @param {HTMLElement} stages
  */
-function experiment(chain, receipt, report, panel) {
+function experiment(chain, receipt, report, stages) {
   const flip = h('button', { type: 'button' }, 'Change one bit and check again');
   const restore = h('button', { type: 'button', disabled: '' }, 'Check the original');
   const status = h('p', { class: 'note', role: 'status' });
   const check = (/** @type {Uint8Array} */ bytes, /** @type {string} */ copy) => {
     const again = chain.recheck(bytes);
-    if (!again) return;
-    replace(panel, proofPanel(again, chain.trust.proof === 'verified'));
+
+    replace(stages, proofPanel(again, chain.trust.proof === 'verified'));
     const verdict =
       proofState(again, chain.trust.proof === 'verified') === 'verified' ? 'verified' : 'unverified';
     replace(status, `${copy} is ${again.ok ? verdict : `unproven: ${again.code}`}.`);
@@ -292,21 +292,17 @@ function experiment(chain, receipt, report, panel) {
 /** @param {View} view @param {Chain} chain @param {string} id @param {ItemResult} result */
 function proofCard(view, chain, id, result) {
   const { receipt, report } = result;
-  const panel = h('div');
+  const stages = h('div');
   if (result.proof === 'failed' && report?.code !== result.failure.code)
-    replace(panel, failedProof(result.failure));
-  else
-    replace(
-      panel,
-      report ? proofPanel(report, chain.trust.proof === 'verified') : unchecked('this console cannot verify'),
-    );
-  if (!receipt) return card('Proof', panel);
+    replace(stages, failedProof(result.failure));
+  else if (report) replace(stages, proofPanel(report, chain.trust.proof === 'verified'));
+  if (!receipt) return card('Proof', stages);
   const file = URL.createObjectURL(new Blob([receipt], { type: 'application/octet-stream' }));
   view.signal.addEventListener('abort', () => URL.revokeObjectURL(file));
-  const trial = report?.ok ? experiment(chain, receipt, report, panel) : null;
+  const trial = report?.ok ? experiment(chain, receipt, report, stages) : null;
   return card(
     'Proof',
-    panel,
+    stages,
     h(
       'div',
       { class: 'actions' },
@@ -356,26 +352,23 @@ export function eventPage(view) {
       return view.show(lead(failureSentence(result.report.failure), idLine), proof);
     const { event, outcome } = result.value;
     const hasScore = event && outcome.code === 'event.applied' && KINDS.includes(event.entity_kind);
-    view.show(
-      lead(conclusion(result.value), !outcome.is_final && h('p', {}, COPY_REJECTED), idLine),
+    const subject =
       hasScore &&
-        effectCard(
-          event,
-          await chain
-            .score(event.entity_kind, event.entity_value, event.tenant, view.signal)
-            .catch(refusalAsValue),
-        ),
-      h(
-        'div',
-        { class: 'columns' },
-        h(
-          'div',
-          { class: 'stack' },
-          card('Timeline', timeline(result.value, result.report)),
-          event && content(event, result.value.details),
-        ),
-        proof,
-      ),
+      view.source((early) =>
+        chain.score(event.entity_kind, event.entity_value, event.tenant, view.signal, early),
+      );
+    const left = h(
+      'div',
+      { class: 'stack' },
+      event && content(event, result.value.details),
+      card('Timeline', timeline(result.value, result.report)),
     );
+    const columns = kept(h('div', { class: 'columns' }, left, proof));
+    view.render(() => [
+      lead(conclusion(result.value), !outcome.is_final && h('p', {}, COPY_REJECTED), idLine.cloneNode(true)),
+      event && subject && effectCard(event, subject.value),
+      columns,
+    ]);
+    view.redraw();
   });
 }

@@ -17,6 +17,7 @@ const COLUMNS = [
   'subject',
   'severity',
   'title',
+  'target',
   'outcome',
   'case',
   'event',
@@ -35,6 +36,7 @@ function values({ id, event, outcome, time, height, producer_name }) {
     event && `${event.entity_kind} ${event.entity_value}`,
     event && severityName(event.severity_id),
     event?.title || event?.type,
+    event?.labels?.target,
     outcome.code,
     event?.correlation_id,
     id,
@@ -87,7 +89,7 @@ export async function exportEvents({ api, signal }, filter, format) {
   if (page?.next_page_token)
     return [
       `The file has only the newest ${plural(rows.length, 'event')}. `,
-      h('code', {}, `cybermesh event list --all --output ${format}`),
+      h('code', {}, 'cybermesh event list --all'),
       ' exports all.',
     ];
   return `The file has ${plural(rows.length, 'event')}, without proof.${completeSince === null ? '' : ` It is complete only since ${clock(completeSince)}.`}`;

@@ -1,18 +1,17 @@
-// The history of rules, which the node reports without proof: its table, the periods of rules, and the pending rules.
+// The history of rules, which the node reports without proof: its table, and the periods of rules.
 
 import { ApiError } from './api.js';
 import { actionCell, partialNote, reason, reportedList, scopeName } from './badges.js';
-import { approveCommand } from './commands.js';
-import { clipped, h, isolated } from './dom.js';
-import { clock, msOf } from './format.js';
-import { card, note, nowrap, refusalBox, table } from './parts.js';
-import { eventLink, subjectLink, tenantOf } from './routes.js';
+import { h, isolated } from './dom.js';
+import { msOf } from './format.js';
+import { ago, card, note, panel, refusalBox, table } from './parts.js';
+import { eventLink } from './routes.js';
 
 /** @import { Rule, RuleChange, RuleChangeList } from 'answers' */
 /** @typedef {Pick<Rule, 'kind' | 'value' | 'scope' | 'action' | 'origin' | 'list'>} RuleKey */
 /** @typedef {{rule: RuleKey, from: number, to: number}} Period A time in which a rule stood without a gap. */
 
-/** A card shows ten changes or pending rules. The command line has all of them. */
+/** A card shows ten changes. The command line has all of them. */
 const ROWS_MAX = 10;
 
 /** @param {RuleKey} a @param {RuleKey} b */
@@ -41,40 +40,6 @@ export function periods(changes) {
   return found;
 }
 
-/** Lists the pending rules that no later change has ended, each with its command. @param {RuleChange[]} changes Newest first. */
-export function pendingCard(changes) {
-  const isLast = (/** @type {RuleChange} */ pending) =>
-    changes.find((one) => one.held && isSameRule(one.rule, pending.rule)) === pending;
-  const open = changes.filter((one) => one.change === 'proposed' && isLast(one)).slice(0, ROWS_MAX);
-  return (
-    open.length > 0 &&
-    card(
-      'Waiting for approval',
-      h(
-        'ul',
-        { class: 'alerts' },
-        open.map((one) =>
-          h(
-            'li',
-            {},
-            h(
-              'p',
-              {},
-              actionCell(one.rule),
-              ' ',
-              subjectLink(one.rule.kind, one.rule.value, tenantOf(one.rule.scope), clipped),
-              isolated(` for ${scopeName(one.rule.scope)} (${one.held}): `),
-              reason({ ...one.rule, by: null }),
-            ),
-            approveCommand(one.rule, one.held),
-          ),
-        ),
-      ),
-      reportedList([h('code', {}, 'cybermesh rule list --pending'), ' proves all pending rules.']),
-    )
-  );
-}
-
 /** Names the author of a change that no person has signed. @param {RuleChange} changed */
 function author({ change, rule: { origin } }) {
   if (change === 'lifted') return origin === 'shared' ? 'chain' : 'administrators';
@@ -89,7 +54,6 @@ export function historyCard(history) {
   const rows = changes
     .slice(0, ROWS_MAX)
     .map((one) => [
-      nowrap(clock(one.time)),
       one.event ? eventLink(one.event, one.change) : one.change,
       [
         actionCell(one.rule),
@@ -100,15 +64,15 @@ export function historyCard(history) {
       ],
       isolated(one.by ?? (one.change === 'expired' ? '' : `the ${author(one)}`)),
       reason({ ...one.rule, by: null }),
+      ago(one.time),
     ]);
-  return card(
+  if (rows.length === 0) return null;
+  return panel(
     'History',
-    rows.length > 0
-      ? table(['Time', 'Change', 'Rule', 'By', 'Reason'], rows)
-      : h('p', {}, 'The node knows no change of a rule for this subject.'),
+    reportedList(),
+    table(['Change', 'Rule', 'By', 'Reason', 'Time'], rows),
     partialNote(history),
     (next || changes.length > ROWS_MAX) &&
       note('These are the newest changes. ', h('code', {}, 'cybermesh rule history'), ' lists all.'),
-    reportedList(null),
   );
 }

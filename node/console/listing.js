@@ -1,9 +1,9 @@
-// The table of events that the live page, the search, a case and a block share. The node reports its rows without proof.
+// The table of events that the page Events, a subject and a block share. The node reports its rows without proof.
 
 import { severity } from './badges.js';
 import { clipped, h } from './dom.js';
 import { clock, msOf, number, short } from './format.js';
-import { note, nowrap, tableAround, tableRow, toned } from './parts.js';
+import { ago, note, nowrap, tableAround, tableRow, toned } from './parts.js';
 import { lookedUp } from './proof.js';
 import { eventLink, href, subjectLink } from './routes.js';
 
@@ -11,11 +11,32 @@ import { eventLink, href, subjectLink } from './routes.js';
 /** @import { ListedEvent } from './types.js' */
 /** @typedef {{newest: ListedEvent, first_ms: number, count: number}} Repeats The events of one row. */
 
-export const EVENT_COLUMNS = ['Time', 'Severity', 'Event', 'Subject', 'Producer', 'Tenant', 'Count'];
+export const EVENT_COLUMNS = ['Event', 'Severity', 'Subject', 'Target', 'Time', 'Count'];
+/** A search follows ten empty pages, which takes a few seconds at worst. The user can then ask for more. */
+const EMPTY_PAGES_MAX = 10;
 const APPLIED = ['event.applied', 'agent.applied', 'verdict.recorded'];
+/** An operator's request has no title. */
+const REQUESTS = new Map([
+  ['Rule.Deny.v1', 'Request to block'],
+  ['Rule.Allow.v1', 'Request to allow'],
+  ['Rule.Lift.v1', 'Request to lift a rule'],
+  ['Rule.Approve.v1', 'Approval of a rule'],
+]);
 
 /**
- * Adds an event to the row of the events that differ from it only in time, labels and payload, and moves that row to the end.
+ * Returns the first page that has events. A page is empty if the node has used its budget without a match.
+ * @param {import('./view.js').View} view @param {import('./types.js').Query} query
+ * @returns {Promise<import('answers').EventList>}
+ */
+export async function findEvents({ api, signal }, query) {
+  let page = await api.json('/v1/events', query, signal);
+  for (let pages = 0; pages < EMPTY_PAGES_MAX && page.events.length === 0 && page.next_page_token; pages++)
+    page = await api.json('/v1/events', { ...query, page_token: page.next_page_token }, signal);
+  return page;
+}
+
+/**
+ * Adds an event to the row of the events that differ from it only in time, payload and labels other than `target`, and moves that row to the end.
  * @param {Map<string, Repeats>} rows @param {ListedEvent} item
  */
 export function foldInto(rows, item) {
@@ -28,6 +49,7 @@ export function foldInto(rows, item) {
           event.tenant,
           event.type,
           event.title,
+          event.labels?.target,
           event.entity_kind,
           event.entity_value,
           event.severity_id,
@@ -44,14 +66,16 @@ export function foldInto(rows, item) {
 function countCell({ newest: { event, time }, first_ms, count }) {
   if (count === 1 || !event) return null;
   const { producer, tenant, type, entity_kind: kind, entity_value: value } = event;
-  const each = href(['search'], {
-    since: String(first_ms),
-    until: String(msOf(time) + 1),
+  const each = href(['events'], {
+    since: new Date(first_ms).toJSON(),
+    until: new Date(msOf(time) + 1).toJSON(),
     tenant,
     producer,
     type,
     kind: value && kind,
-    value,
+    subject: value,
+    title: event.title,
+    target: event.labels?.target,
     fold: 'no',
   });
   return h('a', { href: each, title: `since ${clock(first_ms)}` }, nowrap(`${number(count)} times`));
@@ -60,19 +84,21 @@ function countCell({ newest: { event, time }, first_ms, count }) {
 /** @param {Repeats} repeats */
 export function eventRow(repeats) {
   const { id, kind, event, outcome, time, producer_name } = repeats.newest;
-  const name = clipped(event ? event.title || event.type : (kind ?? 'rejected event'));
+  const name = clipped(
+    event ? event.title || REQUESTS.get(event.type) || event.type : (kind ?? 'rejected event'),
+  );
+  const target = event?.labels?.target;
   const ending = outcome.code;
   return tableRow(EVENT_COLUMNS, [
-    nowrap(clock(time)),
-    event?.severity_id ? severity(event.severity_id) : null,
     [
       id ? eventLink(id, name) : name,
-      event?.title && note(clipped(event.type)),
+      event && note(lookedUp(producer_name || short(event.producer, 8)), ' · ', clipped(event.tenant)),
       !APPLIED.includes(ending) && note(event ? toned('warning', clipped(ending)) : clipped(ending)),
     ],
+    event?.severity_id ? severity(event.severity_id) : null,
     event && subjectLink(event.entity_kind, event.entity_value, null, clipped),
-    event && lookedUp(producer_name || short(event.producer, 8)),
-    event && clipped(event.tenant),
+    target && h('a', { href: href(['events'], { target }) }, clipped(target)),
+    ago(time),
     countCell(repeats),
   ]);
 }
@@ -85,9 +111,5 @@ export function eventsTable(events, { fold = true } = {}) {
   const rows = fold
     ? [...folded.values()].reverse()
     : events.map((newest) => ({ newest, first_ms: msOf(newest.time), count: 1 }));
-  return h(
-    'div',
-    { class: fold ? 'events' : 'events unfolded' },
-    tableAround(EVENT_COLUMNS, h('tbody', {}, rows.map(eventRow))),
-  );
+  return h('div', { class: 'events' }, tableAround(EVENT_COLUMNS, h('tbody', {}, rows.map(eventRow))));
 }

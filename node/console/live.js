@@ -2,15 +2,15 @@
 
 import { reportedList } from './badges.js';
 import { h, patch, replace } from './dom.js';
-import { SEVERITIES, clock, msOf, number, plural } from './format.js';
+import { clock, msOf, number, plural } from './format.js';
 import { EVENT_COLUMNS, eventRow, foldInto } from './listing.js';
-import { lead, refusalBox, tableAround } from './parts.js';
-import { guessSubject, href } from './routes.js';
+import { card, lead, pageHead, refusalBox, tableAround } from './parts.js';
 import { refusalAsValue } from './view.js';
 
 /** @import { Repeats } from './listing.js' */
 /** @import { Status } from 'answers' */
-/** @import { ListedEvent, Lookup } from './types.js' */
+/** @import { ListedEvent, Lookup, Query } from './types.js' */
+/** @import { Content } from './dom.js' */
 /** @import { View } from './view.js' */
 
 /** The list keeps 200 rows and the names of 200 producers, so the page needs constant memory. */
@@ -24,85 +24,36 @@ const CATCH_UP_HEIGHTS = 1000;
 /** This index in a stream position means the end of a height. */
 const END_OF_HEIGHT = 4294967295;
 
-/** Returns the form of the filters, and a function that reads it as the query of the stream. @param {URLSearchParams} query */
-function filterForm(query) {
-  const input = (/** @type {string} */ name, /** @type {string} */ placeholder) =>
-    h('input', {
-      value: query.get(name),
-      placeholder,
-      autocomplete: 'off',
-      autocapitalize: 'off',
-      spellcheck: 'false',
-    });
-  const level = h(
-    'select',
-    {},
-    h('option', { value: '' }, 'any'),
-    SEVERITIES.slice(1).map((name, index) => h('option', { value: index + 1 }, name)),
-  );
-  level.value = query.get('severity') ?? '';
-  const [type, subject, correlation] = [
-    input('type', 'any'),
-    input('entity', 'any, or ip:203.0.113.66'),
-    input('correlationId', 'any'),
-  ];
-  const form = h(
-    'form',
-    { class: 'fields', 'aria-label': 'Filters' },
-    h('label', {}, 'Severity, at least', level),
-    h('label', {}, 'Type', type),
-    h('label', {}, 'Subject', subject),
-    h('label', {}, 'Case', correlation),
-    h('button', {}, 'Filter'),
-  );
-  const read = () => {
-    const text = subject.value.trim();
-    const { kind, value, certain } = guessSubject(text);
-    const entity = text && (!certain && text.includes(':') ? text : `${kind}:${value}`);
-    subject.value = entity;
-    return {
-      severity: level.value,
-      type: type.value.trim(),
-      entity,
-      correlationId: correlation.value.trim(),
-    };
-  };
-  return { form, read };
-}
-
 /** The newest rows. The screen shows them as they were at the last drawing. */
 class EventList {
   body = h('tbody');
   heading = h('span');
   status = h('p', { class: 'muted' });
   paused = false;
-  filtered = false;
   skipped = false;
   /** @type {Map<string, Repeats & {row?: HTMLElement}>} */
   #rows = new Map();
   /** @type {Map<string, Lookup>} */
   #names = new Map();
   #view;
+  #filter;
   #waiting = 0;
   #total = 0;
   #since = Date.now();
   #timer = 0;
 
-  /** @param {View} view */
-  constructor(view) {
+  /** @param {View} view @param {Query} filter */
+  constructor(view, filter) {
     this.#view = view;
+    this.#filter = filter;
   }
 
-  /** @param {boolean} filtered */
-  clear(filtered) {
-    Object.assign(this, { filtered, skipped: false });
-    [this.#rows, this.#waiting, this.#total, this.#since] = [new Map(), 0, 0, Date.now()];
-    this.body.replaceChildren();
-    this.draw();
-  }
-
-  /** @param {ListedEvent} event */
+  /** A node's stream has no filter for titles and targets, so the list applies these two. @param {ListedEvent} event */
   add(event) {
+    const { title, target } = this.#filter;
+    if (title && !event.event?.title?.toLowerCase().includes(String(title).toLowerCase())) return;
+    if (target && event.event?.labels?.target !== target) return;
+
     foldInto(this.#rows, event);
     const [oldest = ''] = this.#rows.keys();
     if (this.#rows.size > ROWS_MAX) this.#rows.delete(oldest);
@@ -152,12 +103,10 @@ class EventList {
       );
       this.#waiting = 0;
     }
-    patch(
-      this.heading,
-      `Live events${this.filtered ? ' that match' : ''}: ${number(this.#total)} received since ${clock(this.#since)}.`,
-    );
+    patch(this.heading, `Live events: ${number(this.#total)} received since ${clock(this.#since)}.`);
     const arrived = `${plural(this.#waiting, 'new event')} arrived.`;
-    let status = `The list is live, newest first. It folds repeated events, and keeps ${ROWS_MAX} rows.`;
+    let status =
+      this.#total === 0 ? 'No event yet. New ones appear here at once.' : 'New events appear at the top.';
     if (this.paused) status = `Paused: ${arrived}`;
     else if (focused) status = `The list stands still while it has the focus: ${arrived}`;
     patch(
@@ -169,10 +118,11 @@ class EventList {
 }
 
 /**
- * Feeds the list until `signal` aborts.
- * @param {View} view @param {EventList} list @param {Record<string, string>} filters @param {AbortSignal} signal
+ * Feeds the list until the user leaves the page.
+ * @param {View} view @param {EventList} list @param {Query} filters
  */
-async function follow(view, list, filters, signal) {
+async function follow(view, list, filters) {
+  const { signal } = view;
   /** @type {string | null} */
   let after = null;
   for (await view.visible(); !signal.aborted; await view.visible()) {
@@ -199,8 +149,7 @@ async function follow(view, list, filters, signal) {
             // The rows were current until the stream broke.
             if (open) view.shownAt = Date.now();
             open = !error;
-            if (error && !error.unreachable)
-              patch(list.status, `${error.code}: ${error.meaning} ${error.remedy}`);
+            if (error && !error.unreachable) patch(list.status, error.message);
             else list.draw();
             view.report(error);
           },
@@ -212,43 +161,10 @@ async function follow(view, list, filters, signal) {
   }
 }
 
-/** @param {View} view */
-export async function livePage(view) {
-  const list = new EventList(view);
-  const { form, read } = filterForm(view.route.query);
-  const pause = h('button', { type: 'button', class: 'toggle' }, 'Pause');
-  const problem = h('div', { hidden: '' });
-  let stream = new AbortController();
-  let applied = '';
-
-  function apply() {
-    const filters = read();
-    const fragment = href(['events'], filters);
-    if (fragment === applied && problem.hidden) return;
-    applied = fragment;
-    history.replaceState(null, '', fragment);
-    stream.abort();
-    stream = new AbortController();
-    problem.hidden = true;
-    list.clear(Object.values(filters).some(Boolean));
-    follow(view, list, filters, AbortSignal.any([view.signal, stream.signal]))
-      .catch(refusalAsValue)
-      .then((error) => {
-        if (!error) return;
-        if (error.status === 403) throw error;
-        replace(problem, refusalBox(error));
-        problem.hidden = false;
-        patch(list.status, 'The stream has ended. Press Filter to start it again.');
-      })
-      .catch((error) => view.fail(error));
-  }
-
-  form.append(pause);
-  form.addEventListener('change', apply);
-  form.addEventListener('submit', (event) => {
-    event.preventDefault();
-    apply();
-  });
+/** @param {View} view @param {Query} filter @param {Content} form @param {Content} controls */
+export async function showLive(view, filter, form, controls) {
+  const list = new EventList(view, filter);
+  const pause = h('button', { type: 'button' }, 'Pause');
   pause.addEventListener('click', () => {
     list.paused = !list.paused;
     replace(pause, list.paused ? 'Resume' : 'Pause');
@@ -256,16 +172,18 @@ export async function livePage(view) {
   });
   list.body.addEventListener('focusin', () => list.drawSoon());
   list.body.addEventListener('focusout', () => list.drawSoon());
-  apply();
+  list.draw();
+
+  const top = pageHead(list.status, reportedList(), pause);
   view.show(
-    lead(list.heading, reportedList()),
-    h(
-      'section',
-      { class: 'card live events' },
-      form,
-      problem,
-      list.status,
-      tableAround(EVENT_COLUMNS, list.body),
-    ),
+    pageHead(lead(list.heading), controls),
+    card(null, form),
+    h('section', { class: 'card events' }, top, tableAround(EVENT_COLUMNS, list.body)),
   );
+
+  const { severity, type, kind, subject, correlation_id: correlationId } = filter;
+  const entity = subject && `${kind}:${subject}`;
+  const error = await follow(view, list, { severity, type, entity, correlationId }).catch(refusalAsValue);
+  if (error?.status === 403) throw error;
+  if (error) replace(top, refusalBox(error), 'The stream has ended. Press Filter to start it again.');
 }

@@ -1,24 +1,22 @@
 // The frame of the console: the pinned genesis hash, the token, the notices above each page, the search and the router.
 
-import { agentsPage, coveragePage } from './agents.js';
-import { Api } from './api.js';
-import { auditPage } from './audit.js';
+import { Api, isLocal, nodeSays } from './api.js';
+import { blockPage } from './block.js';
 import { openChain } from './chain.js';
-import { detectorsPage } from './detectors.js';
+import { clusterPage } from './cluster.js';
 import { h, isolated, patch, replace, select } from './dom.js';
 import { eventPage } from './event.js';
+import { eventsPage } from './events.js';
+import { fleetPage } from './fleet.js';
 import { clock, parseHash, plural, sentence, short } from './format.js';
-import { healthPage } from './health.js';
-import { blockPage, casePage } from './items.js';
-import { livePage } from './live.js';
-import { overviewPage } from './overview.js';
-import { explanation, facts, lead, mark, toned } from './parts.js';
+import { ask, session, startSession } from './local.js';
+import { nowPage } from './now.js';
+import { explanation, facts, lead, loading, mark, prose, toned } from './parts.js';
 import { policiesPage } from './policies.js';
-import { parseRoute, search } from './routes.js';
+import { go, parseRoute, search } from './routes.js';
 import { rulesPage } from './rules.js';
-import { searchPage } from './search.js';
 import { subjectPage } from './subject.js';
-import { validatorsPage } from './validators.js';
+import { trackUnsettled } from './tracker.js';
 import { View } from './view.js';
 
 /** @import { ApiError } from './api.js' */
@@ -28,21 +26,15 @@ import { View } from './view.js';
 
 /** Each page with its tab in the navigation. @type {Map<string, [(view: View) => Promise<void>, string | null]>} */
 const PAGES = new Map([
-  ['overview', [overviewPage, '#/']],
-  ['search', [searchPage, '#/search']],
-  ['events', [livePage, '#/events']],
-  ['event', [eventPage, '#/events']],
-  ['case', [casePage, '#/events']],
-  ['block', [blockPage, null]],
-  ['subject', [subjectPage, null]],
+  ['now', [nowPage, '#/']],
+  ['events', [eventsPage, '#/events']],
   ['rules', [rulesPage, '#/rules']],
-  ['detectors', [detectorsPage, '#/detectors']],
   ['policies', [policiesPage, '#/policies']],
-  ['agents', [agentsPage, '#/agents']],
-  ['coverage', [coveragePage, '#/agents']],
-  ['audit', [auditPage, '#/audit']],
-  ['validators', [validatorsPage, '#/validators']],
-  ['health', [healthPage, '#/health']],
+  ['fleet', [fleetPage, '#/fleet']],
+  ['cluster', [clusterPage, '#/cluster']],
+  ['event', [eventPage, '#/events']],
+  ['subject', [subjectPage, null]],
+  ['block', [blockPage, null]],
 ]);
 
 const main = select('main', HTMLElement);
@@ -78,7 +70,7 @@ const genesis = stored(() => localStorage, 'cybermesh.genesis');
 const theme = stored(() => localStorage, 'cybermesh.theme');
 const token = stored(() => sessionStorage, 'cybermesh.token');
 const api = new Api(token.get);
-const pinned = () => parseHash(genesis.get());
+const pinned = () => session?.genesis ?? parseHash(genesis.get());
 const epochsOf = (/** @type {string} */ hash) => stored(() => localStorage, `cybermesh.epochs.${hash}`);
 
 const state = {
@@ -86,8 +78,7 @@ const state = {
   /** @type {Trust | null} */ trust: null,
   /** @type {Status | null} */ status: null,
   /** The hash in a start URL, if it differs from the pinned one. @type {string | null} */ linked: null,
-  /** The token in a start URL, if it differs from the token of this tab. @type {string | null} */ offered:
-    null,
+
   /** True on the first page after a start URL has pinned its hash. */ pinnedByLink: false,
   /** True once the names of the node and of the client have been requested. */ named: false,
   /** The failure of the last load. @type {ApiError | null} */ error: null,
@@ -114,7 +105,7 @@ function chain() {
   return opening;
 }
 
-/** Ends the open page, so that a node of another chain shows none of its figures or commands. */
+/** Ends the open page, so that a node of another chain shows none of its figures. */
 function refuseNode() {
   state.open?.leave.abort();
   replace(select('#page', HTMLElement));
@@ -159,6 +150,25 @@ function restart() {
   navigate();
 }
 
+/** Returns the button that leaves a node. `pages.css` shows it while the page has a refusal, or a failed or old proof. */
+function anotherNode() {
+  const button = h('button', { type: 'button' }, 'Try another node');
+  button.addEventListener('click', async () => {
+    // The next load reports a program that has stopped.
+    await ask('node', {}).catch(() => null);
+    state.status = null;
+    main.focus();
+    restart();
+  });
+  return h('div', { id: 'another' }, button);
+}
+
+function changeSession() {
+  state.error = null;
+  restart();
+  if (session) trackUnsettled();
+}
+
 /** Reads the node's status. A node on the same port may have been started with a new genesis. */
 async function checkNode() {
   const before = state.status?.chain;
@@ -175,7 +185,6 @@ function showTrust() {
   let appearance = hash ? ['neutral', `genesis ${short(hash, 8)}`] : ['warning', 'no genesis hash pinned'];
   if (state.trust?.failure)
     appearance = ['failed', state.trust.failure.code === 'genesis.other' ? 'different chain' : 'unproven'];
-  else if (state.trust?.reason === 'no-verifier') appearance = ['warning', 'cannot verify'];
   else if (hash && state.trust?.proof === 'verified') appearance = ['ok', `pinned genesis ${short(hash, 8)}`];
   trustButton.className = `trust ${appearance[0]}`;
   patch(trustButton, mark(), appearance[1]);
@@ -237,7 +246,7 @@ function foreignNode({ pinned: hash, node_genesis }, failure) {
 }
 
 function showNotices() {
-  const { trust, status, linked, offered, error } = state;
+  const { trust, status, linked, error } = state;
   const shownAt = state.open?.view.shownAt ?? null;
   showTrust();
   const foreign = select('#foreign', HTMLElement);
@@ -257,8 +266,13 @@ function showNotices() {
       shownAt !== null &&
       notice(
         'warning',
-        'The node does not answer.',
-        h('p', {}, `The grey values are from ${clock(shownAt)}. The console keeps trying. ${error.remedy}`),
+        error.meaning,
+        h(
+          'p',
+          {},
+          `The grey values are from ${clock(shownAt)}. The page keeps trying. `,
+          prose(error.remedy),
+        ),
       ),
     linked &&
       notice(
@@ -273,25 +287,19 @@ function showNotices() {
         ),
         h('button', { type: 'button', 'data-action': 'adopt' }, "Use the link's hash"),
       ),
-    offered &&
+    isLocal &&
+      error?.status === 401 &&
       notice(
         'warning',
-        'The link contains a different token.',
-        h('p', {}, 'The console keeps the token of this tab. Change the token only if you trust the link.'),
-        h('button', { type: 'button', 'data-action': 'login' }, "Use the link's token"),
-      ),
-    trust?.reason === 'no-verifier' &&
-      notice(
-        'warning',
-        'This console cannot verify.',
+        'Your login has ended, or the nodes refuse your credential.',
         h(
           'p',
           {},
-          'The node was built without the verifier, or this browser has WebAssembly switched off. All values are reported by the node, without proof. ',
-          'A build with ',
-          h('code', {}, 'make'),
-          ' includes the verifier.',
+          prose(
+            'Run `cybermesh login` in your terminal. With a token or a certificate, renew it and restart the console.',
+          ),
         ),
+        h('button', { type: 'button', 'data-action': 'reload' }, 'Try again'),
       ),
     status?.state === 'halted' &&
       notice(
@@ -300,7 +308,7 @@ function showNotices() {
         h(
           'p',
           {},
-          isolated(sentence(status.reason)),
+          isolated(nodeSays(sentence(status.reason))),
           ' Use another node, and read the log of this node for the cause.',
         ),
       ),
@@ -309,43 +317,43 @@ function showNotices() {
 
 /** @param {boolean} open */
 function togglePinForm(open) {
-  pinForm.hidden = !open && !state.trust?.failure;
+  // The local program names the hash, so its page only explains a foreign node.
+  pinForm.hidden = (!open || isLocal) && !state.trust?.failure;
+  trustButton.disabled = isLocal;
   trustButton.setAttribute('aria-expanded', String(!pinForm.hidden));
 }
 
 /** @param {ApiError | null} error */
-function report(error) {
+function report(error, isBusy = false) {
   const recovered = state.error?.unreachable && !error?.unreachable;
   state.error = error;
   main.toggleAttribute('data-stale', Boolean(error?.unreachable));
-  main.setAttribute('aria-busy', 'false');
-  loginForm.hidden = error?.status !== 401;
+  main.setAttribute('aria-busy', String(isBusy));
+  loginForm.hidden = isLocal || error?.status !== 401;
+  // Only the program can tell an ended session from a node's refusal.
+  if (session && error?.status === 401) trackUnsettled();
   const conclusion = error?.unreachable ? error.meaning : main.querySelector('h1')?.textContent;
-  const title = `${conclusion?.replace(/\.$/, '')} · CyberMesh`;
+  const title = conclusion ? `${conclusion.replace(/\.$/, '')} · CyberMesh` : 'CyberMesh';
   if (document.title !== title) document.title = title;
   showNotices();
   if (recovered) checkNode();
   if ((!error || error.status === 403) && !state.named && !state.trust?.failure) showNames();
 }
 
-/** Takes the hash and the token of a start URL, and removes both from the address bar and the history. */
+/** Takes the hash of a start URL, and removes it from the address bar and the history. */
 function takeStartUrl() {
-  if (!/^#(genesis|token)=/.test(location.hash)) return false;
+  if (!location.hash.startsWith('#genesis=')) return false;
   const given = new URLSearchParams(location.hash.slice(1));
   history.replaceState(null, '', '#/');
-  const hash = parseHash(given.get('genesis'));
+  const hash = isLocal ? null : parseHash(given.get('genesis'));
   state.pinnedByLink = Boolean(hash && !pinned());
   if (hash && state.pinnedByLink) genesis.set(hash);
   state.linked = hash === pinned() ? null : hash;
-  const secret = given.get('token');
-  if (secret && /^[!-~]+$/.test(secret)) {
-    if (!token.get()) token.set(secret);
-    state.offered = secret === token.get() ? null : secret;
-  }
   return true;
 }
 
 async function navigate() {
+  if (isLocal && !session) return;
   if (takeStartUrl()) return restart();
   const previous = state.open;
   previous?.leave.abort();
@@ -360,18 +368,19 @@ async function navigate() {
   main.setAttribute('aria-busy', 'true');
   for (const link of document.querySelectorAll('nav a'))
     link.ariaCurrent = link.getAttribute('href') === tab ? 'page' : null;
-  if (shownAt === null) replace(select('#page', HTMLElement), h('p', { class: 'muted' }, 'Loading…'));
+  if (shownAt === null) replace(select('#page', HTMLElement), loading());
   if (previous && shownAt === null) {
     main.focus({ preventScroll: true });
     scrollTo(0, 0);
   }
   // A page that needs the chain asks for it again and reports the failure.
-  await Promise.all([chain().catch(() => null), checkNode()]);
+  const [opened] = await Promise.all([chain().catch((error) => error), checkNode()]);
   if (leave.signal.aborted) return;
   if (state.trust?.failure) refuseNode();
+  else if (opened.code === 'console.verifier') view.fail(opened);
   else if (page) await page(view).catch((error) => view.fail(error));
   else
-    view.show(lead('This address names no page.', h('p', {}, h('a', { href: '#/' }, 'Open the overview'))));
+    view.show(lead('This address names no page.', h('p', {}, h('a', { href: '#/' }, 'Open the page Now'))));
 }
 
 /** @param {HTMLFormElement} form @param {() => unknown} action */
@@ -380,21 +389,6 @@ function onSubmit(form, action) {
     event.preventDefault();
     action();
   });
-}
-
-/** @param {string} fragment */
-function go(fragment) {
-  if (fragment === location.hash) navigate();
-  else location.hash = fragment;
-}
-
-/** @param {HTMLElement} button */
-async function copyCommand(button) {
-  const text = button.previousElementSibling?.textContent ?? '';
-  button.textContent = await navigator.clipboard.writeText(text).then(
-    () => 'Copied',
-    () => 'Not copied',
-  );
 }
 
 /** @param {string | null} hash */
@@ -410,7 +404,7 @@ function pin(hash) {
 /** @param {string} secret */
 function logIn(secret) {
   token.set(secret);
-  state.offered = null;
+
   loginForm.reset();
   main.focus();
   restart();
@@ -425,6 +419,7 @@ onSubmit(pinForm, () => {
 onSubmit(loginForm, () => logIn(select('#token', HTMLInputElement).value.trim()));
 onSubmit(select('#search', HTMLFormElement), async () => {
   const text = select('#query', HTMLInputElement).value.trim();
+  select('#search', HTMLFormElement).reset();
   if (text) go(await search(api, text));
 });
 trustButton.addEventListener('click', () => {
@@ -432,11 +427,26 @@ trustButton.addEventListener('click', () => {
   hashField.focus();
 });
 document.addEventListener('click', ({ target }) => {
+  if (target instanceof SVGElement && target.dataset.href) go(target.dataset.href);
   if (!(target instanceof HTMLElement)) return;
   if (target.matches('nav a') && target.getAttribute('href') === location.hash) navigate();
-  if (target.dataset.action === 'copy') copyCommand(target);
+  if (target.id === 'skip') main.focus();
   if (target.dataset.action === 'adopt') pin(state.linked);
-  if (target.dataset.action === 'login' && state.offered) logIn(state.offered);
+  if (target.dataset.action === 'reload') restart();
+});
+
+document.addEventListener('keydown', (event) => {
+  const isTyping = event.target instanceof Element && event.target.closest('input, textarea, select, dialog');
+  if (event.key !== '/' || event.ctrlKey || event.metaKey || isTyping) return;
+  event.preventDefault();
+  select('#query', HTMLInputElement).select();
+});
+document.addEventListener('cybermesh:acted', async () => {
+  // An open dialog proves the effect itself, and two large downloads would slow each other.
+  const isLarge = (await chain().catch(() => null))?.isLarge;
+  const dialog = isLarge && document.querySelector('dialog[open]');
+  if (dialog) dialog.addEventListener('close', navigate, { once: true, signal: state.open?.leave.signal });
+  else navigate();
 });
 
 const themeField = select('#theme', HTMLSelectElement);
@@ -453,4 +463,6 @@ addEventListener('storage', ({ key }) => (key === 'cybermesh.genesis' || key ===
 document.addEventListener('visibilitychange', () => document.hidden || checkNode());
 togglePinForm(!pinned());
 showTrust();
-navigate();
+if (isLocal) select('#page', HTMLElement).before(anotherNode());
+if (isLocal) startSession({ api, chain, token, onChange: changeSession });
+else navigate();

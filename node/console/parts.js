@@ -1,7 +1,7 @@
 // The building blocks that several pages share. `verify.html` embeds this file.
 
 import { h, isolated } from './dom.js';
-import { sentence } from './format.js';
+import { clock, msOf, relative, sentence } from './format.js';
 
 /** @import { Content } from './dom.js' */
 /** @import { Failure } from './types.js' */
@@ -24,7 +24,7 @@ export function lead(conclusion, ...content) {
 
 /** @param {string | null} title @param {Content[]} content */
 export function card(title, ...content) {
-  return h('section', { class: 'card' }, title !== null && h('h2', {}, title), ...content);
+  return h('section', { class: 'card', 'data-key': title }, title !== null && h('h2', {}, title), ...content);
 }
 
 /** @param {Content[]} content */
@@ -60,7 +60,9 @@ export function tableAround(columns, body) {
       h(
         'tr',
         {},
-        columns.map((name) => h('th', { scope: 'col' }, name)),
+        columns.map((name) =>
+          h('th', { scope: 'col' }, name === 'Actions' ? h('span', { class: 'unseen' }, name) : name),
+        ),
       ),
     ),
     body,
@@ -100,13 +102,59 @@ export function figure(label, value, remark) {
   );
 }
 
-/** Returns a shell command with a button that copies it. `main.js` handles the click. @param {string} text */
-export function command(text) {
-  const copy = navigator.clipboard && h('button', { type: 'button', 'data-action': 'copy' }, 'Copy');
-  return h('div', { class: 'command' }, h('code', {}, text), copy);
+/** Returns a row of figures, each in its own box. @param {Content[]} figures */
+export function tiles(...figures) {
+  return h('dl', { class: 'figures tiles' }, ...figures);
 }
 
-/** Returns a message of the node or the verifier as a sentence, with its backticks as code. @param {string} text */
+/** Returns the top of a page. @param {Content} heading @param {Content[]} controls */
+export function pageHead(heading, ...controls) {
+  return h(
+    'div',
+    { class: 'head', 'data-key': 'head' },
+    heading,
+    h('div', { class: 'actions' }, ...controls),
+  );
+}
+
+/** Returns a card with a badge or controls beside its title. @param {string} title @param {Content} aside @param {Content[]} content */
+export function panel(title, aside, ...content) {
+  return h('section', { class: 'card', 'data-key': title }, pageHead(h('h2', {}, title), aside), ...content);
+}
+
+/** @param {Tone} tone @param {Content[]} content */
+export function pill(tone, ...content) {
+  return h('span', { class: `chip ${tone}` }, ...content);
+}
+
+/** Returns a relative time, which the open view keeps current. @param {number | string} time */
+export function ago(time) {
+  return h('time', { datetime: new Date(msOf(time)).toJSON(), title: clock(time) }, relative(time));
+}
+
+/** Stands in for an empty list. @param {Content} finding @param {Content[]} advice */
+export function empty(finding, ...advice) {
+  return h('div', { class: 'empty' }, h('p', {}, finding), note(...advice));
+}
+
+export function loading() {
+  return h('div', { class: 'loading', 'data-key': 'loading' }, h('span', { class: 'unseen' }, 'Loading…'));
+}
+
+/** @param {string} summary @param {Content[]} content */
+export function folded(summary, ...content) {
+  return h('details', {}, h('summary', {}, summary), h('div', { class: 'stack' }, ...content));
+}
+
+/** Returns links of which one is chosen. @param {string} label @param {[text: Content, fragment: string, isCurrent: boolean][]} choices */
+export function segments(label, choices) {
+  const links = choices.map(([text, href, isCurrent]) =>
+    h('a', { href, 'aria-current': isCurrent ? 'true' : null }, text),
+  );
+  return h('div', { class: 'segments', role: 'group', 'aria-label': label }, links);
+}
+
+/** Returns a message of the local program or the verifier as a sentence, with its backticks as code. @param {string} text */
 export function prose(text) {
   return h(
     'bdi',

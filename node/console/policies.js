@@ -1,178 +1,253 @@
-// The page of policies: their matches, and the rules that they propose. The node reports it without proof.
+// The list of policies, and the page of one policy: its clauses, the rules that it proposes, and its text.
 
-import { actionCell, reason, reportedList, scopeName } from './badges.js';
-import { approveCommand, showPolicyCommand } from './commands.js';
-import { clipped, h, isolated } from './dom.js';
-import { clock, duration, msOf, number, plural } from './format.js';
-import { card, lead, note, table, toned } from './parts.js';
-import { subjectLink, tenantOf } from './routes.js';
+import { ApiError } from './api.js';
+import { failedPage, loaded, proven, valueOf, whenProven } from './badges.js';
+import { h, isolated, quoted } from './dom.js';
+import { filterBar, paged } from './filters.js';
+import { clock, duration, number, plural } from './format.js';
+import {
+  card,
+  empty,
+  figure,
+  lead,
+  linkButton,
+  loading,
+  note,
+  pageHead,
+  panel,
+  pill,
+  table,
+  tiles,
+  toned,
+} from './parts.js';
+import { lookedUp } from './proof.js';
+import { href } from './routes.js';
+import { pendingTable, policyLink } from './ruletable.js';
 
-/** @import { PendingRule, PendingRuleList, Policy, PolicyList } from 'answers' */
+/** @import { Clause, PendingRule, PendingRuleList, Policy, PolicyList } from 'answers' */
+/** @import { Field } from './filters.js' */
+/** @import { Tone } from './parts.js' */
+/** @import { Route } from './routes.js' */
+/** @import { Result } from './types.js' */
 /** @import { View } from './view.js' */
+/** @typedef {Result<PendingRuleList> | ApiError | undefined} Pending */
+/** @typedef {Exclude<Result<PolicyList>, {proof: 'failed'}>} Policies */
 
-/** A card shows ten pending rules. The command line has all of them. */
+/** Ten pending rules at a time leave the policy's text within reach. */
 const PENDING_MAX = 10;
-/** @type {Record<string, string>} */
+/** A shadow comes first, because it waits for a decision. @type {Record<string, Tone>} */
 const TONES = { shadow: 'warning', enabled: 'ok', disabled: 'neutral' };
+const MODES = Object.keys(TONES);
+/** @type {Field[]} */
+const FIELDS = [
+  ['filter', 'Policy or clause', 'any'],
+  ['mode', 'Mode', [['', 'any'], ...MODES.map((mode) => [mode, mode])]],
+  ['tenant', 'Tenant', 'any'],
+];
 
-/** @param {PendingRule[]} pending */
-function pendingList(pending) {
-  return (
-    pending.length > 0 && [
-      h(
-        'ul',
-        { class: 'alerts' },
-        pending
-          .slice(0, PENDING_MAX)
-          .map(({ id, rule, held, expires_at }) =>
-            h(
-              'li',
-              {},
-              h(
-                'p',
-                {},
-                held.startsWith('lift') && 'Lift ',
-                actionCell(rule),
-                ' ',
-                subjectLink(rule.kind, rule.value, tenantOf(rule.scope), clipped),
-                isolated(` for ${scopeName(rule.scope)}`),
-                `, lasting ${duration(msOf(rule.expires_at) - msOf(rule.made_at))}`,
-              ),
-              note(
-                reason(rule),
-                ' (',
-                isolated(held),
-                `). The rule is pending until ${clock(expires_at, 'minutes')}.`,
-              ),
-              approveCommand(rule, held, id.slice(0, 16)),
-            ),
-          ),
-      ),
-      pending.length > PENDING_MAX &&
-        note('These are the newest. ', h('code', {}, 'cybermesh rule list --pending'), ' lists all.'),
-    ]
+/** @param {Policy} policy */
+function matches({ clauses }) {
+  return clauses.reduce((sum, clause) => sum + clause.matches, 0);
+}
+
+/** Returns the pending rules of a policy, unless some are unknown. @param {Pending} pending @param {Policy} policy */
+function pendingOf(pending, { policy }) {
+  const list = valueOf(pending);
+  if (!list || list.next_page_token) return undefined;
+  return list.pending_rules.filter(({ rule }) => rule.cause?.policy === policy);
+}
+
+/** A page mixes two answers, so its badge is that of the weaker one. @param {Policies} result @param {Pending} pending */
+function badge(result, pending) {
+  const other = loaded(pending);
+  if (other?.proof === 'failed') return lookedUp(other.failure);
+  return proven(other?.proof === 'unchecked' ? other : result);
+}
+
+/** @param {Policy} policy */
+function contents({ clauses, quotas, never_block, protected_subjects }) {
+  const parts = [
+    clauses.length > 0 && plural(clauses.length, 'clause'),
+    quotas > 0 && plural(quotas, 'quota'),
+    never_block > 0 && `spares ${plural(never_block, 'subject')}`,
+    protected_subjects > 0 && `protects ${plural(protected_subjects, 'subject')}`,
+  ];
+  return parts.filter(Boolean).join(', ');
+}
+
+/** Lets the busy rows stand out. @param {number | null | undefined} count */
+function tally(count) {
+  return count ? h('strong', {}, number(count)) : h('span', { class: 'muted' }, number(count));
+}
+
+/** @param {Route} route @param {Policies} result @param {Pending} pending */
+function listPage(route, result, pending) {
+  const { policies } = result.value;
+  const [shadows, enabled] = MODES.map((mode) => policies.filter((policy) => policy.mode === mode).length);
+  const conclusion = [
+    `${enabled === 0 ? 'No policy is' : plural(enabled, 'policy is', 'policies are')} enabled`,
+    shadows > 0 ? `, and ${plural(shadows, 'runs as a shadow', 'run as shadows')}.` : '.',
+  ];
+
+  const text = route.query.get('filter')?.toLowerCase() ?? '';
+  const found = policies
+    .filter(({ mode }) => mode === (route.query.get('mode') ?? mode))
+    .filter(({ policy, clauses }) =>
+      [policy, ...clauses.map(({ name }) => name)].join(' ').toLowerCase().includes(text),
+    )
+    .sort((a, b) => MODES.indexOf(a.mode) - MODES.indexOf(b.mode) || matches(b) - matches(a));
+  const [shown, links] = paged(route, found);
+  const rows = shown.map((policy) => [
+    policyLink(policy.policy),
+    pill(TONES[policy.mode], policy.mode),
+    ...[matches(policy), policy.blocks, pendingOf(pending, policy)?.length].map(tally),
+    h('span', { class: 'muted' }, contents(policy)),
+  ]);
+
+  const nothing =
+    policies.length > 0
+      ? empty('No policy matches.', 'Remove a filter to see more.')
+      : empty('Nothing is blocked automatically.', 'Ask your administrators to add a policy.');
+  return [
+    pageHead(
+      lead(conclusion, note('Policies turn events into rules. A shadow only proposes them.')),
+      badge(result, pending),
+    ),
+    card(
+      null,
+      filterBar(route, FIELDS),
+      rows.length > 0
+        ? table(['Policy', 'Mode', 'Matches', 'Rules made', 'Pending', 'Contents'], rows)
+        : nothing,
+      links,
+    ),
+  ];
+}
+
+/** @param {Policy} policy @param {Clause} clause @param {PendingRule[] | undefined} pending */
+function clauseCells({ policy }, { name, action, count, within_ms, condition, matches, rules }, pending) {
+  // The reason of a rule names its clause.
+  const filtered = href(['rules'], { policy, search: `clause ${name}:` });
+  return [
+    [h('strong', {}, isolated(name)), note(h('code', {}, isolated(condition)))],
+    [
+      action,
+      within_ms ? ` after ${plural(Number(count), 'match', 'matches')} in ${duration(within_ms)}` : null,
+    ],
+    tally(matches),
+    rules ? h('a', { href: filtered }, plural(rules, 'rule')) : tally(rules),
+    tally(pending?.filter(({ rule }) => rule.cause?.clause === name).length),
+  ];
+}
+
+/** @param {Policy} policy @param {number | null} inForce @param {PendingRule[] | undefined} pending */
+function effect({ mode }, inForce, pending) {
+  const rules = (/** @type {number} */ count) => (count === 0 ? 'no rule' : plural(count, 'rule'));
+  if (mode === 'shadow')
+    return ` runs as a shadow${pending ? `, and would make ${rules(pending.length)}` : ''}.`;
+  return ` is ${mode}${inForce === null ? '' : `, and has ${rules(inForce)} in force`}.`;
+}
+
+/** Says why matches have made no rule. @param {Policy} policy */
+function heldBack({ late, too_wide, too_many }) {
+  const causes = [
+    too_many > 0 && `${number(too_many)} only proposed, over the limit of blocks`,
+    too_wide > 0 && `${number(too_wide)} only proposed, too wide`,
+    late > 0 && `${number(late)} not made, decided too late`,
+  ].filter(Boolean);
+  return causes.length > 0 && note(toned('warning', `Rules held back: ${causes.join('; ')}.`));
+}
+
+/** @param {Route} route @param {Policy} policy @param {Pending} pending */
+function pendingCard(route, policy, pending) {
+  const isShadow = policy.mode === 'shadow';
+  const own = pendingOf(pending, policy);
+  if (!isShadow && (!pending || own?.length === 0)) return null;
+
+  const title = isShadow ? 'If it were enabled' : 'Waiting for approval';
+  if (!own) return card(title, whenProven(pending, loading));
+  const [shown, links] = paged(route, own, PENDING_MAX);
+  return panel(
+    title,
+    whenProven(pending, (_, result) => proven(result)),
+    shown.length > 0
+      ? pendingTable(shown, loaded(pending)?.proof === 'verified')
+      : empty('The shadow has no pending rule.', 'A rule appears here when enough events match a clause.'),
+    links,
   );
 }
 
-/** @param {Policy} policy @param {PendingRule[]} pending */
-function policyCard(
-  { policy, revision, mode, since, reason: why, blocks, never_block, protected_subjects, quotas, clauses },
-  pending,
-) {
-  const rows = clauses.map(({ name, action, count, within_ms, matches }) => [
-    isolated(name),
-    [
-      isolated(action),
-      within_ms ? ` after ${plural(Number(count), 'match', 'matches')} in ${duration(within_ms)}` : null,
-    ],
-    number(matches),
-    number(pending.filter(({ rule: { cause } }) => cause?.clause === name).length),
-  ]);
-  return card(
-    null,
-    h('h2', {}, isolated(policy), ' ', h('span', { class: `chip ${TONES[mode] ?? 'neutral'}` }, mode)),
-    blocks + quotas + never_block + protected_subjects > 0 &&
-      h(
-        'p',
-        {},
-        blocks > 0 && `The policy has made ${plural(blocks, 'rule')}. `,
-        quotas > 0 && `The policy sets ${plural(quotas, 'quota')}. `,
-        protected_subjects > 0 && `The policy protects ${plural(protected_subjects, 'subject')}. `,
-        never_block > 0 && `The policy spares ${plural(never_block, 'subject')}.`,
-      ),
-    note(
-      `Revision ${number(revision)}, since ${since === null ? 'the genesis' : clock(since)}`,
-      why && [': ', isolated(why)],
+/** @param {Route} route @param {Policies} result @param {Pending} pending */
+function detailPage(route, result, pending) {
+  const [policy] = result.value.policies;
+  const back = linkButton('All policies', href(['policies']));
+  if (!policy)
+    return [pageHead(lead(['You can read no policy named ', quoted(route.parts.join('/')), '.']), back)];
+
+  const { clauses, revision, since, reason, text } = policy;
+  const own = pendingOf(pending, policy);
+  const inForce = clauses.some(({ rules }) => rules !== null)
+    ? clauses.reduce((sum, { rules }) => sum + Number(rules), 0)
+    : null;
+  const origin = [
+    `Revision ${number(revision)}, since ${since ? clock(since, 'minutes') : 'the genesis'}`,
+    reason && [': ', isolated(reason)],
+  ];
+  const lines = (text ?? '')
+    .trimEnd()
+    .split('\n')
+    .map((line) => h('div', {}, line));
+  return [
+    pageHead(
+      lead([quoted(policy.policy), effect(policy, inForce, own)], note(origin)),
+      badge(result, pending),
+      back,
     ),
-    rows.length > 0 &&
-      h(
-        'div',
-        { class: 'equal' },
-        table(['Clause', 'Action', 'Matches of this revision', 'Pending rules'], rows),
+    clauses.length > 0 && [
+      tiles(
+        figure('Matches', number(matches(policy)), 'in this revision'),
+        figure('Rules made', number(policy.blocks), 'by all revisions'),
+        figure(
+          'In force',
+          number(inForce),
+          h('a', { href: href(['rules'], { policy: policy.policy }) }, 'Show the rules'),
+        ),
+        figure('Pending', number(own?.length), 'until approved'),
       ),
-    showPolicyCommand(policy),
-    (mode === 'shadow' || pending.length > 0) &&
-      h(
-        'h3',
-        {},
-        mode === 'shadow'
-          ? pending.length === 0
-            ? 'The shadow has no pending rule'
-            : `If enabled, it would have made ${plural(pending.length, 'rule')}`
-          : 'Waiting for approval',
+      card(
+        'Clauses',
+        table(
+          ['Clause', 'Action', 'Matches', 'In force', 'Pending'],
+          clauses.map((clause) => clauseCells(policy, clause, own)),
+        ),
+        heldBack(policy),
+        note(
+          'A clause counts only its rules in force. Ended ones are among the ',
+          h('a', { href: '#/cluster/audit' }, 'changes of rules'),
+          '.',
+        ),
       ),
-    pendingList(pending),
-  );
+    ],
+    pendingCard(route, policy, pending),
+    panel('Text', note(contents(policy)), h('div', { class: 'code' }, lines)),
+  ];
 }
 
 /** @param {View} view */
 export function policiesPage(view) {
-  return view.run(async () => {
-    const query = { tenant: view.route.query.get('tenant'), page_size: 1000 };
-    /** @type {PolicyList} */
-    const { policies } = await view.api.json('/v1/policies', query, view.signal);
-    /** @type {PendingRuleList} */
-    const { pending_rules: pending, next_page_token } = await view.api.json(
-      '/v1/rules/pending',
-      query,
-      view.signal,
-    );
-    const [shadows, enabled] = ['shadow', 'enabled'].map((mode) =>
-      policies.filter((policy) => policy.mode === mode),
-    );
-    const others = pending.filter(
-      ({ rule: { cause } }) => !policies.some(({ policy }) => policy === cause?.policy),
-    );
-    const own = (/** @type {Policy} */ { policy }) =>
-      pending.filter(({ rule: { cause } }) => cause?.policy === policy);
-    const matches = (/** @type {Policy} */ { clauses }) =>
-      clauses.reduce((sum, clause) => sum + clause.matches, 0);
-    const busy = policies
-      .filter((one) => one.mode !== 'shadow' && matches(one) + own(one).length > 0)
-      .sort((a, b) => matches(b) - matches(a));
-    const idle = policies.filter((one) => one.mode !== 'shadow' && !busy.includes(one));
-    const cards = (/** @type {Policy[]} */ list) => list.map((one) => policyCard(one, own(one)));
-    view.show(
-      lead(
-        [
-          `${enabled.length === 0 ? 'No policy is' : plural(enabled.length, 'policy is', 'policies are')} enabled`,
-          shadows.length > 0 && `, and ${plural(shadows.length, 'runs as a shadow', 'run as shadows')}`,
-          '.',
-        ],
-        shadows.length > 0 &&
-          h(
-            'p',
-            {},
-            'A shadow only counts its matches and proposes rules, until administrators run ',
-            h('code', {}, 'cybermesh policy enable'),
-            '.',
-          ),
-        next_page_token &&
-          note(
-            toned(
-              'warning',
-              `The page counts only ${plural(pending.length, 'pending rule')}, but more exist.`,
-            ),
-          ),
-        reportedList([
-          h('code', {}, 'cybermesh policy show'),
-          ' proves a policy with its conditions and matches.',
-        ]),
-      ),
-      others.length > 0 && card('Other pending rules', pendingList(others)),
-      cards([...shadows, ...busy]),
-      idle.length > 0 &&
-        h(
-          'details',
-          {},
-          h(
-            'summary',
-            {},
-            `${plural(idle.length, 'policy has', 'policies have')} no match: `,
-            isolated(idle.map(({ policy }) => policy).join(', ')),
-          ),
-          h('div', { class: 'stack' }, cards(idle)),
-        ),
-    );
+  const { route, signal } = view;
+  const policy = route.parts.join('/');
+  const query = { tenant: policy ? null : route.query.get('tenant'), policy };
+  const policies = view.source(async (early) =>
+    (await view.chain()).prove('ListPolicies', '/v1/policies', { query, whole: true, early }, signal),
+  );
+  const pending = view.source(async (early) => (await view.chain()).pending(signal, early));
+
+  return view.render(() => {
+    const result = policies.value;
+    if (result instanceof ApiError) throw result;
+    if (!result) return [lead('Policies'), card(null, loading())];
+    if (result.proof === 'failed') return failedPage(result.failure);
+    return (query.policy ? detailPage : listPage)(route, result, pending.value);
   });
 }

@@ -1,8 +1,8 @@
 // The time range of a page. `since` and `until` in its fragment are a span before now, such as `24h`, or a time in UTC.
 
-import { h } from './dom.js';
+import { changed } from './filters.js';
 import { DAY_MS, HOUR_MS, MINUTE_MS, clock, duration } from './format.js';
-import { href } from './routes.js';
+import { segments } from './parts.js';
 
 /** @import { Route } from './routes.js' */
 /** @typedef {{since: number, until: number, step_ms: number, name: string, label: string}} Range `name` is the text of `since`. */
@@ -10,7 +10,7 @@ import { href } from './routes.js';
 const SPANS = ['1h', '24h', '7d', '30d'];
 /** @type {Record<string, number>} */
 const UNITS = { s: 1000, m: MINUTE_MS, h: HOUR_MS, d: DAY_MS };
-const STEPS_MS = [1000, 10_000, MINUTE_MS, 5 * MINUTE_MS, 30 * MINUTE_MS, 3 * HOUR_MS, 12 * HOUR_MS];
+const STEPS_MS = [1000, 5000, 10_000, MINUTE_MS, 5 * MINUTE_MS, 30 * MINUTE_MS, 3 * HOUR_MS, 12 * HOUR_MS];
 /** A chart has at most 60 bars, so that each is visible on a phone. */
 const BARS_MAX = 60;
 
@@ -37,20 +37,10 @@ export function timeRange(query, fallback = '24h') {
 }
 
 /** Returns links to the same page for the usual spans. @param {Route} route @param {Range} range */
-export function rangeLinks({ page, parts, query }, range) {
-  const link = (/** @type {string} */ since) => {
-    const look =
-      since === range.name && !query.get('until')
-        ? { class: 'button primary', 'aria-current': 'true' }
-        : { class: 'button' };
-    return h(
-      'a',
-      {
-        ...look,
-        href: href([page, ...parts], { ...Object.fromEntries(query), since, until: null, from: null }),
-      },
-      since,
-    );
-  };
-  return h('div', { class: 'actions', role: 'group', 'aria-label': 'Time range' }, SPANS.map(link));
+export function rangeLinks(route, range) {
+  const current = route.query.get('until') ? null : range.name;
+  return segments(
+    'Time range',
+    SPANS.map((since) => [since, changed(route, { since, until: null, from: null }), since === current]),
+  );
 }

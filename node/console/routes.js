@@ -1,6 +1,6 @@
 // Translates between fragments and pages, and finds the page for a search text.
 
-import { ApiError } from './api.js';
+import { ApiError, nullFor } from './api.js';
 import { h, isolated } from './dom.js';
 import { number, parseHash } from './format.js';
 
@@ -22,12 +22,31 @@ export const KINDS = [
   'validator',
 ];
 
+const ADDRESS = /^(?:\d+(?:\.\d+){3}|[\da-f]*:[\da-f]*:[\da-f:.]*)(\/\d+)?$/i;
+const HOST = /^[\w-]+(\.[\w-]+)+\.?$/;
+
+/** Opens a page, or loads the open one again. @param {string} fragment */
+export function go(fragment) {
+  if (fragment === location.hash) dispatchEvent(new HashChangeEvent('hashchange'));
+  else location.hash = fragment;
+}
+
+/** Returns the address or host in a pasted text, without URL, port, brackets and `[.]`. Other text stays. @param {string} text */
+export function bareAddress(text) {
+  const bare = text
+    .replace(/[[(]([.:])[\])]/g, '$1')
+    .replace(/^[a-z]+:\/\/([^/?#]+).*$/i, '$1')
+    .replace(/^\[([^\]]+)\](?::\d+)?$/, '$1')
+    .replace(/^([^:]+):\d+$/, '$1');
+  return ADDRESS.test(bare) || HOST.test(bare) ? bare : text;
+}
+
 /** @param {string} fragment @returns {Route} */
 export function parseRoute(fragment) {
   const [, path = '', query = ''] = /^#?\/?([^?]*)\??(.*)$/s.exec(fragment) ?? [];
   try {
     const [page, ...parts] = path.split('/').map(decodeURIComponent);
-    return { page: page || 'overview', parts, query: new URLSearchParams(query) };
+    return { page: page || 'now', parts, query: new URLSearchParams(query) };
   } catch {
     return { page: 'unknown', parts: [], query: new URLSearchParams() };
   }
@@ -41,8 +60,10 @@ export function href(parts, query = {}) {
 
 /** @param {string} kind @param {string} value @param {string | null} [tenant] */
 export function subjectLink(kind, value, tenant = null, show = isolated) {
-  const name = [show(kind), ' ', show(value)];
-  if (kind === 'agent' && value) return h('a', { href: href(['agents'], { filter: value }) }, name);
+  // An address shows its kind by its form.
+  const name =
+    ADDRESS.test(value) && ['ip', 'cidr'].includes(kind) ? [show(value)] : [show(kind), ' ', show(value)];
+  if (kind === 'agent' && value) return h('a', { href: href(['fleet'], { filter: value }) }, name);
   return KINDS.includes(kind) && value
     ? h('a', { href: href(['subject', kind, value], { tenant }) }, name)
     : name;
@@ -69,12 +90,18 @@ export function blockLink(height, text = number(height)) {
  */
 export function guessSubject(text) {
   const [, named = '', rest = ''] = /^([a-z]+)[ :]\s*(.+)$/s.exec(text) ?? [];
-  if (KINDS.includes(named)) return { kind: named, value: rest, certain: true };
-  const address = /^(?:\d+(?:\.\d+){3}|[\da-f]*:[\da-f]*:[\da-f:.]*)(\/\d+)?$/i.exec(text);
-  if (address) return { kind: address[1] ? 'cidr' : 'ip', value: text, certain: true };
+  if (KINDS.includes(named))
+    return {
+      kind: named,
+      value: ['ip', 'cidr', 'host'].includes(named) ? bareAddress(rest) : rest,
+      certain: true,
+    };
+  const value = bareAddress(text);
+  const address = ADDRESS.exec(value);
+  if (address) return { kind: address[1] ? 'cidr' : 'ip', value, certain: true };
   if (/^(?:[\da-f]{40}|(?:[\da-f]{32}){1,4})$/i.test(text))
     return { kind: 'file', value: text, certain: false };
-  return { kind: /^[\w-]+(\.[\w-]+)+\.?$/.test(text) ? 'host' : 'user', value: text, certain: false };
+  return { kind: HOST.test(value) ? 'host' : 'user', value, certain: false };
 }
 
 /** Returns the fragment for a search text. The node's index decides if the text is ambiguous. @param {Api} api @param {string} text */
@@ -82,7 +109,8 @@ export async function search(api, text) {
   const id = parseHash(text);
   if (id) return href(['event', id]);
   const [, named, rest = ''] = /^(case|event|block|height)[ :]\s*(.+)$/s.exec(text) ?? [];
-  if (named === 'case' || named === 'event') return href([named, rest]);
+  if (named === 'case') return href(['events'], { correlation_id: rest });
+  if (named === 'event') return href([named, rest]);
   const digits = (named ? rest : text).replaceAll(',', '');
   if (/^\d{1,15}$/.test(digits)) return href(['block', Number(digits)]);
   const { kind, value, certain } = guessSubject(text);
@@ -96,10 +124,18 @@ export async function search(api, text) {
       },
     );
   try {
-    if (await exists({ correlation_id: text })) return href(['case', text]);
+    if (await exists({ correlation_id: text })) return href(['events'], { correlation_id: text });
     for (const candidate of new Set([kind, 'user', 'host', 'service', 'process', 'device'])) {
       if (await exists({ kind: candidate, subject: value })) return href(['subject', candidate, value]);
     }
+    if (await exists({ label: `target=${text}` })) return href(['events'], { target: text, since: '30d' });
+    // A word that names no known subject is a part of a title. A subject may have a rule, but no event.
+    const titles = href(['events'], { title: text, since: '30d' });
+    if (await exists({ title: text })) return titles;
+    const subject = await api
+      .json(`/v1/subjects/${encodeURIComponent(value)}`, { kind })
+      .catch(nullFor(400, 403, 404));
+    if (kind === 'user' && !subject?.rule) return titles;
   } catch (error) {
     // The subject page reports why the node does not answer.
     if (!(error instanceof ApiError)) throw error;

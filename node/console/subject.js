@@ -1,94 +1,150 @@
-// One subject: whether a rule blocks it and why, its score over time, its history, and the commands that change it.
+// One subject: whether it is blocked and why, its events, its rules, and the agents that enforce them.
 
-import { ApiError } from './api.js';
+import { subjectActions } from './act.js';
+import { ApiError, nullFor } from './api.js';
 import {
   ACTION_TONES,
   completeness,
   failedPage,
+  loaded,
+  orReported,
+  partialNote,
   proven,
-  rulesTable,
+  reportedList,
   scopeName,
   severity,
   switchNotice,
+  whenLoaded,
 } from './badges.js';
 import { scoreChart } from './charts.js';
-import { falsePositiveCommand, liftCommand, takeBackCommand } from './commands.js';
-import { h, isolated, quoted } from './dom.js';
-import { HOUR_MS, clock, duration, listed, msOf, percent, plural, relative, short } from './format.js';
-import { historyCard, isSameRule, pendingCard, periods } from './history.js';
-import { card, lead, linkButton, note, nowrap, table } from './parts.js';
+import { coverageCard, followLifts } from './coverage.js';
+import { h, isolated, kept, quoted, replace } from './dom.js';
+import { DAY_MS, HOUR_MS, clock, duration, listed, msOf, percent, plural, short } from './format.js';
+import { historyCard, isSameRule, periods } from './history.js';
+import { eventsTable, findEvents } from './listing.js';
+import {
+  ago,
+  card,
+  empty,
+  folded,
+  lead,
+  linkButton,
+  loading,
+  note,
+  nowrap,
+  pageHead,
+  panel,
+  refusalBox,
+  segments,
+  table,
+} from './parts.js';
 import { lookedUp } from './proof.js';
-import { eventLink, href } from './routes.js';
-import { refusalAsValue } from './view.js';
+import { eventLink, href, tenantOf } from './routes.js';
+import { pendingTable, policyLink, rulesTable } from './ruletable.js';
 
 /** @import { Point } from './charts.js' */
 /** @import { Content } from './dom.js' */
 /** @import { Period } from './history.js' */
-/** @import { RuleChangeList } from 'answers' */
-/** @import { Finding, Explained } from './types.js' */
+/** @import { Counts, EventList, Rule } from 'answers' */
+/** @import { Finding, Explained, Result } from './types.js' */
 /** @import { View } from './view.js' */
 
-const FINDING_COLUMNS = ['Time', 'Finding', 'Severity', 'Producer', 'Tenant', 'Weight now'];
 const STATES = { deny: 'blocked', quarantine: 'in quarantine', allow: 'allowed', suspend: 'not blocked' };
 /** The conclusion names eight scopes that differ. The table of rules has all of them. */
 const EXCEPTIONS_MAX = 8;
-/** The page offers commands for three rules and three findings. The page of an event has the command for that event. */
-const COMMANDS_MAX = 3;
+/** The page lists the five newest events, so that the rules stay in sight, and counts those of 30 days. */
+const EVENTS_MAX = 5;
+const COUNTED_DAYS = 30;
+/** The answer's reason begins like this if nothing spares the subject. */
+const NO_CAUSE = 'no operator and no policy blocks';
 
-/**
- * Returns the conclusion and the sentences below it.
- * @param {Explained} subject @param {string | null} tenant @param {Period[]} past @returns {[Content, Content]}
- */
-function conclusion(subject, tenant, past) {
-  const { kind, value, other_rules: rules, rule: effective, exceptions } = subject;
-  const name = [kind, ' ', quoted(value)];
-  const where = tenant === '*' ? ' for everybody' : tenant && [' for tenant ', quoted(tenant)];
-  const isSuspended = rules.some((rule) => rule.suspended_for?.length);
-  if (!effective)
-    return [[name, ' is not blocked', where, '.'], isSuspended && 'A kill switch suspends its rule.'];
-  const wider = effective.kind !== kind || effective.value !== value;
-  const others = exceptions
-    .slice(0, EXCEPTIONS_MAX)
-    .map(({ scope, action }) =>
-      action
-        ? `The subject is ${STATES[action]} for ${scopeName(scope)}. `
-        : `A kill switch suspends the rule for ${scopeName(scope)}. `,
-    );
-  if (exceptions.length > EXCEPTIONS_MAX)
-    others.push(
-      `${plural(exceptions.length - EXCEPTIONS_MAX, 'further scope differs', 'further scopes differ')}. `,
-    );
-  const { agreeing } = subject;
-  const unit = [...agreeing, ...exceptions.map(({ scope }) => scope)].some((scope) => scope.includes('/'))
-    ? 'scope'
-    : 'tenant';
-  if (agreeing.length > 1) {
-    const scopes =
-      agreeing.length > EXCEPTIONS_MAX ? plural(agreeing.length, unit) : `${unit}s ${listed(agreeing)}`;
-    return [
-      [name, ` is ${STATES[effective.action]} for ${scopes}.`],
-      [others, `Each ${unit} has its own rule, with its own end.`],
-    ];
-  }
-  const hasHole = exceptions.some(({ scope }) => scope.startsWith(`${effective.scope}/`));
-  const scope =
-    effective.scope === '*' && exceptions.length > 0
-      ? `all but ${plural(exceptions.length, unit)}`
-      : `${hasHole ? 'a part of ' : ''}${scopeName(effective.scope)}`;
-  const since =
-    past.findLast((period) => isSameRule(period.rule, effective) && period.to >= msOf(effective.expires_at))
-      ?.from ?? Infinity;
+/** Says for whom the winning rule holds. @param {Explained} subject @param {Rule} rule */
+function reach({ agreeing, exceptions }, rule) {
+  const scopes = exceptions.map(({ scope }) => scope);
+  const unit = [...agreeing, ...scopes].some((scope) => scope.includes('/')) ? 'scope' : 'tenant';
+  if (agreeing.length > EXCEPTIONS_MAX) return plural(agreeing.length, unit);
+  if (agreeing.length > 1) return `${unit}s ${listed(agreeing)}`;
+  if (rule.scope === '*' && scopes.length > 0) return `all but ${plural(scopes.length, unit)}`;
+  const hasHole = scopes.some((scope) => scope.startsWith(`${rule.scope}/`));
+  return `${hasHole ? 'a part of ' : ''}${scopeName(rule.scope)}`;
+}
+
+/** The title comes from a proven event, and not from the node's word in the rule. @param {Rule} rule @param {Finding[]} evidence */
+function because({ origin, cause, reason, by_name, rests_on }, evidence) {
+  if (origin === 'requested')
+    return [isolated(by_name ?? 'an operator'), ' asked for it', reason && ': ', reason && quoted(reason)];
+  if (origin !== 'policy' || !cause) return ['of ', isolated(reason)];
+  const title = evidence.findLast((finding) => finding.title && rests_on.includes(finding.event))?.title;
   return [
-    [name, ` is ${STATES[effective.action]} for ${scope} until ${clock(effective.expires_at, 'minutes')}.`],
-    [
-      others,
-      wider && `The rule covers ${effective.kind} ${effective.value}. `,
-      `The rule dates from ${clock(effective.made_at)}, and ${msOf(effective.expires_at) > Date.now() ? 'expires' : 'expired'} ${relative(effective.expires_at)}. `,
-      since < msOf(effective.made_at) && `The node reports renewals since ${clock(since)}. `,
-      effective.origin !== 'requested'
-        ? ['The cause is ', isolated(effective.reason), '.']
-        : 'An operator requested it.',
-    ],
+    'policy ',
+    policyLink(cause.policy),
+    ' matched ',
+    title ? quoted(title) : plural(rests_on.length, 'event'),
+    title && rests_on.length > 1 && ` and ${plural(rests_on.length - 1, 'other event')}`,
+  ];
+}
+
+/** @param {Explained} subject */
+function whyNot({ why, scores, as_of }) {
+  if (!why.startsWith(NO_CAUSE)) return isolated(why.replace(/; see `.*`$/, ''));
+  const ends = scores
+    .flatMap(({ counts_from, counts }) => [counts_from, ...counts.map((count) => count.last_rule_ended_at)])
+    .map(msOf)
+    .filter((time) => time <= msOf(as_of.time));
+  return ends.length > 0
+    ? `its rule or pending rule ended at ${clock(Math.max(...ends), 'minutes')}`
+    : 'no recent event about it has completed a clause that blocks';
+}
+
+/** Returns the first sentence. @param {Explained} subject @param {string | null} tenant @param {boolean} isReported @returns {Content} */
+function conclusion(subject, tenant, isReported) {
+  const { kind, value, rule, agreeing, evidence } = subject;
+  const state = [
+    kind,
+    ' ',
+    quoted(value),
+    ' is ',
+    h('strong', {}, rule ? STATES[rule.action] : 'not blocked'),
+  ];
+  const rest = (/** @type {Content[]} */ ...content) => [
+    ' ',
+    h('span', { class: 'because' }, ...content, '.'),
+  ];
+  // A node's free text must not become the console's sentence.
+  if (isReported) return [state, rest('as the node reports')];
+  if (!rule) {
+    const where = tenant === '*' ? ' for everybody' : tenant && [' for tenant ', quoted(tenant)];
+    return [state, where, rest('because ', whyNot(subject))];
+  }
+
+  const where = ` for ${reach(subject, rule)}`;
+  if (agreeing.length > 1) return [state, where, rest('because each has its own rule')];
+  return [
+    state,
+    where,
+    rest(`until ${clock(rule.expires_at, 'minutes')}, because `, because(rule, evidence)),
+  ];
+}
+
+/** Returns the sentences about the winning rule and its exceptions. @param {Explained} subject @param {Period[]} past @returns {Content} */
+function remarks({ kind, value, rule, exceptions }, past) {
+  if (!rule) return null;
+  const further = exceptions.length - EXCEPTIONS_MAX;
+  const period = past.findLast(
+    ({ rule: other, to }) => isSameRule(other, rule) && to >= msOf(rule.expires_at),
+  );
+  return [
+    exceptions
+      .slice(0, EXCEPTIONS_MAX)
+      .map(({ scope, action }) =>
+        action
+          ? `The subject is ${STATES[action]} for ${scopeName(scope)}. `
+          : `A kill switch suspends the rule for ${scopeName(scope)}. `,
+      ),
+    further > 0 && `${plural(further, 'further scope differs', 'further scopes differ')}. `,
+    (rule.kind !== kind || rule.value !== value) && `The rule covers ${rule.kind} ${rule.value}. `,
+    ['The rule was made ', ago(rule.made_at), ' and ends ', ago(rule.expires_at), '. '],
+    period && period.from < msOf(rule.made_at) && `The node reports renewals since ${clock(period.from)}. `,
   ];
 }
 
@@ -124,12 +180,27 @@ function bands(subject, past) {
   ];
 }
 
+/** @param {Explained} subject */
+function tenantChoice({ kind, value, scores }) {
+  return (
+    scores.length > 1 &&
+    segments(
+      'Tenant',
+      scores.map(({ tenant }, index) => [
+        isolated(tenant),
+        href(['subject', kind, value], { tenant }),
+        index === 0,
+      ]),
+    )
+  );
+}
+
 /** @param {Explained} subject @param {Period[]} periodsBefore */
 function scoreCard(subject, periodsBefore) {
   const [score] = subject.scores;
-  if (!score?.findings.length) return card('Score', h('p', {}, 'This score has no finding.'));
+  if (!score?.is_read || score.findings.length === 0) return null;
   const { tenant, curve, findings, score_bp, producers, half_life_ms } = score;
-  const heading = h('h2', {}, 'Score for tenant ', quoted(tenant));
+
   const now_ms = msOf(subject.as_of.time);
   /** @type {Point[]} */
   const samples = curve.map((one) => [msOf(one.time), one.score_bp]);
@@ -144,7 +215,7 @@ function scoreCard(subject, periodsBefore) {
   const summary = `The score is ${percent(score_bp)}, and ${plural(producers, 'producer counts', 'producers count')}.`;
   return card(
     null,
-    heading,
+    pageHead(h('h2', {}, 'Score for tenant ', quoted(tenant)), tenantChoice(subject)),
     scoreChart(
       {
         label: `The score until 12 hours from now. ${summary}`,
@@ -167,12 +238,7 @@ function scoreCard(subject, periodsBefore) {
         .filter(({ kind }) => !kind.endsWith('past'))
         .map(({ kind, label }) => h('li', { class: kind }, isolated(label))),
     ),
-    h(
-      'p',
-      {},
-      summary,
-      ` The weight of a finding halves every ${duration(half_life_ms)}. Policies decide whether a score leads to a rule.`,
-    ),
+    h('p', {}, summary, ` The weight of a finding halves every ${duration(half_life_ms)}.`),
     note(
       'The score keeps only the strongest finding of each producer, so the past may have been higher. The dashed part assumes that no event arrives.',
       periodsBefore.length > 0 && ' The node reports the rules of the past, without proof.',
@@ -194,155 +260,215 @@ function findingLink({ event, title, type }) {
   return eventLink(event, lookedUp(title || (type ?? `event ${short(event, 8)}`)));
 }
 
-/** Lists the events that the rules cite, and then the other findings. @param {Explained} subject */
-function findingsCard({ findings, evidence }) {
-  const rows = (/** @type {Finding[]} */ chosen) =>
-    table(
-      FINDING_COLUMNS,
-      chosen.map((finding) => [
-        nowrap(clock(finding.at ?? finding.decided_at)),
-        findingLink(finding),
-        severity(finding.severity_id ?? null),
-        finding.producer && lookedUp(finding.producer_name ?? short(finding.producer, 8)),
-        isolated(finding.tenant ?? 'unknown'),
-        weight(finding),
-      ]),
-    );
-  const others = findings.filter((one) => !evidence.includes(one));
-  return card(
-    evidence.length > 0 ? 'Why' : 'Findings',
-    evidence.length > 0 && rows(evidence),
-    others.length > 0 && [
-      evidence.length > 0 && h('h3', {}, 'Further findings in the score, which no rule cites'),
-      rows(others),
-    ],
-  );
-}
+/** Lists the proven events that the rules cite, and then the other findings of a score that matters. @param {Explained} subject */
+function evidenceCard({ findings, evidence, scores }) {
+  const hasScore = scores[0]?.is_read;
+  const columns = ['Finding', 'Severity', 'Detector', 'Tenant', 'Time', ...(hasScore ? ['Weight now'] : [])];
+  const cells = (/** @type {Finding} */ finding) => {
+    const time = finding.at ?? finding.decided_at;
+    return [
+      findingLink(finding),
+      severity(finding.severity_id ?? null),
+      finding.producer && lookedUp(finding.producer_name ?? short(finding.producer, 8)),
+      isolated(finding.tenant ?? 'unknown'),
+      time && ago(time),
+      weight(finding),
+    ].slice(0, columns.length);
+  };
 
-/** @param {Explained} subject */
-function commandsCard(subject) {
-  const { findings, evidence } = subject;
-  const rules = rulesOf(subject);
-  const caused = rules.find(({ cause, origin }) => cause && origin !== 'shared');
-  // A verdict on an operator's request changes nothing.
-  const isCited = (/** @type {Finding} */ { event }) =>
-    rules.some(({ origin, rests_on }) => origin === 'policy' && rests_on.includes(event));
-  const refutable = [...new Set([...evidence.filter(isCited), ...findings])];
+  const others = hasScore ? findings.filter((finding) => !evidence.includes(finding)) : [];
+  // Without weights to compare, the table only repeats the newest events. A failed proof stays in sight.
+  const cited = evidence.length > 0 && table(columns, evidence.map(cells));
+  const isRepetition = others.length === 0 && (!hasScore || evidence.length === 1);
+  if (cited && isRepetition && !cited.querySelector('[data-proof=failed]'))
+    return folded(`Evidence: ${plural(evidence.length, 'event')}`, cited);
   return (
-    rules.length + refutable.length > 0 &&
+    evidence.length + others.length > 0 &&
     card(
-      'If this is wrong',
-      caused && [
-        note(
-          isolated(`End the block for ${scopeName(caused.scope)}, and mark its events as false positives:`),
-        ),
-        takeBackCommand(caused),
+      'Evidence',
+      cited,
+      others.length > 0 && [
+        h('h3', {}, 'Findings in the score that no rule cites'),
+        table(columns, others.map(cells)),
       ],
-      rules
-        .slice(0, COMMANDS_MAX)
-        .map((rule) =>
-          rule.list
-            ? note(
-                isolated(
-                  `A lift does not change the list ${rule.list}. Sync it without this entry, or override the entry with an operator's rule.`,
-                ),
-              )
-            : [
-                note(isolated(`Lift the ${rule.action} rule for ${scopeName(rule.scope)}:`)),
-                liftCommand(rule),
-              ],
-        ),
-      refutable
-        .slice(0, COMMANDS_MAX)
-        .map((finding) => [
-          note('Mark ', findingLink(finding), ' as a false positive:'),
-          falsePositiveCommand(finding.event),
-        ]),
     )
   );
 }
 
-/** @param {View} view */
-export function subjectPage(view) {
-  // A prefix may arrive with its slash unescaped.
-  const [kind = '', ...rest] = view.route.parts;
-  const tenant = view.route.query.get('tenant') || null;
-  const value = rest.join('/');
-  return view.run(async () => {
-    // A browser resolves these two segments of a path, even if they are escaped.
-    if ([kind, value].some((part) => part === '.' || part === '..')) {
-      return view.show(
-        lead(
-          'The console cannot look up this subject.',
-          h(
-            'p',
-            {},
-            'A browser removes "." and ".." from the path of a request. The ',
-            h('a', { href: href(['rules']) }, 'list of rules'),
-            ' includes such subjects.',
-          ),
-        ),
-      );
-    }
-    const result = await (await view.chain()).subject(kind, value, tenant, view.signal);
-    if (result.proof === 'failed') return view.show(failedPage(result.failure));
-    const subject = result.value;
-    /** @type {RuleChangeList | ApiError} */
-    const history = await view.api
-      .json(
-        '/v1/rules/history',
-        { kind, subject: value, tenant: tenant !== '*' ? tenant : null },
-        view.signal,
-      )
-      .catch(refusalAsValue);
-    const changes = history instanceof ApiError ? [] : history.changes;
-    const past = periods(changes);
-    const [heading, reason] = conclusion(subject, tenant, past);
-    const choice = (/** @type {string | null} */ name, /** @type {string} */ text) => {
-      const look =
-        name === subject.scores[0]?.tenant
-          ? { class: 'button primary', 'aria-current': 'true' }
-          : { class: 'button' };
-      return h(
-        'a',
-        { ...look, href: href(['subject', subject.kind, subject.value], { tenant: name }) },
-        isolated(text),
-      );
-    };
-    const choices = subject.scores.map(({ tenant: name }) => choice(name, name));
-    view.show(
-      lead(heading, h('p', {}, reason, reason && ' ', completeness(result)), proven(result)),
-      switchNotice(subject.kill_switches, ' about this subject'),
-      pendingCard(changes),
-      subject.findings.length + (subject.evidence?.length ?? 0) > 0 && findingsCard(subject),
-      choices.length > 1 &&
-        h('div', { class: 'actions' }, h('span', { class: 'muted' }, 'Score of tenant:'), choices),
-      scoreCard(subject, past),
-      card(
-        'Rules that apply',
-        rulesOf(subject).length > 0
-          ? rulesTable(rulesOf(subject))
-          : h('p', {}, 'No rule matches this subject.'),
-      ),
-      historyCard(history),
-      commandsCard(subject),
+/** Loads the subject's events, or else those against it, and then their number. @param {View} view @param {Record<string, string | null>} filter */
+function eventSources(view, filter) {
+  async function find() {
+    const own = await findEvents(view, { ...filter, page_size: EVENTS_MAX });
+    const query = { tenant: filter.tenant, label: `target=${filter.subject}` };
+    const against =
+      own.events.length > 0
+        ? null
+        : await findEvents(view, { ...query, page_size: EVENTS_MAX }).catch(nullFor(400));
+    return against?.events.length
+      ? { ...against, query, isVictim: true }
+      : { ...own, query: filter, isVictim: false };
+  }
+
+  /** @type {ReturnType<typeof find>} */
+  let found;
+  const list = view.source(() => (found = find()));
+  const range = { since: Date.now() - COUNTED_DAYS * DAY_MS, step_ms: DAY_MS };
+  /** @type {{value: Counts | ApiError | undefined}} */
+  const total = view.source(async () =>
+    view.api.json('/v1/top/time', { ...(await found).query, ...range }, view.signal),
+  );
+  return { list, total };
+}
+
+/** @param {ReturnType<typeof eventSources>} sources @param {Record<string, string | null>} filter */
+function eventsCard({ list, total }, filter) {
+  const since = `${COUNTED_DAYS}d`;
+  const isVictim = loaded(list.value)?.isVictim;
+  const counts = loaded(total.value);
+  const against = href(['events'], { target: filter.subject, tenant: filter.tenant, since });
+  return panel(
+    isVictim ? 'Newest events against it' : 'Newest events',
+    [
+      counts && h('strong', {}, `${plural(counts.events, 'event')} in ${COUNTED_DAYS} days`),
+      linkButton('See all events', isVictim ? against : href(['events'], { ...filter, since })),
+      !isVictim && linkButton('Events against it', against),
+      reportedList(),
+    ],
+    whenLoaded(list.value, (found) => [
+      found.events.length > 0
+        ? eventsTable(found.events)
+        : empty('No event found for this subject.', 'Check the spelling and your sensors.'),
+      partialNote(counts ?? found),
+    ]),
+  );
+}
+
+/** Says how near a subject is to a block, and where the conditions are. @param {Explained} subject @param {EventList['events']} events */
+function progress({ scores }, events) {
+  const counts = scores.flatMap((score) => score.counts).filter(({ counted }) => counted > 0);
+  const detector = events.map(({ event }) => event?.labels?.detector).find(Boolean) ?? null;
+  const policies = h(
+    'a',
+    { href: href(['policies'], { filter: detector }) },
+    'See the conditions',
+    detector && [' for ', quoted(detector)],
+  );
+  return [
+    counts.map(({ policy, clause, counted, needed, within_ms }) =>
       h(
-        'div',
-        { class: 'actions' },
-        linkButton(
-          'Show which agents block this subject',
-          href(['coverage', subject.kind, subject.value], { tenant }),
-        ),
-        linkButton(
-          'Search its events',
-          href(['search'], { since: '30d', kind: subject.kind, value: subject.value }),
-        ),
-        linkButton(
-          'Follow its events live',
-          href(['events'], { entity: `${subject.kind}:${subject.value}` }),
-        ),
-        tenant && choice(null, 'Show all tenants'),
+        'p',
+        {},
+        ['Clause ', quoted(clause), ' of ', policyLink(policy)],
+        ` has counted ${counted} of ${needed} within ${duration(within_ms)}.`,
       ),
-    );
+    ),
+    events.length > 0 &&
+      h('p', {}, counts.length === 0 && 'No clause counts its events now. ', policies, '.'),
+  ];
+}
+
+/** @param {Exclude<Result<Explained>, {proof: 'failed'}>} result @param {string | null} tenant @param {Period[]} past @param {EventList['events']} events */
+function verdict(result, tenant, past, events) {
+  const subject = result.value;
+  const isReported = result.proof === 'unchecked' && result.reason === 'pending';
+  const everywhere = h('a', { href: href(['subject', subject.kind, subject.value]) }, 'Show all tenants');
+  return h(
+    'section',
+    {
+      class: `card verdict ${subject.rule ? ACTION_TONES[subject.rule.action] : 'neutral'}`,
+      'data-key': 'verdict',
+    },
+    pageHead(lead(conclusion(subject, tenant, isReported)), subjectActions(subject, tenant)),
+    !isReported && !subject.rule && subject.why.startsWith(NO_CAUSE) && progress(subject, events),
+    pageHead(
+      isReported ? note() : note(remarks(subject, past), !subject.rule && completeness(result)),
+      tenant && everywhere,
+      proven(result),
+    ),
+  );
+}
+
+/** The coverage needs all rules again, so a large one waits for a click. @param {() => Content} load */
+function onRequest(load) {
+  const button = h('button', { type: 'button' }, 'Show which agents block it');
+  const frame = h('div', {}, button);
+  button.addEventListener('click', () => replace(frame, load()));
+  return frame;
+}
+
+/** @param {View} view @param {Record<string, string | null>} filter @param {string | null} tenant */
+async function readHistory(view, filter, tenant) {
+  const list = await view.api.json('/v1/rules/history', filter, view.signal);
+  return { ...list, lateAgents: followLifts(view, list.changes, tenant === '*' ? null : tenant) };
+}
+
+/** @param {View} view */
+export async function subjectPage(view) {
+  const { route, signal } = view;
+  // A prefix may arrive with its slash unescaped.
+  const [kind = '', ...rest] = route.parts;
+  const tenant = route.query.get('tenant') || null;
+  const value = rest.join('/');
+  // A browser resolves these two segments of a path, even if they are escaped.
+  if ([kind, value].some((part) => part === '.' || part === '..')) {
+    const advice = [
+      'A browser removes "." and ".." from a request. Look in the ',
+      h('a', { href: '#/rules' }, 'list of rules'),
+      '.',
+    ];
+    return view.show(lead('The console cannot look up this subject.', h('p', {}, advice)));
+  }
+
+  const filter = { kind, subject: value, tenant: tenant && tenantOf(tenant) };
+  /** @type {Content} */
+  let coverage;
+  /** @type {{value: unknown} | undefined} */
+  let lookups;
+  const answer = view.source(async (early) => {
+    const chain = await view.chain();
+    const result = await chain.subject(kind, value, tenant, signal, early);
+    if (result.proof === 'failed') return result;
+
+    lookups = view.source(() => chain.lookUpFindings(result.value, signal));
+    const agents = () => coverageCard(view, { kind, value, tenant });
+    if (rulesOf(result.value).some(({ action }) => action !== 'allow'))
+      coverage = kept(chain.isLarge ? onRequest(agents) : agents());
+    return result;
+  });
+  const events = eventSources(view, filter);
+  const history = view.source(() => readHistory(view, filter, tenant));
+
+  return view.render(() => {
+    const [result, warning] = orReported(answer);
+    if (!result) return [loading()];
+    if (result instanceof ApiError) throw result;
+    if (result.proof === 'failed') return failedPage(result.failure);
+
+    const subject = result.value;
+    const isProven = result.proof === 'verified';
+    // The first sentence has the proven title.
+    const rules = rulesOf(subject).map((rule) => ({ ...rule, title: null }));
+    const past = periods(loaded(history.value)?.changes ?? []);
+    const found = loaded(events.list.value);
+    return [
+      warning,
+      verdict(result, tenant, past, found && !found.isVictim ? found.events : []),
+      !subject.blocked && loaded(history.value)?.lateAgents?.(),
+      switchNotice(subject.kill_switches, ' about this subject'),
+      subject.pending_rules.length > 0 &&
+        card('Waiting for approval', pendingTable(subject.pending_rules, isProven)),
+      eventsCard(events, filter),
+      rules.length > 0 &&
+        card(
+          'Rules that apply',
+          rulesTable(rules, rules.length > 1 || !subject.blocked),
+          note(completeness(result)),
+        ),
+      evidenceCard(subject),
+      lookups?.value instanceof ApiError && refusalBox(lookups.value),
+      coverage,
+      scoreCard(subject, past),
+      history.value && historyCard(history.value),
+    ];
   });
 }

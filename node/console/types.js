@@ -15,13 +15,13 @@
 
 /**
  * The answer to a question about the chain. A verified value comes only from proven bytes. An unchecked value is
- * reported by the node: no genesis hash is pinned, or the node serves no verifier. A refused request throws an `ApiError`.
+ * reported by the node: no genesis hash is pinned, or the proof is still on its way. A refused request throws an `ApiError`.
  * @template T
  * @typedef {{proof: 'verified', value: T, height: number, time_ms: number}
  *   | {proof: 'unchecked', value: T, height: number|null, time_ms: number|null, reason: UncheckedReason}
  *   | {proof: 'failed', failure: Failure}} Result
  */
-/** @typedef {'no-genesis'|'no-verifier'} UncheckedReason */
+/** @typedef {'no-genesis'|'pending'} UncheckedReason */
 
 /**
  * The relation between the pinned hash and the node's genesis. With `failed`, every later result fails the same way;
@@ -41,8 +41,8 @@
  * @property {number} height The validator's newest certified height.
  */
 /**
- * A validator with its verified heartbeat. `present` is null without the permission `node`; without a verifier, the link
- * decides. `failure` says why the heartbeat was refused.
+ * A validator with its verified heartbeat. `present` is null without the permission `node`.
+ * `failure` says why the heartbeat was refused.
  * @typedef {import('answers').Validator & {present: boolean|null, heartbeat: Heartbeat|null, failure: Failure|null}} Validator
  */
 /**
@@ -106,7 +106,7 @@
 
 /** @typedef {import('answers').Item & {header?: import('answers').BlockHeader}} ItemDetails An item with the header of its block. */
 /**
- * `receipt` is also present if the proof failed. `report` is null without a verifier. If the result is unchecked, the
+ * `receipt` is also present if the proof failed. If the result is unchecked, the
  * report refers to the node's own genesis and proves nothing.
  * @typedef {Result<ItemDetails> & {receipt: Uint8Array<ArrayBuffer>|null, report: ReceiptReport|null}} ItemResult
  */
@@ -120,6 +120,8 @@
  */
 
 /** @typedef {import('answers').Subject & {findings: Finding[], evidence: Finding[]}} Explained `evidence` has the first events that the rules cite. */
+
+/** @typedef {{tone: import('./parts.js').Tone, text: string, href: string, isDoubt?: boolean}} Trouble A neutral one names a state that the client may not read. Another node may settle a doubt. */
 
 // The answers below are reported by the node, without proof.
 
@@ -142,6 +144,6 @@
 /** @typedef {{lines: AuditLine[], unreadable: number, next: number|null}} AuditLines */
 /** @typedef {{principal: string, tenants: string[], permissions: string[]}} Identity `*` stands for all tenants. */
 /** @typedef {{id: string|null, event: string, data: any}} StreamMessage `data` is parsed JSON. */
-/** @typedef {Record<string, string|number|boolean|null|undefined>} Query Empty values are left out. */
+/** @typedef {Record<string, string|string[]|number|boolean|null|undefined>} Query Empty values are left out. */
 
 export {};

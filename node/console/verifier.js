@@ -3,6 +3,7 @@
 /** @typedef {import('./types.js').Failure} Failure */
 /** @typedef {import('./types.js').ReceiptReport} ReceiptReport */
 /** @typedef {{ok: true, value: any} | {ok: false, failure: Failure, needs_epoch?: boolean}} VerifierAnswer */
+/** @typedef {[operation: string, request: object, bytes?: Uint8Array]} Call */
 /**
  * @typedef {{memory: WebAssembly.Memory, reserve(length: number): number, call(jsonLength: number): number,
  *   answer_length(): number}} VerifierExports
@@ -16,8 +17,12 @@ export class Verifier {
   /** @type {Failure|null} */
   #trap = null;
 
-  /** @param {WebAssembly.Instance} instance */
-  constructor(instance) {
+  /** The calls that bring another instance to the same chain and epoch. @type {Call[]} */
+  setup = [];
+
+  /** @param {WebAssembly.WebAssemblyInstantiatedSource} source */
+  constructor({ module, instance }) {
+    this.module = module;
     this.#exports = /** @type {VerifierExports} */ (/** @type {unknown} */ (instance.exports));
   }
 
@@ -82,7 +87,7 @@ function optionalHex(value) {
  * @returns {Promise<Verifier>}
  */
 export async function loadVerifier(bytes) {
-  return new Verifier((await WebAssembly.instantiate(bytes)).instance);
+  return new Verifier(await WebAssembly.instantiate(bytes));
 }
 
 /**

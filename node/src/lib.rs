@@ -26,6 +26,7 @@ mod forward;
 mod gateway;
 mod gov;
 mod key;
+mod login;
 mod node;
 mod policy;
 mod program;

@@ -345,3 +345,20 @@ fn program_exports_no_compression_function_that_rocksdb_would_call() {
     let symbols = String::from_utf8(output.stdout).unwrap();
     assert!(!symbols.contains(" LZ4") && !symbols.contains(" ZSTD"), "{symbols}");
 }
+
+#[test]
+fn folder_with_an_issuer_uses_its_login_and_never_its_api_key() {
+    let home = Home::new();
+    let endpoints = serde_json::json!({
+        "genesis": "07".repeat(32),
+        "nodes": [{ "name": "node-1", "grpc": "127.0.0.1:1" }],
+        "login": { "issuer": "http://127.0.0.1:1", "client": "cli" },
+    });
+    fs::write(home.path("endpoints.json"), endpoints.to_string()).unwrap();
+    fs::write(home.path("client.token"), "secret").unwrap();
+    assert_eq!(home.fails(&["rule", "list"]), (4, "authn.deny.expired".to_owned()));
+
+    // These commands do not ask for the login, so they find that the node is down.
+    assert_eq!(home.fails(&["rule", "list", "--token-file", "client.token"]).0, 3);
+    assert_eq!(home.fails(&["rule", "list", "--genesis", &"08".repeat(32)]).0, 3);
+}

@@ -162,7 +162,8 @@ fn new_chain_has_the_default_policy(cluster: &Cluster) {
     // The printed text is a file that means the same policy.
     let text = cluster.ok("policy show defaults")["text"].clone();
     assert_contains(&text, "10.0.0.0/8");
-    fs::write(cluster.path("defaults.yaml"), text.as_str().unwrap()).unwrap();
+    let printed = crate::common::run(&cluster.path("."), &["policy", "show", "defaults"], &[]).stdout;
+    fs::write(cluster.path("defaults.yaml"), printed).unwrap();
     assert_eq!(cluster.ok(&format!("policy add defaults.yaml {TWO_KEYS}"))["result"], "nothing to change");
 }
 

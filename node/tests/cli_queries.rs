@@ -99,7 +99,9 @@ async fn an_event_is_sent_explained_and_proven_offline() {
     assert_eq!(rules["rules"][0]["action"], "deny");
     assert!(rules["as_of"]["height"].as_u64().unwrap() >= sent["height"].as_u64().unwrap(), "{rules}");
     assert_eq!(answer(here, &["rule", "list", "--scope", "acme"]).await["rules"], rules["rules"]);
-    for (proven, unproven) in [(&rules, &[][..]), (&rule, &["rule.title"]), (&other, &["rule.title"])] {
+    assert_eq!(answer(here, &["rule", "list", "--search", "no such text"]).await["rules"][0], Value::Null);
+    let titles = ["rule.title", "pending_rules.rule.title"];
+    for (proven, unproven) in [(&rules, &[][..]), (&rule, &titles[..]), (&other, &titles[..])] {
         assert_eq!(proven["as_of"]["all_tenants"], true, "{proven}");
         assert_eq!(proven["as_of"]["unproven"], Value::from(unproven), "{proven}");
     }

@@ -93,7 +93,7 @@ async fn history_and_explanation_name_the_people_behind_a_block_and_its_end() {
         last.ends_with("our scanner (the word of node-1)") && lifted["counts_from"].is_string(),
         "{lifted}"
     );
-    assert!(lifted["because"].as_str().unwrap().contains("no policy blocks"), "{lifted}");
+    assert!(lifted["because"].as_str().unwrap().contains("was lifted at"), "{lifted}");
     for other in ["rule explain 203.0.113.8".to_owned(), format!("{explain} --scope *")] {
         assert!(ask(&other).await["last_rule"].is_null(), "{other}");
     }

@@ -1,5 +1,6 @@
 //! A proxy between node and client forges replies. The client must return the decided data or an error.
 
+mod forged_actions;
 mod forged_answers;
 mod forged_heights;
 mod forged_history;

@@ -114,10 +114,7 @@ fn unsorted_log_is_replayed_at_its_own_times() {
     let log = failures("203.0.113.1", &[55, 44, 33, 22, 11]) + &failures("203.0.113.2", &[4, 3, 2, 1, 0]);
     let answer = check("--sshd -", &[("stdin", &log)]);
     let [row] = &answer["subjects"].as_array().unwrap()[..] else { panic!("{answer}") };
-    assert_eq!(
-        (&row["subject"], &row["title"]),
-        (&json!("ip 203.0.113.2"), &json!("Failed SSH login as eve"))
-    );
+    assert_eq!((&row["subject"], &row["title"]), (&json!("ip 203.0.113.2"), &json!("Failed SSH login")));
     assert!(row["first"].as_str().unwrap().contains("10:04:00"), "{row}");
     assert!(
         row["reason"].as_str().unwrap().contains("*/sshd, clause refused-connections: 5 events in 240 s"),

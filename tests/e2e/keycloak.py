@@ -8,11 +8,13 @@ The script prints one line for each check, then `N passed, M failed`.
 import hmac
 import json
 import os
+import re
 import sys
 import tempfile
 import time
 from base64 import b64decode, urlsafe_b64decode, urlsafe_b64encode
 from contextlib import contextmanager, suppress
+from html import unescape
 from pathlib import Path
 from secrets import token_hex
 from textwrap import fill
@@ -22,7 +24,7 @@ from urllib.request import Request
 from zipfile import ZipFile
 
 from clusters import Cluster, dev
-from support import TIMEOUT_S, Process, assert_equal, free_port, open_url, run_checks, until
+from support import TIMEOUT_S, Process, assert_equal, free_port, open_url, run, run_checks, until
 
 PASSWORD = token_hex(16)
 OK, BAD_TOKEN, NO_PERMISSION = "ok", "401 authn.deny.token", "403 authz.deny.permission"
@@ -78,14 +80,20 @@ def realm(name: str) -> dict:
         credentials = [{"type": "password", "value": PASSWORD}]
         return profile | {"username": username, "enabled": True, "groups": groups, "credentials": credentials}
 
+    browser = client("cybermesh-cli", "cybermesh", 10)
+    browser |= {"directAccessGrantsEnabled": False, "redirectUris": ["http://127.0.0.1/callback"]}
+    browser["attributes"]["pkce.code.challenge.method"] = "S256"
+
     return {
         "realm": name,
         "enabled": True,
+        "revokeRefreshToken": True,
         "groups": [{"name": "soc"}],
         "clients": [
             client("cli", "cybermesh", 3600),
             client("brief", "cybermesh", 1),
             client("wiki", "wiki", 3600),
+            browser,
         ],
         "users": [user("alice", ["/soc"]), user("bob", []), user("carol", ["/soc"])],
     }
@@ -221,6 +229,116 @@ def revoked_user_has_no_rights_through_its_group(keycloak: Keycloak, cluster: Cl
     assert_equal(answer(cluster, keycloak.token("alice")), OK)
 
 
+def submit_form(url: str, user: str) -> None:
+    """Fills in Keycloak's form as a browser does, and follows the redirect."""
+    with open_url(url, timeout=TIMEOUT_S) as page:
+        # Unlike a browser, Python's jar keeps secure cookies from loopback.
+        cookies = "; ".join(cookie.split(";")[0] for cookie in page.headers.get_all("Set-Cookie"))
+        action = unescape(re.search(r'<form[^>]* action="([^"]+)"', page.read().decode())[1])
+    form = urlencode({"username": user, "password": PASSWORD}).encode()
+    with open_url(Request(action, form, {"Cookie": cookies}), timeout=TIMEOUT_S) as page:
+        assert_equal(page.read().decode(), "Close this tab, and return to the terminal.")
+
+
+class User:
+    """A user whose folder names the first node and the issuer, and has no credential."""
+
+    def __init__(self, keycloak: Keycloak, cluster: Cluster, name: str):
+        self.name, self.program, self.home = name, cluster.program, cluster.home.parent / name
+        self.env = cluster.env | {"CYBERMESH_HOME": str(self.home), "XDG_STATE_HOME": str(self.home)}
+        endpoints = {
+            "genesis": cluster.endpoints["genesis"],
+            "nodes": cluster.endpoints["nodes"][:1],
+            "login": {"issuer": f"{keycloak.url}/realms/corp", "client": "cybermesh-cli"},
+        }
+        self.home.mkdir()
+        (self.home / "endpoints.json").write_text(json.dumps(endpoints))
+
+    def run(self, *arguments) -> dict:
+        return json.loads(run([self.program, "-o", "json", *arguments], env=self.env))
+
+    def process(self, *arguments) -> Process:
+        log = self.home / f"{arguments[0]}-{token_hex(4)}.log"
+        return Process(log, [self.program, "-o", "json", *arguments], env=self.env)
+
+    def is_refused(self, text: str, *arguments) -> None:
+        with self.process(*arguments) as command:
+            printed(command, text)
+            assert_equal(command.child.wait(TIMEOUT_S) == 0, False, "the command succeeded")
+
+    def log_in(self) -> str:
+        """Returns the user's principal."""
+        with self.process("login") as login:
+            submit_form(printed(login, r"(http://\S+)\n")[1], self.name)
+            identity = json.loads(printed(login, r"(?s)\{.*\}")[0])
+        assert_equal(identity.get("user"), self.name, str(identity))
+        return f"user:corp/{identity['subject']}"
+
+    def tokens(self) -> dict:
+        return json.loads(next(self.home.glob("cybermesh/login-*.json")).read_text())
+
+
+def printed(process: Process, pattern: str) -> re.Match:
+    return process.until(f"it printed {pattern}", lambda: re.search(pattern, process.log.read_text()))
+
+
+def succeeds(*request) -> bool:
+    with suppress(HTTPError):
+        fetch(*request)
+        return True
+    return False
+
+
+def open_session(console: Process) -> tuple:
+    """Returns the request with which a page reads the rules through this console."""
+    started = json.loads(printed(console, r"(?s)\{.*?\}")[0])
+    origin = re.match(r"http://[^/]+", started["url"])[0]
+    headers = {"Origin": origin, "Content-Type": "application/json"}
+    session = fetch(f"{origin}/local/session", json.dumps({"code": started["code"]}).encode(), headers)
+    return f"{origin}/v1/rules", None, {"Authorization": f"Bearer {session['token']}"}
+
+
+def login_outlasts_its_tokens_until_it_is_forgotten(keycloak: Keycloak, cluster: Cluster) -> None:
+    alice = User(keycloak, cluster, "alice")
+    principal = alice.log_in()
+
+    def outlast_the_token() -> None:
+        end = part(alice.tokens()["access"], 1)["exp"]
+        until("the end of the token", lambda: time.time() > end)
+
+    with alice.process("console") as console:
+        read = open_session(console)
+        fetch(*read)
+        outlast_the_token()
+        assert_equal(alice.run("auth", "verify")["principal"], principal)
+        outlast_the_token()
+        fetch(*read)
+
+        tokens = alice.tokens()
+        alice.run("login", "--forget")
+        form = {"grant_type": "refresh_token", "client_id": "cybermesh-cli"}
+        form["refresh_token"] = tokens["refresh"]
+        assert_equal(succeeds(tokens["endpoint"], urlencode(form).encode()), False, "the revoked token")
+        alice.is_refused("run `cybermesh login`", "rule", "list")
+        until("the console has no login", lambda: not succeeds(*read))
+
+        alice.log_in()
+        until("the console uses the new login", lambda: succeeds(*read))
+
+
+def login_acts_only_with_a_registered_key(keycloak: Keycloak, cluster: Cluster) -> None:
+    bob = User(keycloak, cluster, "bob")
+    signed = ("--tenant", "acme", *cluster.administrators, *FIRST)
+    cluster.cli("authz", "grant", bob.log_in(), "--role", "analyst", *signed)
+    key = bob.home / "operator.key"
+    bob.run("key", "create", key, "--open-keys")
+
+    deny = ("rule", "deny", "203.0.113.7", "--ttl", "1h", "--reason", "scanning")
+    bob.is_refused("is not registered", *deny)
+    cluster.cli("key", "register", f"{key}.pub", "--owner", "bob", "--type", "Rule.*", *signed)
+    bob.run(*deny)
+
+
 def known_keys_serve_while_the_issuer_is_down(keycloak: Keycloak, cluster: Cluster) -> None:
     alice = keycloak.token("alice")
     keycloak.process.stop()
@@ -243,6 +361,8 @@ def main() -> int:
         forged_foreign_and_expired_tokens_are_refused,
         new_key_is_learned_and_a_withdrawn_key_is_forgotten,
         revoked_user_has_no_rights_through_its_group,
+        login_outlasts_its_tokens_until_it_is_forgotten,
+        login_acts_only_with_a_registered_key,
         known_keys_serve_while_the_issuer_is_down,
     )
     with (

@@ -1,5 +1,6 @@
 //! Reads the fields of a policy file. The bounds are those of [`Policy::check`], to which this module adds positions.
 
+use cybermesh_answers::policy_text::{parse_duration, parse_rate};
 use cybermesh_model::condition::Condition;
 use cybermesh_model::policy::{
     Action, Clause, Invalid, MAX_BLOCKS_DEFAULT, Partner, Per, Policy, PolicyId, Priority, Quota, Rate,
@@ -9,7 +10,6 @@ use cybermesh_model::subject::{Kind, Subject};
 use cybermesh_proto::wire::Text;
 
 use crate::compile::{ConditionError, address, compile, compile_operand};
-use crate::units::{parse_duration, parse_rate};
 use crate::yaml::{FileError, Result, Yaml};
 
 pub(crate) fn policy(yaml: &Yaml<'_>) -> Result<Policy> {

@@ -10,20 +10,17 @@
 
 mod compile;
 mod file;
-mod print;
 pub mod rehearsal;
 mod trial;
-mod units;
 pub mod whatif;
 mod yaml;
 
 pub use compile::{ConditionError, compile};
+pub use cybermesh_answers::policy_text::{duration, print, print_condition, print_rate};
 use cybermesh_model::policy::{Clause, Policy};
 use cybermesh_model::rows::{KeyRow, Terms};
-pub use print::{print, print_condition};
 pub use trial::TestResult;
 use trial::{EVENTS_MAX, Trial};
-pub use units::{duration, print_rate};
 pub use yaml::{FILE_BYTES_MAX, FileError};
 
 /// A policy with its tests.

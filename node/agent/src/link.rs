@@ -45,8 +45,6 @@ const STALLED_STAY: Duration = Duration::from_secs(60);
 const REST_MIN: Duration = Duration::from_secs(1);
 /// A node rests at most 30 s.
 const REST_MAX: Duration = Duration::from_secs(30);
-/// The agent signs a new login after 60 s, well before the five minutes for which a node accepts it.
-const LOGIN_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// What the link knows.
 #[derive(Clone, Default)]
@@ -89,7 +87,6 @@ struct Visit<'a> {
     node: &'a TicketNode,
     client: Client,
     began: Instant,
-    logged_in: Instant,
     deadline: Deadline,
     /// The time of the first fresh proof.
     fresh_since: Option<Instant>,
@@ -177,7 +174,7 @@ impl Link {
         let opened = timeout(OPEN_TIMEOUT, self.open(node)).await;
         let (client, mut stream) = opened.map_err(|_| silent(node, "the stream did not open in time"))??;
         let deadline = Deadline::start();
-        let mut visit = Visit { node, client, began, logged_in: began, deadline, fresh_since: None };
+        let mut visit = Visit { node, client, began, deadline, fresh_since: None };
         loop {
             let received = timeout_at(visit.deadline.at(), self.receive(&mut visit, &mut stream)).await;
             received.map_err(|_| silent(node, "no complete round came in time"))??;
@@ -216,11 +213,6 @@ impl Link {
     }
 
     async fn on_decision(&mut self, visit: &mut Visit<'_>, proven: &Proven) -> Result<(), ClientError> {
-        // The first decision of an epoch needs another call.
-        if visit.logged_in.elapsed() > LOGIN_AGE_MAX {
-            visit.client.renew_token(&self.member.log_in(&visit.node.name)?);
-            visit.logged_in = Instant::now();
-        }
         let decision = visit.client.prove(Some(proven), 0).await;
         // An epoch change retires keys, even if the decisions after it stay unproven.
         let epochs = visit.client.light_client().memory();

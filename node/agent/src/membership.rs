@@ -25,6 +25,9 @@ use crate::home::{Home, KEY, MEMBERSHIP};
 use crate::secret::SecretKey;
 use crate::ticket::{Ticket, TicketInfo, TicketNode};
 
+/// The agent signs a new login after 60 s, well before the five minutes for which a node accepts it.
+const LOGIN_AGE_MS_MAX: u64 = 60_000;
+
 /// The content of `agent.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -117,17 +120,19 @@ impl Member {
         home.write_json(MEMBERSHIP, &self.membership)
     }
 
-    /// Returns the transport with a new login for one node.
-    pub(crate) fn log_in(&self, node: &str) -> Result<Channels, ClientError> {
-        let Membership { path, ticket, .. } = &self.membership;
-        let token = login_token(&self.key, ticket.genesis, path, node, now_ms());
-        let token = token.map_err(|error| Refusal::new(Code::AgentKey, error.to_string()));
-        token.and_then(|token| ticket.channels()?.with_token(&token)).map_err(ClientError::unsent)
+    /// Returns the transport for one node, which signs a new login whenever a call needs one.
+    fn log_in(&self, node: String) -> Result<Channels, ClientError> {
+        let Self { membership: Membership { path, ticket, .. }, key } = self.clone();
+        Ok(ticket.channels().map_err(ClientError::unsent)?.with_tokens(LOGIN_AGE_MS_MAX, move || {
+            let token = login_token(&key, ticket.genesis, &path, &node, now_ms());
+            token.map_err(|error| Refusal::new(Code::AgentKey, error.to_string()))
+        }))
     }
 
     /// Connects to a node with a new login.
     pub(crate) async fn connect(&self, node: &TicketNode) -> Result<Client, ClientError> {
-        Client::connect(&self.log_in(&node.name)?, &node.endpoint(), self.membership.ticket.genesis).await
+        Client::connect(&self.log_in(node.name.clone())?, &node.endpoint(), self.membership.ticket.genesis)
+            .await
     }
 }
 

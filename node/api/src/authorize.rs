@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 use axum::Extension;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{MatchedPath, Request, State};
-use axum::http::{HeaderMap, header};
+use axum::http::HeaderMap;
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use cybermesh_api::status;
@@ -19,7 +19,7 @@ use cybermesh_proto::hash::sha256;
 use cybermesh_proto::refusal::ensure;
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::{Code, Refusal};
-use cybermesh_service::host::{check_host, check_site};
+use cybermesh_service::host::{bearer_token, check_host, check_site};
 use cybermesh_service::problem::Problem;
 use futures::future::BoxFuture;
 use hyper::body::Frame;
@@ -251,15 +251,4 @@ async fn authenticate(
 
 fn is_proxied(headers: &HeaderMap) -> bool {
     PROXY_HEADERS.iter().any(|name| headers.contains_key(*name))
-}
-
-/// Returns the token of the `Authorization` header. Any other content is refused, so a mistake never falls back to
-/// the wider rights of a certificate or of `local`.
-pub(crate) fn bearer_token(headers: &HeaderMap) -> Result<Option<&str>, Refusal> {
-    let mut values = headers.get_all(header::AUTHORIZATION).iter();
-    let Some(value) = values.next() else { return Ok(None) };
-    match (value.to_str().unwrap_or_default().split_once(' '), values.next()) {
-        (Some((scheme, token)), None) if scheme.eq_ignore_ascii_case("bearer") => Ok(Some(token.trim())),
-        _ => Err(Refusal::new(Code::AuthnDenyToken, "expected one header `Authorization: Bearer TOKEN`")),
-    }
 }

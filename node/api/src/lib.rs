@@ -24,7 +24,7 @@
 //! | `listener`, `transport`, `metered` | sockets, connection slots and the memory budget |
 //! | `authorize`, [`access`], [`audit`] | the principal of a request, its rights, and the log of both |
 //! | `serve`, `calls`, `query` | the gRPC server, and its services `Node` and `Query` |
-//! | [`http`], [`console`] | the HTTP server and its pages |
+//! | [`http`] | the HTTP server |
 //! | `agents`, `search`, [`health`] | the rounds of agents, searches, and the node's checks |
 //! | `reads`, `chain` | bounded reads of the stores, their audiences and their proofs |
 
@@ -34,7 +34,6 @@ pub mod audit;
 mod authorize;
 mod calls;
 mod chain;
-pub mod console;
 pub mod health;
 pub mod http;
 mod listener;

@@ -1,15 +1,10 @@
 //! The locks, timers, blocking threads and refusals that all parts of the API use alike.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use cybermesh_proto::{Code, Refusal};
+pub(crate) use cybermesh_service::process::lock;
 use tokio::time::{Interval, MissedTickBehavior, interval};
-
-/// Locks a mutex, even if a thread has panicked with it.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Returns a timer that ticks at once, and never makes up for missed ticks.
 pub(crate) fn ticker(period: Duration) -> Interval {

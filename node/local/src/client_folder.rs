@@ -30,7 +30,7 @@ pub fn endpoints(plan: &ClusterPlan, genesis: &TrustedGenesis, brokers: Vec<Stri
     let tls = plan.has_certificates().then(|| CLIENT.into());
     let producer =
         plan.producers.first().map(|first| OwnProducer { tenant: first.tenant.clone(), key: first.file() });
-    Endpoints { genesis: genesis.chain(), nodes, brokers, tls, producer }
+    Endpoints { genesis: genesis.chain(), nodes, brokers, tls, producer, login: None }
 }
 
 /// Writes `endpoints.json` into a folder.

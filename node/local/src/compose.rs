@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | `.` | `cli` | the service `cli`: token, certificates, and the keys of administrators and producers |
 //! | `node-1` to `node-4` | `node-1` to `node-4` | one node each |
-//! | `bridge-1` to `bridge-4`, `gateway`, `forward` | the same | one service each, as the folder of a client |
+//! | `bridge-1` to `bridge-4`, `gateway`, `forward`, `console` | the same | one service each, as the folder of a client |
 //! | `host` | `cli` | the same; the user copies it to the host, for a gateway, an agent and queries |
 //! | `grafana` | `grafana-password` | Grafana and `cli` |
 //!
@@ -32,6 +32,7 @@ use crate::{bridge_clients, first_changes, presets};
 /// The names of the nodes, which are also their host names and their volumes.
 const NODES: [&str; 4] = ["node-1", "node-2", "node-3", "node-4"];
 const GATEWAY: &str = "gateway";
+const CONSOLE: &str = "console";
 /// The producer with whose key the service `gateway` signs.
 const JSON_GATEWAY: &str = "json-gateway";
 const FIRST_PORT: u16 = 7400;
@@ -81,14 +82,18 @@ pub fn init(folder: &Path) -> Result<Option<ChainId>, Failure> {
 fn clients() -> Vec<ClientPlan> {
     let mut clients = bridge_clients(NODES.len());
     clients.extend([ClientPlan::new(GATEWAY, "producer"), ClientPlan::new("forward", "auditor")]);
+    clients.push(ClientPlan::new(CONSOLE, "operator"));
     clients
 }
 
-/// Completes the folders of the services. Only the gateway has a producer's key, which no other volume keeps.
+/// Completes the folders of the services. The console gets the operator's key, and the gateway a key that no other
+/// volume keeps.
 fn write_services(folder: &Path, cluster: &Cluster, listed: &Endpoints) -> Result<(), Failure> {
     let key = PathBuf::from(format!("producers/{JSON_GATEWAY}.key"));
     copy_file(&folder.join(&key), &folder.join(GATEWAY).join(&key))?;
     fs::remove_file(folder.join(&key)).map_err(|error| Failure::file(&key, &error))?;
+    copy_file(&folder.join(OPERATOR_KEY), &folder.join(CONSOLE).join(OPERATOR_KEY))?;
+
     for ClientPlan { name, .. } in clients() {
         let producer = (name == GATEWAY).then(|| OwnProducer { tenant: TENANT.into(), key: key.clone() });
         write_client_folder(&folder.join(name), &Endpoints { producer, ..listed.clone() }, &cluster.genesis)?;

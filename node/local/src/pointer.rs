@@ -21,8 +21,8 @@ const OTHERS_WRITE: u32 = 0o022;
 /// The bit of a folder in which users can rename only their own entries.
 const STICKY: u32 = 0o1000;
 
-/// Creates the folder of the user's own pointer, and returns the pointer's path.
-fn prepare() -> io::Result<PathBuf> {
+/// Creates the folder of the user's own pointer, and returns the pointer's path. Logins are kept beside it.
+pub fn prepare() -> io::Result<PathBuf> {
     let pointer = own_state_folder().ok_or_else(|| io::Error::other("the user has no home"))?.join(POINTER);
     let folder = pointer.with_file_name("");
     // `sudo -E` keeps the caller's folder, in which root's files would lock the caller out.

@@ -71,7 +71,7 @@ fn classify(record: &Record) -> (u32, u32) {
         }
         ("decision", _) => (API_ACTIVITY, READ),
         ("rule", "set") => (ENTITY_MANAGEMENT, CREATE),
-        ("rule", "lift") => (ENTITY_MANAGEMENT, DELETE),
+        ("rule", "end") => (ENTITY_MANAGEMENT, DELETE),
         // A pending rule creates and deletes no rule.
         ("rule", _) => (ENTITY_MANAGEMENT, OTHER),
         ("agent", "agent.enrolled" | "source.added") => (ENTITY_MANAGEMENT, CREATE),
@@ -138,7 +138,7 @@ mod tests {
             ("decision", "GET /v1/rules", "ok", "10.0.0.1", 600_302),
             ("rule", "set", "ok", "", 300_401),
             ("governance", "set_role", "ok", "", 300_403),
-            ("rule", "lift", "ok", "", 300_404),
+            ("rule", "end", "ok", "", 300_404),
             ("rule", "propose", "ok", "", 300_499),
             ("agent", "agent.enrolled", "ok", "", 300_401),
             ("agent", "node_reachability.transition", "ok", "", 300_403),

@@ -1,11 +1,14 @@
 //! `cybermesh dev`: runs a local cluster until a shutdown signal arrives, and prints how to use it.
 
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use cybermesh_console::{Console, OperatorKey};
 use cybermesh_local::demo::demo;
 use cybermesh_local::dev::{self, ChainOptions, DevFolder};
 use cybermesh_local::{AGENT_HOME, AGENT_TICKET, LocalCluster, demo_data, demo_host, pointer, presets};
+use cybermesh_server::home::{OPERATOR_KEY, open_keys};
 use cybermesh_service::Failure;
 use cybermesh_service::process::{runtime, shutdown_signal};
 use cybermesh_terminal::{Answer, Format};
@@ -59,14 +62,33 @@ pub(crate) fn run(arguments: Arguments, _format: Format) -> Result<Answer, Failu
     runtime()?.block_on(async {
         let mut cluster = folder.cluster(broker.as_ref())?;
         let bridges = cluster.bridges.iter().map(|bridge| bridge.metrics).collect();
+        let console = bind_console(&cluster).await?;
+        let invitation = invitation(&console)?;
+
         // A signal at any point stops the nodes and removes the temporary folder.
         tokio::select! {
-            shown = show(&mut cluster, &mut folder, &arguments) => shown,
+            shown = show(&mut cluster, &mut folder, &arguments, &invitation) => shown,
+            () = console.serve() => Ok(()),
             () = shutdown_signal(false) => Ok(()),
             Err(failure) = dev::help_groups(broker.as_ref(), bridges) => Err(failure),
         }
     })?;
     Ok(Answer::empty())
+}
+
+/// Binds the console to a free port. It only reads if the user has removed or encrypted the operator's key.
+async fn bind_console(cluster: &LocalCluster) -> Result<Console, Failure> {
+    let file = cluster.folder.join(OPERATOR_KEY);
+    let keys = open_keys(&file, || Ok(String::new()))
+        .inspect_err(|failure| eprintln!("warning: the console only reads: {failure}"));
+    let key = keys.ok().map(|keys| OperatorKey { file, keys: keys.into() });
+    Console::bind((Ipv4Addr::LOCALHOST, 0).into(), false, cluster.to_cluster(), key).await
+}
+
+/// Returns the lines with the console's address and its first code.
+fn invitation(console: &Console) -> Result<String, Failure> {
+    let note = "the code works once; `cybermesh console --code` prints a fresh one";
+    Ok(format!("  console  {}\n  code     {}\n           {note}", console.url, console.fresh_code()?))
 }
 
 /// Starts the cluster, prints its addresses, runs the demo if requested, and supervises the nodes unless
@@ -75,16 +97,13 @@ async fn show(
     cluster: &mut LocalCluster,
     folder: &mut DevFolder,
     arguments: &Arguments,
+    invitation: &str,
 ) -> Result<(), Failure> {
     let begin = Instant::now();
     dev::start(cluster).await?;
     println!("{} validators are ready after {} ms", cluster.nodes.len(), begin.elapsed().as_millis());
     print_addresses(cluster);
-
-    // The page pins the genesis hash of the fragment.
-    let http = cluster.nodes.first().map(|node| node.plan.http.to_string()).unwrap_or_default();
-    let console = format!("http://{http}/#genesis={}", cluster.chain);
-    println!("\n  console  {console}");
+    println!("\n{invitation}");
 
     if folder.has_started() {
         println!("  resumed  with the rules, policies and agents of the last run");
@@ -106,14 +125,14 @@ async fn show(
         println!(
             "\nThe demo's gateway and agent have stopped, so the console will show the agent as silent."
         );
-        println!("See the attack in a browser: {console}");
+        println!("See the attack in a browser:\n{invitation}");
     }
 
     let pointer = pointer::leave(&cluster.folder);
     if let Err(error) = &pointer {
         eprintln!("warning: other commands find this cluster only through CYBERMESH_HOME: {error}");
     }
-    print_suggestions(cluster, &http);
+    print_suggestions(cluster);
     if arguments.demo {
         println!("\nAsk about the demo's data:\n{}", demo_data::QUESTIONS);
     }
@@ -155,7 +174,7 @@ fn print_addresses(cluster: &LocalCluster) {
 }
 
 /// Prints commands to try on the running cluster.
-fn print_suggestions(cluster: &LocalCluster, http: &str) {
+fn print_suggestions(cluster: &LocalCluster) {
     println!("\nThe cluster runs until Ctrl-C. Your other shells find it by themselves. Block attackers:");
     // `sudo` removes the variable that names the pointer's folder.
     let state =
@@ -186,6 +205,7 @@ fn print_suggestions(cluster: &LocalCluster, http: &str) {
     ] {
         println!("  cybermesh {command:<40} {does}");
     }
+    let http = cluster.nodes.first().map(|node| node.plan.http.to_string()).unwrap_or_default();
     println!("  curl -N 'http://{http}/v1/records/stream?topic=control.policy.v1'   stream rule changes");
     let Some(broker) = cluster.broker() else { return };
     println!(

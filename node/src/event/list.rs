@@ -1,7 +1,7 @@
 //! `cybermesh event list`: the kept events that match a filter.
 
 use clap::builder::{ArgPredicate, NonEmptyStringValueParser};
-use cybermesh_answers::{pb, plural};
+use cybermesh_answers::{TARGET_LABEL, pb, plural};
 use cybermesh_service::Failure;
 use cybermesh_service::persons::Names;
 use cybermesh_terminal::answer::severity_name;
@@ -28,7 +28,7 @@ pub(super) struct List {
     /// status. The command reads the newest 1000 events, or with --limit up to 10000. Of the filters, only --tenant applies.
     #[arg(long, value_name = "CASE", value_parser = NonEmptyStringValueParser::new())]
     #[arg(conflicts_with_all = ["since", "until", "producer", "types", "severity", "outcome", "label", "resource"])]
-    #[arg(conflicts_with_all = ["subject", "kind", "case", "from", "all", "oldest_first", "no_verify"])]
+    #[arg(conflicts_with_all = ["title", "target", "subject", "kind", "case", "from", "all", "oldest_first", "no_verify"])]
     timeline: Option<String>,
     /// List the oldest events first.
     #[arg(long, hide_short_help = true)]
@@ -50,7 +50,7 @@ pub(super) async fn run(arguments: &List, format: Format) -> Result<Answer, Fail
     let store = filter.persons.open()?;
     let filter = with_whole_ids(filter.read()?, &nodes.find()?).await?;
     let mut client = nodes.find()?.client().await?;
-    let shown = ["time", "producer", "subject", "severity", "title", "outcome", "case", "event"];
+    let shown = ["time", "producer", "subject", "severity", "title", "target", "outcome", "case", "event"];
     let mut table =
         Table::new("events", &shown, &["tenant", "type", "resource", "labels", "height"], Vec::new());
 
@@ -91,6 +91,7 @@ fn row(item: &pb::Item, event: &pb::Event, format: Format) -> Vec<Value> {
         json!(subject(event)),
         if is_text && event.severity_id == 0 { Value::Null } else { json!(severity_name(event.severity_id)) },
         json!(title(event)),
+        json!(event.labels.get(TARGET_LABEL)),
         json!(item.outcome.as_ref().map(|outcome| &outcome.code)),
         json!(event.correlation_id),
         json!(event.id),

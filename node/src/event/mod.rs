@@ -37,7 +37,7 @@ enum Command {
     /// The command proves each listed event. That no event is missing is only the node's word. For an export, add
     /// --all and --output csv or --output jsonl.
     List(Box<list::List>),
-    /// List the subjects, types or producers with the most events.
+    /// List the subjects, titles, targets, types or producers with the most events.
     ///
     /// Subjects include victims. For the worst attackers, add --kind ip, and --severity 1 to omit requests and verdicts.
     /// `cybermesh rule history SUBJECT` then tells the story of a subject.

@@ -133,7 +133,7 @@ impl<'a> LineSigner<'a> {
         if event.created_at_ms <= u32::MAX.into() {
             return Err("created_at_ms: write milliseconds, not seconds".into());
         }
-        if cybermesh_answers::parse_subject(&event.entity_value, &event.entity_kind).is_err() {
+        if cybermesh_model::subject::Subject::parse(&event.entity_kind, &event.entity_value).is_none() {
             return Err(format!("entity_value: {} is not a valid {}", event.entity_value, event.entity_kind));
         }
         if unsigned.bytes.len() > genesis.limits.event_bytes as usize {

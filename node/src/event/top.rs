@@ -1,7 +1,7 @@
-//! `cybermesh event top`: the subjects, types and producers with the most events.
+//! `cybermesh event top`: the subjects, titles, targets, types and producers with the most events.
 
 use clap::Args;
-use cybermesh_answers::{pb, plural};
+use cybermesh_answers::{TARGET_LABEL, pb, plural};
 use cybermesh_service::Failure;
 use cybermesh_service::persons::Names;
 use cybermesh_terminal::Answer;
@@ -15,8 +15,11 @@ use crate::shared::nodes::NodeArgs;
 
 #[derive(Args)]
 pub(super) struct Top {
-    /// Count subjects, types or producers.
-    #[arg(default_value = "subjects", value_parser = ["subjects", "types", "producers"], hide_possible_values = true)]
+    /// Count subjects, titles, targets, types or producers.
+    ///
+    /// A count of titles or targets, or with --title, covers at most the newest 10000 events.
+    #[arg(default_value = "subjects", hide_possible_values = true)]
+    #[arg(value_parser = ["subjects", "titles", "targets", "types", "producers"])]
     what: String,
     #[command(flatten)]
     filter: Filter,
@@ -29,14 +32,20 @@ pub(super) struct Top {
 
 pub(super) async fn run(Top { what, filter, limit, nodes }: &Top) -> Result<Answer, Failure> {
     let (by, noun) = match what.as_str() {
+        "titles" => (pb::Group::Titles, "title"),
+        "targets" => (pb::Group::Targets, "target"),
         "types" => (pb::Group::Types, "type"),
         "producers" => (pb::Group::Producers, "producer"),
         _ => (pb::Group::Subjects, "subject"),
     };
     let store = filter.persons.open()?;
     let filter = with_whole_ids(filter.read()?, &nodes.find()?).await?;
-    let request =
-        pb::CountEventsRequest { filter: Some(filter.clone()), by: by.into(), limit: *limit, step_ms: 0 };
+    let request = pb::CountEventsRequest {
+        filter: Some(filter.clone()),
+        by: by.into(),
+        limit: *limit,
+        ..Default::default()
+    };
 
     let mut client = nodes.find()?.client().await?;
     let mut counts = client.count_events(request).await?;
@@ -57,14 +66,18 @@ pub(super) async fn run(Top { what, filter, limit, nodes }: &Top) -> Result<Answ
     }
 
     let headline = format!("the top {} in {}", plural(page.len(), noun), plural(counts.events, "event"));
-    let answer = Answer::new(if page.is_empty() { "no event matches".into() } else { headline })
-        .field("proven", "the last event of each row; the counts are the node's word");
+    let answer =
+        Answer::new(if page.is_empty() { format!("no event with a {noun} matches") } else { headline })
+            .field("proven", "the last event of each row; the counts are the node's word");
     let answer = with_kind(answer, &filter.kind, page.len());
     let answer = with_completeness(answer, client.name(), counts.as_of.as_ref());
-    let shown = [noun, "events", "last event", "its severity", "its title"];
+    let covers = counts.covers_since.map(|since| format!("only the newest events, since {since}"));
+
+    let detail = if by == pb::Group::Titles { "its subject" } else { "its title" };
+    let shown = [noun, "events", "last event", "its severity", detail];
     let mut table = Table::new("groups", &shown, &["tenant", "event"], Vec::new());
     table.add_page(page, Format::Table)?;
-    Ok(answer.list(table).of(&counts))
+    Ok(answer.optional("covers", covers).list(table).of(&counts))
 }
 
 /// The name comes from the proven event, because the key is only the node's word.
@@ -74,6 +87,8 @@ fn row(group: &pb::Counted, by: pb::Group) -> Vec<Value> {
     };
     let name = match by {
         pb::Group::Subjects => subject(event),
+        pb::Group::Titles => title(event).into(),
+        pb::Group::Targets => event.labels.get(TARGET_LABEL).cloned().unwrap_or_default(),
         pb::Group::Types => event.r#type.clone(),
         _ => item.producer_name().into(),
     };
@@ -84,7 +99,7 @@ fn row(group: &pb::Counted, by: pb::Group) -> Vec<Value> {
         json!(group.events),
         json!(item.time),
         json!(severity),
-        json!(title(event)),
+        if by == pb::Group::Titles { json!(subject(event)) } else { json!(title(event)) },
         json!(event.tenant),
         json!(event.id),
     ]

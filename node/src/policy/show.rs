@@ -141,7 +141,7 @@ fn describe(proven: &ProvenPolicies, revision: &Revision, activities: Option<&[A
             .field("proposed beyond max_blocks", policy.too_many.to_string())
             .table("clauses", &["clause", "action", "matches"], lines.collect());
     }
-    answer.of(&policy).document("text", cybermesh_policy::print(&revision.policy))
+    answer.of(&policy).file("text", cybermesh_policy::print(&revision.policy))
 }
 
 pub(super) async fn history(History { name, limit, nodes }: &History) -> Result<Answer, Failure> {

@@ -65,11 +65,17 @@ enum Group {
     Dev(Box<crate::dev::Arguments>),
     /// Show the nodes and the certified height, the validators, or the links between peers.
     Status(Box<crate::status::Arguments>),
-    /// Show the console of a remote node in a browser on this machine, until Ctrl-C.
+    /// See attacks and act on them in a browser on this machine, until Ctrl-C.
     ///
     /// The command serves its own pages, and forwards their reads with your certificate or token to the first node
-    /// that answers.
+    /// that answers. With an operator's key, it signs each action that you confirm. Actions need the nodes' gRPC
+    /// addresses from endpoints.json.
     Console(Box<crate::console::Arguments>),
+    /// Log in at your identity provider, for all commands.
+    ///
+    /// The issuer and the client come from `login` in endpoints.json. A login admits you to the nodes; only a
+    /// registered key acts.
+    Login(Box<crate::login::Arguments>),
     /// Block (`deny`) and unblock (`lift`) an address or other subject; list and explain rules.
     Rule(Box<crate::rule::Arguments>),
     /// List, rank and judge what detectors have reported; sign and send events.
@@ -159,7 +165,7 @@ fn parse(line: Vec<OsString>) -> Result<ArgMatches, clap::Error> {
 fn keeps_the_terminal(matches: &ArgMatches) -> bool {
     match matches.subcommand().map(|(group, below)| (group, below.subcommand_name())) {
         Some(("dev" | "start" | "console" | "bridge" | "gateway" | "agent" | "forward", None)) => true,
-        Some(("event", Some("sign"))) => true,
+        Some(("event", Some("sign")) | ("login", None)) => true,
         Some(("audit", Some("follow"))) => {
             std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--every"))
         }
@@ -172,6 +178,7 @@ fn dispatch(group: Group, format: Format) -> Result<Answer, Failure> {
         Group::Dev(arguments) => crate::dev::run(*arguments, format),
         Group::Status(arguments) => crate::status::run(*arguments, format),
         Group::Console(arguments) => crate::console::run(*arguments, format),
+        Group::Login(arguments) => crate::login::run(&arguments),
         Group::Rule(arguments) => crate::rule::run(*arguments, format),
         Group::Event(arguments) => crate::event::run(*arguments, format),
         Group::Proof(arguments) => crate::proof::run(*arguments, format),

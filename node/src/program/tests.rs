@@ -41,13 +41,12 @@ fn conflict_does_not_waive_a_required_option() {
 }
 
 #[test]
-fn program_has_room_for_login_within_22_first_words_and_100_commands() {
+fn program_stays_within_22_first_words_and_100_commands() {
     let program = program();
-    let room = usize::from(program.find_subcommand("login").is_none());
     let names = Vec::from_iter(commands(&program, "").into_iter().map(|(name, _)| name));
 
-    assert!(program.get_subcommands().count() + room <= 22);
-    assert!(names.len() + room <= 100, "{} commands: {names:?}", names.len());
+    assert!(program.get_subcommands().count() <= 22);
+    assert!(names.len() <= 100, "{} commands: {names:?}", names.len());
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use cybermesh_client::ProvenItem;
-use cybermesh_node_api::console::verify_page;
+use cybermesh_console::verify_page;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::receipt::Receipt;

@@ -3,7 +3,7 @@
 use clap::Args;
 use clap::builder::ArgPredicate;
 use cybermesh_answers::{pb, plural};
-use cybermesh_client::operator::scope_label;
+use cybermesh_client::operator::{address_count, creator, scope_label};
 use cybermesh_client::prefix::Prefix;
 use cybermesh_model::rows::Held;
 use cybermesh_proto::{Code, Outcome};
@@ -11,7 +11,7 @@ use cybermesh_service::{Exit, Failure};
 use cybermesh_terminal::Answer;
 
 use super::request::{Scoped, send};
-use crate::shared::pending;
+use crate::shared::pending::{self, ID_DIGITS};
 use crate::shared::rule_rows::Target;
 
 #[derive(Args)]
@@ -27,16 +27,23 @@ pub(super) struct Approve {
     /// Only show the rules that the command would approve.
     #[arg(long)]
     dry_run: bool,
-    /// The id from `rule list --pending`: at least 16 digits.
+    /// The id from `rule list --pending`: at least 32 digits.
     ///
-    /// With it, the command fails if the pending rule has changed since.
-    #[arg(long, value_parser = Prefix::parse_long)]
+    /// Without it, the command only shows the subject's pending rule, and fails. A rule that has changed has another id.
+    #[arg(long, value_parser = parse_id)]
     id: Option<Prefix>,
     /// Approve only a deny, an allow, a quarantine or a lift.
     #[arg(long, value_parser = ["deny", "allow", "quarantine", "lift"], hide_possible_values = true)]
     action: Option<String>,
     #[command(flatten)]
     operator: Scoped,
+}
+
+fn parse_id(text: &str) -> Result<Prefix, String> {
+    match Prefix::parse(text) {
+        Some(id) if text.len() >= ID_DIGITS => Ok(id),
+        _ => Err(format!("write at least the first {ID_DIGITS} hex digits of the id")),
+    }
 }
 
 /// Runs `cybermesh rule approve`.
@@ -67,9 +74,19 @@ pub(super) async fn run(arguments: &Approve) -> Result<Answer, Failure> {
     };
 
     let effect = pending::effect(pending);
-    if *dry_run {
-        return Ok(pending::with_table(Answer::new(format!("would approve: {effect}")), &found));
+    if *dry_run || id.is_none() {
+        let start = if *dry_run { "would approve" } else { "not approved without --id" };
+        let rule = pending::rule(pending);
+        let answer = Answer::new(format!("{start}: {effect}"))
+            .optional("addresses", address_count(&subject))
+            .field("proposed by", creator(&rule))
+            .field("reason", rule.reason)
+            .field("pending because", &pending.held)
+            .field("id", pending::short_id(pending))
+            .field("next", pending::approve_command(pending));
+        return Ok(if *dry_run { answer } else { answer.with_exit(Exit::Usage) });
     }
+
     let event = session.approval(pending, "approved")?;
     Ok(pending::with_table(send(&mut session, event, &subject, format!("approved: {effect}")).await?, &found))
 }

@@ -3,11 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use cybermesh_client::operator::{Session, list_advice, scope_label};
-use cybermesh_model::protected::is_wider;
-use cybermesh_model::rows::{RuleAction, RuleRow};
+use cybermesh_client::operator::{Session, hint, list_advice, scope_label, step_result, survives_lift};
+use cybermesh_model::rows::RuleRow;
 use cybermesh_model::subject::Subject;
-use cybermesh_proto::Code;
 use cybermesh_service::{Exit, Failure};
 use cybermesh_terminal::Answer;
 
@@ -52,15 +50,9 @@ pub(super) async fn run(arguments: &Lift) -> Result<Answer, Failure> {
         return false_positive(&mut session, &named, reason, *allow).await;
     }
 
-    let chosen = RuleAction::ALL.into_iter().find(|known| action.as_deref() == Some(known.name()));
-    let (subject, action) = session.find_target(&named, chosen).await?;
-    let stays = |rule: &RuleRow| {
-        rule.subject != subject
-            || rule.scope.as_str() != scope
-            || rule.action != action
-            || rule.list.is_some()
-    };
-    let remaining = session.strongest(&named, stays).await;
+    let (subject, action) = session.find_target(&named, action.as_deref()).await?;
+    let stays = |rule: &RuleRow| survives_lift(rule, action, &subject, &scope);
+    let remaining = hint(session.strongest(&named, stays)).await.flatten();
 
     let event = session.lift(action, &subject, reason)?;
     let done = format!("rule lifted: {} {subject}, for {}", action.name(), scope_label(&scope));
@@ -81,26 +73,23 @@ async fn false_positive(
     let mut rows = Vec::new();
     let mut last = None;
     for (step, event) in steps {
-        let may_be_pending = allow_ms.is_some() && rows.is_empty() && is_wider(&subject, 16, 48);
+        let may_be_pending = allow_ms.is_some() && rows.is_empty() && session.far_reach(&subject).is_some();
         let proven = session.decide(event).await?;
         let outcome = proven.verified.outcome;
-        let result = match outcome.code() {
-            Some(Code::RuleUnknown) => "none was left".into(),
-            Some(Code::VerdictRecorded) => "recorded; nothing else changed".into(),
-            _ if !outcome.is_applied() => {
+        let result = match step_result(outcome) {
+            None => {
                 answer = answer.with_headline(format!("a step ended with {outcome}")).with_exit(Exit::Error);
                 format!("{} {}", outcome.meaning(), outcome.remedy())
             }
             _ if may_be_pending && session.proposed_by(&proven, &subject).await?.is_some() => {
                 "pending; it needs a second operator".into()
             }
-            _ => "done".into(),
+            Some(words) => words.into(),
         };
         rows.push(vec![step, result]);
         last = Some(proven);
     }
 
-    let Some(last) = last else { return Err(session.no_rule(named).await) };
-    let now = session.summary_after(&last, named).await;
+    let now = if let Some(last) = last { session.summary_after(&last, named).await } else { None };
     Ok(answer.optional("now", now).table("steps", &["step", "result"], rows))
 }

@@ -91,6 +91,11 @@ struct List {
     /// List the rules that wait for `rule approve` instead.
     #[arg(long)]
     pending: bool,
+    /// List only the rules with this text or address.
+    ///
+    /// The text may stand in the subject, the reason, the scope or the list. An address also finds its prefixes.
+    #[arg(long, value_name = "TEXT", conflicts_with = "pending")]
+    search: Option<String>,
     #[command(flatten)]
     nodes: NodeArgs,
 }
@@ -136,7 +141,7 @@ pub(crate) fn run(arguments: Arguments, format: Format) -> Result<Answer, Failur
     }
 }
 
-fn list_rules(List { scope, pending, nodes }: &List) -> Result<Answer, Failure> {
+fn list_rules(List { scope, pending, search, nodes }: &List) -> Result<Answer, Failure> {
     let tenant = scope.clone().unwrap_or_default();
     let cluster = nodes.find()?;
     if *pending {
@@ -146,7 +151,8 @@ fn list_rules(List { scope, pending, nodes }: &List) -> Result<Answer, Failure> 
         return Ok(pending::with_table(answer, &list.pending_rules).of(&list));
     }
 
-    let list = block_on(cluster.ask(pb::ListRulesRequest { tenant, ..Default::default() }))?;
+    let search = search.clone().unwrap_or_default();
+    let list = block_on(cluster.ask(pb::ListRulesRequest { tenant, search, ..Default::default() }))?;
     let answer = Answer::new(plural(list.rules.len(), "active rule"));
     let answer = with_proof(answer, list.as_of.as_ref(), scope.as_deref());
     Ok(answer.entries("rules", &COLUMNS, &list.rules, line).of(&list))
@@ -227,6 +233,8 @@ fn with_other_rules(answer: Answer, subject: &pb::Subject) -> Answer {
         switches.map(|switch| vec![describe_switch(switch, subject.as_of.as_ref()), switch.reason.clone()]);
     let answer = answer.table("other rules", &columns, subject.other_rules.iter().map(line).collect());
     let answer = answer.table("switches", &["suspended by", "reason"], switches.collect());
+    let title = subject.pending_rules.iter().find_map(|pending| pending.rule.as_ref()?.title.as_ref());
+    let answer = answer.optional("pending for", title.map(|title| format!("{title} (the node's word)")));
     pending::with_table(answer, &subject.pending_rules)
 }
 

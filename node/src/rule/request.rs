@@ -14,7 +14,6 @@ use cybermesh_proto::Code;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest, Tlp};
 use cybermesh_proto::reader::is_pseudonym;
-use cybermesh_proto::scope::binds;
 use cybermesh_service::Failure;
 use cybermesh_service::time::format_duration;
 use cybermesh_terminal::Answer;
@@ -112,13 +111,18 @@ pub(super) async fn create(arguments: &Create, action: RuleAction) -> Result<Ans
     // A pending rule may wait a day for its approval.
     let keep = Duration::from_millis(ttl.saturating_add(DAY_MS));
     let subject = target.persons.subject(subject, Some(&session.scope), Some(keep))?;
-    if action.blocks() && !*yes {
-        session.refuse_risky_block(&subject).await?;
+    if action.blocks()
+        && !*yes
+        && let Some(risk) = session.risk_of_block(&subject).await?
+    {
+        let what = format!("no rule was made, because {} {risk}", subject.value);
+        return Err(Failure::usage(what, "to block it all the same, repeat the command with --yes"));
     }
 
     let scope = scope_label(&session.scope);
     let created = format!("{} {subject}, for {scope}, expires in {}", action.name(), format_duration(*ttl));
-    let stronger = session.strongest(&subject, |rule| overrides(rule, *priority, action)).await;
+    let stronger =
+        hint(session.strongest(&subject, |rule| overrides(rule, *priority, action))).await.flatten();
     let done = match &stronger {
         None => format!("rule created: {created}"),
         Some(rule) => format!("warning: rule created, but overridden; {}", way_to_win(rule, action)),
@@ -194,7 +198,7 @@ pub(super) async fn suspend(Suspend { ttl, switch }: &Suspend) -> Result<Answer,
 /// Runs `cybermesh rule resume`.
 pub(super) async fn resume(switch: &Switch) -> Result<Answer, Failure> {
     let mut session = switch.operator.connect().await?;
-    let remaining = wider_switch(&mut session).await;
+    let remaining = session.wider_switch().await.map(|(rule, as_of)| describe_switch(&rule, as_of.as_ref()));
     let event = session.lift(RuleAction::Suspend, &Subject::automatic_rules(), &switch.reason)?;
     let proven = session.decide(event).await?;
 
@@ -204,12 +208,4 @@ pub(super) async fn resume(switch: &Switch) -> Result<Answer, Failure> {
         answer = answer.with_headline(format!("no kill switch stands for {scope}"));
     }
     Ok(answer.optional("still in force", remaining))
-}
-
-/// Describes a kill switch of a wider scope that also binds the session's. The text is only a hint.
-async fn wider_switch(Session { client, scope, .. }: &mut Session) -> Option<String> {
-    let first = pb::ListRulesRequest { tenant: scope.clone(), page_size: 1, ..Default::default() };
-    let list = hint(client.ask(first)).await?;
-    let switch = list.kill_switches.iter().find(|rule| rule.scope != *scope && binds(&rule.scope, scope))?;
-    Some(describe_switch(switch, list.as_of.as_ref()))
 }

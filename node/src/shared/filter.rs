@@ -1,7 +1,7 @@
 //! The options that select events and page through a list.
 
 use clap::Args;
-use cybermesh_answers::at;
+use cybermesh_answers::{TARGET_LABEL, at};
 use cybermesh_api::pb;
 use cybermesh_client::Cluster;
 use cybermesh_client::prefix::Prefix;
@@ -57,6 +57,14 @@ impl Range {
 pub(crate) struct Filter {
     #[command(flatten)]
     range: Range,
+    /// Select the titles that contain this text, in any case.
+    #[arg(long, value_name = "TEXT")]
+    title: Option<String>,
+    /// Select the attacks on this host or address.
+    ///
+    /// This is short for --label target=HOST.
+    #[arg(long, value_name = "HOST")]
+    target: Option<String>,
     /// Select the events of this producer (repeatable).
     ///
     /// Give its name in `gateway list`, or the start of its key id.
@@ -102,6 +110,7 @@ impl Filter {
     pub(crate) fn read(&self) -> Result<pb::Filter, Failure> {
         let mut filter = pb::Filter {
             producers: self.producer.clone(),
+            title: self.title.clone().unwrap_or_default(),
             types: self.types.clone(),
             severity: self.severity.unwrap_or(0),
             outcomes: self.outcome.clone(),
@@ -111,6 +120,7 @@ impl Filter {
             correlation_id: self.case.clone().unwrap_or_default(),
             ..self.range.filter()?
         };
+        filter.labels.extend(self.target.iter().map(|target| format!("{TARGET_LABEL}={target}")));
 
         let tenant = self.range.tenant.as_deref();
         for label in &mut filter.labels {

@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use cybermesh_answers::{ms, optional, pb};
-use cybermesh_client::{Channels, Cluster, Endpoint, Endpoints};
+use cybermesh_client::{Channels, Cluster, Endpoint, Endpoints, LoginSettings};
 use cybermesh_kafka::Connection;
 use cybermesh_local::pointer;
+use cybermesh_login::Login;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::{ChainId, Digest};
 use cybermesh_server::home::CLIENT_TOKEN;
@@ -21,7 +22,7 @@ use cybermesh_terminal::answer::note_dev;
 
 /// Options that select nodes. The defaults come from `endpoints.json` in $CYBERMESH_HOME, in the working
 /// directory, or of the running `cybermesh dev`.
-#[derive(Args, Clone)]
+#[derive(Args, Clone, Default)]
 pub(crate) struct NodeArgs {
     /// Query only this node, given by name or as host:port of gRPC, or of HTTP for `console`.
     #[arg(long, env = "CYBERMESH_NODE")]
@@ -40,7 +41,7 @@ pub(crate) struct NodeArgs {
     #[arg(long, env = "CYBERMESH_TLS_AUTHORITY")]
     tls_authority: Option<PathBuf>,
     /// File with an API key or a JWT. Without this option, the token is the value of CYBERMESH_TOKEN, or
-    /// else the content of client.token beside endpoints.json.
+    /// else that of `cybermesh login` if endpoints.json names an issuer, or else the content of client.token.
     #[arg(long, env = "CYBERMESH_TOKEN_FILE", value_name = "FILE")]
     token_file: Option<PathBuf>,
 }
@@ -51,6 +52,12 @@ const TOKEN_BYTES_MAX: usize = 16 * 1024;
 /// Reads the token in a file, without the surrounding white space.
 pub(crate) fn read_token(file: &Path) -> Result<String, Failure> {
     Ok(String::from_utf8_lossy(&files::read(file, TOKEN_BYTES_MAX)?).trim().to_owned())
+}
+
+/// Returns this user's login for a client's folder.
+pub(crate) fn login_of(settings: LoginSettings, chain: ChainId, folder: &Path) -> Result<Login, Failure> {
+    let pointer = pointer::prepare().map_err(|error| Failure::file("$XDG_STATE_HOME".as_ref(), &error))?;
+    Login::new(settings, chain, folder, &pointer.with_file_name(""))
 }
 
 impl NodeArgs {
@@ -81,10 +88,24 @@ impl NodeArgs {
             return Err(Failure::usage(with_wrong_home("no node is configured"), remedy));
         }
 
-        // A command for another chain must not send this cluster's token.
-        let token = self.token((listed_chain == Some(chain)).then(|| folder.join(CLIENT_TOKEN)))?;
+        // A command for another chain must not send this cluster's token. A token would also replace the principal of a
+        // certificate that the user has named.
+        let uses_folder = listed_chain == Some(chain) && self.tls_certificate.is_none();
+        // An ended login must not fall back to the rights of an API key.
+        let token = self.token((uses_folder && known.login.is_none()).then(|| folder.join(CLIENT_TOKEN)))?;
         let tls = known.tls.map(|tls| TlsSettings::in_directory(&folder.join(tls)));
-        Ok(Cluster { chain, folder, nodes, brokers: known.brokers, channels: self.channels(tls, token)? })
+        let channels = match (token, known.login) {
+            (Some(token), _) => self.channels(tls, true)?.with_token(&token).map_err(|refusal| {
+                let what = format!("invalid token: {}", refusal.note);
+                Failure::usage(what, "put only the token into --token-file or CYBERMESH_TOKEN")
+            })?,
+            (None, Some(settings)) if uses_folder => {
+                let login = login_of(settings, chain, &folder)?;
+                self.channels(tls, true)?.with_tokens(cybermesh_login::KEEP_MS, move || login.token())
+            }
+            (None, _) => self.channels(tls, false)?,
+        };
+        Ok(Cluster { chain, folder, nodes, brokers: known.brokers, channels })
     }
 
     /// Returns the chain of a command that asks no node, as [`GenesisArg::trusted`] does.
@@ -140,23 +161,16 @@ impl NodeArgs {
     }
 
     /// Builds the channels from the options, or else from the TLS files that endpoints.json names.
-    fn channels(&self, listed: Option<TlsSettings>, token: Option<String>) -> Result<Channels, Failure> {
+    fn channels(&self, listed: Option<TlsSettings>, has_token: bool) -> Result<Channels, Failure> {
         let channels = match (self.tls(), &self.tls_authority, listed) {
             (Some(tls), ..) => Channels::new(Some(&tls)),
             (None, Some(authority), _) => Channels::trusting(authority),
-            (None, None, Some(tls)) if token.is_some() && !tls.certificate.exists() => {
+            (None, None, Some(tls)) if has_token && !tls.certificate.exists() => {
                 Channels::trusting(&tls.authority)
             }
             (None, None, listed) => Channels::new(listed.as_ref()),
         };
-        let channels =
-            channels.map_err(|refusal| Failure::refused("the TLS files cannot be used", refusal))?;
-
-        let Some(token) = token else { return Ok(channels) };
-        channels.with_token(&token).map_err(|refusal| {
-            let what = format!("invalid token: {}", refusal.note);
-            Failure::usage(what, "put only the token into --token-file or CYBERMESH_TOKEN")
-        })
+        channels.map_err(|refusal| Failure::refused("the TLS files cannot be used", refusal))
     }
 
     /// No option takes the token itself, because other users of the machine can read a command line.
@@ -167,11 +181,7 @@ impl NodeArgs {
         if let Some(token) = std::env::var_os("CYBERMESH_TOKEN") {
             return Ok(Some(token.to_string_lossy().trim().to_owned()));
         }
-        match of_cluster {
-            // A token would replace the principal of a certificate that the user has named.
-            Some(file) if self.tls_certificate.is_none() && file.exists() => read_token(&file).map(Some),
-            _ => Ok(None),
-        }
+        of_cluster.filter(|file| file.exists()).map(|file| read_token(&file)).transpose()
     }
 
     fn tls(&self) -> Option<TlsSettings> {

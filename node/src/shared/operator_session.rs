@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
-use cybermesh_client::ProvenItem;
 use cybermesh_client::operator::Session;
+use cybermesh_client::{Cluster, ProvenItem};
+use cybermesh_keys::KeySet;
 use cybermesh_server::home::OPERATOR_KEY;
 use cybermesh_service::Failure;
 use cybermesh_terminal::{Answer, progress};
@@ -13,37 +14,55 @@ use super::outcome;
 use super::passphrase::PassphraseFile;
 
 #[derive(clap::Args)]
-pub(crate) struct Operator {
+pub(crate) struct KeyArgs {
     /// The operator's key file.
     ///
     /// The default is `operator.key` beside endpoints.json.
     #[arg(long)]
-    key: Option<PathBuf>,
+    pub(crate) key: Option<PathBuf>,
+    #[command(flatten)]
+    passphrase: PassphraseFile,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct Operator {
+    #[command(flatten)]
+    key: KeyArgs,
     /// Seconds to wait for the outcome.
     #[arg(long, default_value_t = 60)]
     within: u64,
     #[command(flatten)]
-    passphrase: PassphraseFile,
-    #[command(flatten)]
     nodes: NodeArgs,
 }
 
-impl Operator {
-    pub(crate) async fn connect(&self) -> Result<Session, Failure> {
-        let cluster = self.nodes.find()?;
-        let file = self.key.clone().unwrap_or_else(|| cluster.folder.join(OPERATOR_KEY));
+impl KeyArgs {
+    pub(crate) fn file(&self, cluster: &Cluster) -> PathBuf {
+        self.key.clone().unwrap_or_else(|| cluster.folder.join(OPERATOR_KEY))
+    }
+
+    pub(crate) fn open(&self, cluster: &Cluster) -> Result<KeySet, Failure> {
+        let file = self.file(cluster);
         if !file.exists() {
             let what = format!("no operator key at {}", file.display());
             let remedy = "pass a registered key with --key; `cybermesh dev` and `cybermesh cluster init --operator` create one";
             return Err(Failure::not_found(what).with_remedy(remedy));
         }
-        let keys = match self.key {
-            Some(_) => self.passphrase.open(&file)?,
-            None => self.passphrase.or_of_cluster(&cluster.folder).open(&file)?,
-        };
+        match self.key {
+            Some(_) => self.passphrase.open(&file),
+            None => self.passphrase.or_of_cluster(&cluster.folder).open(&file),
+        }
+    }
+}
+
+impl Operator {
+    pub(crate) async fn connect(&self) -> Result<Session, Failure> {
+        let cluster = self.nodes.find()?;
+        let file = self.key.file(&cluster);
+        let keys = self.key.open(&cluster)?;
 
         outcome::announce(self.within);
-        let mut session = Session::open(cluster, keys, &file, self.within).await?;
+        let client = cluster.client().await?;
+        let mut session = Session::open(client, cluster, keys.into(), &file, self.within).await?;
         session.on_progress =
             |decided, all| progress::say(format!("{decided} of {all} commands are decided"));
         Ok(session)

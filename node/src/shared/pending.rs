@@ -8,13 +8,16 @@ use cybermesh_terminal::answer::shown;
 
 use super::rule_rows::{creator, describe_rule};
 
+/// An approval names 32 hex digits of the id. A proposer finds two rules with the same 16 digits in about 2^32 tries.
+pub(crate) const ID_DIGITS: usize = 32;
+
 pub(crate) fn rule(pending: &pb::PendingRule) -> pb::Rule {
     pending.rule.clone().unwrap_or_default()
 }
 
-/// Returns the first 16 hex digits of the id, too many for a forged rule to match.
+/// Returns the digits of the id that an approval needs.
 pub(crate) fn short_id(pending: &pb::PendingRule) -> String {
-    format!("{:.16}", pending.id)
+    format!("{:.ID_DIGITS$}", pending.id)
 }
 
 /// Describes the effect of an approval.

@@ -4,6 +4,7 @@ use clap::Args;
 use cybermesh_answers::json::names::ruleaction;
 use cybermesh_answers::{ms, pb};
 use cybermesh_client::operator::scope_label;
+pub(crate) use cybermesh_client::operator::{creator, subject_label, summary};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::scope::{is_scope, is_tenant};
 use cybermesh_service::Failure;
@@ -59,11 +60,6 @@ pub(crate) fn parse_one_tenant(text: &str) -> Result<String, &'static str> {
     Err("a tenant's name has 1 to 64 printable ASCII characters, contains no `/`, and is not `*`")
 }
 
-/// Describes a rule with its scope.
-pub(crate) fn summary(rule: &pb::Rule) -> String {
-    format!("{} {}, for {}", ruleaction::of(rule.action), subject_label(rule), scope_label(&rule.scope))
-}
-
 /// Describes a rule with its scope and its priority.
 pub(crate) fn describe_rule(rule: &pb::Rule) -> String {
     format!("{}, priority {}", summary(rule), rule.priority)
@@ -88,25 +84,6 @@ pub(crate) fn line(rule: &pb::Rule) -> Vec<String> {
         rule.reason.clone(),
         rule.suspended_for.join(", "),
     ]
-}
-
-pub(crate) fn subject_label(rule: &pb::Rule) -> String {
-    if rule.action() == pb::RuleAction::Suspend {
-        return "automatic rules".into();
-    }
-    format!("{} {}", rule.kind, rule.value)
-}
-
-/// Names the policy, the list, the partners or the operator behind a rule.
-pub(crate) fn creator(rule: &pb::Rule) -> String {
-    match (rule.origin(), &rule.cause, &rule.by) {
-        (pb::RuleOrigin::Policy, Some(cause), _) => format!("policy {}", cause.policy),
-        (pb::RuleOrigin::Policy, None, _) => "a policy".into(),
-        (pb::RuleOrigin::List, ..) => format!("list {}", rule.list()),
-        (pb::RuleOrigin::Shared, Some(cause), _) => format!("partners {}", cause.partners.join(", ")),
-        (.., Some(kid)) => rule.by_name.clone().unwrap_or_else(|| format!("key {kid:.16}")),
-        (.., None) => "an operator".into(),
-    }
 }
 
 pub(crate) fn until(rule: &pb::Rule, as_of: Option<&pb::AsOf>) -> String {

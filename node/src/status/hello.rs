@@ -29,13 +29,15 @@ pub(super) fn introduce(folder: &Path) -> Result<Answer, Failure> {
 
     let headline =
         "four validators, their services, Apache Kafka, Prometheus and Grafana, on this machine's loopback";
-    let note = "the browser warns, because it does not know the cluster's CA; the console asks for the token";
+    let note = "the browser warns, because it does not know the cluster's CA; that page asks for the token";
     Ok(Answer::new(headline)
         .field("genesis", genesis.to_string())
         .field("token", token)
         .field_as("gRPC", grpc.join("  "), grpc)
         .field_as("HTTP", http.join("  "), http)
-        .field("console", format!("https://127.0.0.1:7402/#genesis={genesis}"))
+        .field("console", "echo http://$(docker compose port console 7480)")
+        .field("console code", "docker compose exec console cybermesh console --code")
+        .field("read only", format!("https://127.0.0.1:7402/#genesis={genesis}"))
         .field("note", note)
         .field("Kafka", PUBLISHED_BROKER)
         .field("Prometheus", "http://127.0.0.1:9090")

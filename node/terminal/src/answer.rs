@@ -29,6 +29,8 @@ pub struct Answer {
     text_fields: Option<usize>,
     /// The lines of a file, which follow the fields.
     document: String,
+    /// Whether the fields and tables are comments of that file.
+    is_file: bool,
     tables: Vec<Table>,
     /// The text after the tables.
     ending: String,
@@ -88,6 +90,11 @@ impl Answer {
     /// Adds the text of a file, which JSON has under `name`.
     pub fn document(self, name: &'static str, text: String) -> Self {
         Self { document: format!("\n{text}"), ..self.json_field(name, text) }
+    }
+
+    /// Works like [`Self::document`], but prints all else as comments, so that the whole output is that file.
+    pub fn file(self, name: &'static str, text: String) -> Self {
+        Self { is_file: true, ..self.document(name, text) }
     }
 
     /// Appends the answer of a second step, which JSON has under `name`.
@@ -188,6 +195,11 @@ impl Answer {
 
     fn render(&self, screen: Screen) -> String {
         let tables = String::from_iter(self.tables.iter().map(|table| table.render(screen)));
+        if self.is_file {
+            let facts = self.head(screen) + &tables;
+            let comments = String::from_iter(facts.lines().map(|line| format!("# {line}\n")));
+            return comments + &printable_lines(&self.document);
+        }
         [self.head(screen), printable_lines(&self.document), tables, printable_lines(&self.ending)].concat()
     }
 

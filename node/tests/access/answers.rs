@@ -20,7 +20,7 @@ macro_rules! ask {
     };
 }
 
-/// Compares the other three forms of an answer with that of gRPC. The module builds no answer without a proof.
+/// Compares the other three forms of an answer with that of gRPC. The module builds no status, and nothing without a proof.
 async fn expect_equal(
     node: &Node,
     client: &Client,
@@ -49,7 +49,7 @@ async fn expect_equal(
     }
     assert_eq!(printed, grpc, "{command}");
 
-    if grpc["as_of"]["unproven"] != json!(["all"]) {
+    if grpc["as_of"]["unproven"] != json!(["all"]) && operation != "GetStatus" {
         let mut module = cybermesh_wasm::Session::default();
         let open = json!({ "operation": "open", "genesis": chain });
         module.call(open.to_string().as_bytes(), &encode_canonical(node.engine.genesis.genesis()));
@@ -80,6 +80,8 @@ async fn each_answer_is_equal_in_all_four_forms() {
     compare!(get_subject, { "subject": ADDRESS }, "/scores/0/findings/0/producer_name", forms);
     let forms = ["ListRules", "/v1/rules?", "rule list"];
     compare!(list_rules, {}, "/rules/0/by_name", forms);
+    let forms = ["ListRules", "/v1/rules?search=203.0.113.1:443", "rule list --search 203.0.113.1:443"];
+    compare!(list_rules, { "search": "203.0.113.1:443" }, "/rules/0", forms);
     let forms = ["ListPendingRules", "/v1/rules/pending?", "rule list --pending"];
     compare!(list_pending_rules, {}, "/pending_rules/1", forms);
     let forms = ["ListRuleChanges", "/v1/rules/history?", "rule history"];
@@ -117,7 +119,7 @@ async fn invalid_field_is_named_and_an_unknown_subject_is_not_blocked() {
             assert!(status.code() == Code::InvalidArgument && status.message().starts_with($field), "{status:?}");
         )+};
     }
-    for subject in ["203.0.113.777", "203.0.113.7:443", "203.0.113.0/33", "203.0.113.7 "] {
+    for subject in ["203.0.113.777", "203.0.113.7:https", "203.0.113.0/33", "203.0. 113.7"] {
         refused!("subject:", { "subject": subject }, get_subject, list_agents, list_rule_changes, watch_events, watch_rules);
         refused!("subject:", { "filter": { "subject": subject } }, list_events);
     }

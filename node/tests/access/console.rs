@@ -7,50 +7,63 @@ use axum::Router;
 use axum::http::{HeaderMap, header};
 use axum::response::Html;
 use axum::routing::get;
+use cybermesh_console::verify_page;
 use cybermesh_node_api::access::AccessSettings;
-use cybermesh_node_api::console::verify_page;
 use cybermesh_proto::hash::sha256;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::access::client::{BAD_TOKEN, Client, NO_CREDENTIAL, NO_PERMISSION, OK, TIMEOUT};
+use crate::access::client::{BAD_TOKEN, Client, NO_CREDENTIAL, NO_PERMISSION, OK, Reply, TIMEOUT};
 use crate::access::server::{Authority, frozen, serve, settings};
 use crate::common::run;
 use crate::test_node::Node;
 use crate::test_node::rights::{principal, unlimited};
 
-/// A running `cybermesh console`, and two browsers: one without the printed token, and one with it.
-struct Console {
-    anonymous: Client,
-    browser: Client,
+/// A running `cybermesh console`, and two browsers: one without a session, and one that has entered the printed code.
+pub struct Console {
+    pub anonymous: Client,
+    pub browser: Client,
+    pub token: String,
     _process: Child,
+    /// The console's TMPDIR.
+    pub temporary: TempDir,
 }
 
 impl Console {
     async fn start(node: SocketAddr, variables: &[(&str, &str)]) -> Self {
-        let genesis = "07".repeat(32);
+        Self::with(&["--genesis", &"07".repeat(32), "--node", &node.to_string()], variables).await
+    }
+
+    pub async fn with(options: &[&str], variables: &[(&str, &str)]) -> Self {
+        let temporary = TempDir::new().unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh"));
-        command.args([
-            "console",
-            "--listen",
-            "127.0.0.1:0",
-            "--genesis",
-            &genesis,
-            "--node",
-            &node.to_string(),
-        ]);
+        command.args(["console", "--output", "json"]).args(options).env("TMPDIR", temporary.path());
         command.env_remove("CYBERMESH_HOME").envs(variables.iter().copied());
         let mut process = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
-        let url = timeout(TIMEOUT, lines.next_line()).await.unwrap().unwrap().unwrap();
-        let (address, token) = url.split_once(&format!("/#genesis={genesis}&token=")).unwrap();
-        let address: SocketAddr = address.strip_prefix("http://").unwrap().parse().unwrap();
-        let anonymous = Client::new(address, address, None);
-        Self { browser: anonymous.with_token(token), anonymous, _process: process }
+        let line = timeout(TIMEOUT, lines.next_line()).await.unwrap().unwrap().unwrap();
+        let printed: Value = serde_json::from_str(&line).unwrap();
+        let origin = printed["url"].as_str().unwrap().trim_end_matches('/');
+        let host = origin.strip_prefix("http://").unwrap();
+
+        let anonymous = Client::new(host.parse().unwrap(), host.parse().unwrap(), None)
+            .with_header("host", host)
+            .with_header("origin", origin)
+            .with_header("content-type", "application/json");
+        let session =
+            post(&anonymous, "/local/session", json!({ "code": printed["code"] })).await.json().await;
+        let token = session["token"].as_str().unwrap().to_owned();
+        Self { browser: anonymous.with_token(&token), anonymous, token, _process: process, temporary }
     }
+}
+
+pub async fn post(client: &Client, path: &str, body: Value) -> Reply {
+    client.request("POST", path, body.to_string().as_bytes()).await
 }
 
 fn header_of<'a>(head: &'a str, name: &str) -> &'a str {
@@ -80,7 +93,7 @@ async fn page_has_a_policy_is_revalidated_and_is_refused_to_a_foreign_host() {
     let head = local.get("/").await.head;
     let policy = "default-src 'none'; script-src 'self' 'wasm-unsafe-eval'; style-src 'self'; connect-src 'self'; \
                   base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
-                  require-trusted-types-for 'script'; trusted-types 'none'";
+                  require-trusted-types-for 'script'; trusted-types worker";
     assert_eq!(header_of(&head, "content-security-policy"), policy);
     assert_eq!(header_of(&head, "x-content-type-options"), "nosniff");
     let cached = local.with_header("if-none-match", header_of(&head, "etag"));
@@ -109,7 +122,6 @@ async fn command_reads_with_its_certificate_only_for_a_browser_with_its_token() 
     // A forwarded token would replace the certificate, and the node would refuse it.
     assert_eq!(browser.http_status().await, OK);
     assert_eq!(browser.get("/v1/audit").await.answer().await, NO_PERMISSION);
-    assert_eq!(browser.with_header("host", "evil.example").http_status().await, "400 api.host");
     let refused = browser.request("POST", "/v1/events", &[]).await.json().await;
     assert!(refused["detail"].as_str().unwrap().contains("only GET"), "{refused}");
 
@@ -161,6 +173,20 @@ async fn lying_node_sees_no_header_of_the_browser_and_serves_no_page() {
 async fn unreachable_node_gives_a_problem_document() {
     let console = Console::start("127.0.0.1:1".parse().unwrap(), &[]).await;
     assert_eq!(console.browser.http_status().await, "502 node.not_ready");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_local_index_is_marked_and_a_console_without_a_key_only_reads() {
+    let node = Node::new();
+    let remote = serve(frozen(&node), settings()).await;
+    let console = Console::start(remote.http, &[]).await;
+    assert!(!remote.get("/").await.text().await.contains(r#"content="local""#));
+    assert!(console.anonymous.get("/").await.text().await.contains(r#"content="local""#));
+
+    let session = console.browser.get("/local/session").await.json().await;
+    assert_eq!(session, json!({ "genesis": "07".repeat(32), "operator": null }));
+    let refusal = post(&console.browser, "/local/actions", json!({ "action": "resume" })).await.json().await;
+    assert_eq!(refusal["detail"], "this console only reads");
 }
 
 #[test]

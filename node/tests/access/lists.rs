@@ -247,3 +247,77 @@ async fn rule_has_the_title_of_its_event_only_for_the_readers_of_that_event() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pending_rule_has_the_title_of_its_event_only_for_the_readers_of_that_event() {
+    const TITLE: &str = "A secret signature";
+    let mut node = Node::new();
+    node.decide(vec![node.event_with(1, |event| {
+        (event.title, event.clearance) = (TITLE.into(), 2);
+        (event.entity_kind, event.entity_value) = ("cidr".into(), "203.0.112.0/23".into());
+    })]);
+    let readers = [(2, true), (1, false)].map(|(clearance, may_read)| {
+        let grants = vec![Grant { clearance, ..grant("viewer", "acme") }];
+        (node.register_key(&format!("viewer-{clearance}"), grants), may_read)
+    });
+    let local = serve(node.engine.clone(), settings()).await;
+
+    for (key, may_read) in readers {
+        for path in [format!("/v1/subjects/{ADDRESS}"), "/v1/rules/pending".into()] {
+            let answer = local.with_token(&key).get(&path).await.json().await;
+            let rule = &answer["pending_rules"][0]["rule"];
+            assert_eq!(rule["cause"]["policy"], "*/trusted", "{answer}");
+            assert_eq!(
+                [rule["title"] == TITLE, answer.to_string().contains(TITLE)],
+                [may_read; 2],
+                "{answer}"
+            );
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn newest_rules_are_paged_and_filtered() {
+    let (mut node, _, local, globex) = start().await;
+    node.decide((2..=8).map(|seq| rule(&node, seq, "Deny", "acme", &format!("192.0.2.{seq}"))).collect());
+    node.decide(vec![rule(&node, 9, "Allow", "globex/lab", "192.0.2.0/24")]);
+
+    let (whole, _) = pages(&local, "/v1/rules?newest=true", "rules").await;
+    assert!(whole.is_sorted_by(|a, b| a["made_at"].as_str() >= b["made_at"].as_str()), "{whole:?}");
+    assert_eq!(pages(&local, "/v1/rules?newest=true&page_size=3", "rules").await, (whole, 3));
+    assert_eq!(globex.get("/v1/rules?newest=true").await.json().await["total"], 1);
+
+    for (filter, total) in [
+        ("action=deny", 7),
+        ("origin=policy", 0),
+        ("policy=acme/ssh", 0),
+        ("search=TEST", 8),
+        ("search=lab", 1),
+        ("search=192.0.2.3:22", 2),
+    ] {
+        let page = local.get(&format!("/v1/rules?newest=true&page_size=1&{filter}")).await.json().await;
+        assert_eq!(page["total"], total, "{filter}");
+    }
+    assert_eq!(local.get("/v1/rules?action=block").await.answer().await, "400 api.argument");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn selected_policy_has_its_text_and_the_rules_of_each_clause() {
+    let mut node = Node::new();
+    node.decide(vec![node.event_with(1, |_| ())]);
+    let local = serve(node.engine.clone(), settings()).await;
+
+    let (policies, _) = pages(&local, "/v1/policies?policy=*/trusted", "policies").await;
+    let [policy] = policies.as_slice() else { panic!("{policies:?}") };
+    let text = policy["text"].as_str().unwrap();
+    let clauses = policy["clauses"].as_array().unwrap();
+    assert!(text.starts_with("policy:") && text.contains(clauses[0]["condition"].as_str().unwrap()));
+    assert_eq!(clauses.iter().map(|clause| clause["rules"].as_u64().unwrap()).sum::<u64>(), 1);
+
+    let proven = local.get("/v1/policies?policy=*/trusted&proof=true").await.json().await;
+    let lists = proven["proof"]["lists"].as_array().unwrap();
+    assert!(lists.iter().all(|list| bytes(&list["subtree"]) != keys::subtree(Space::Rules, "*")));
+
+    let subject = local.get(&format!("/v1/subjects/{ADDRESS}")).await.json().await;
+    assert_eq!(subject["scores"][0]["is_read"], text.contains("subject.score"), "{text}");
+}

@@ -127,6 +127,7 @@ async fn log_has_no_name_for_which_a_client_has_asked() {
             "subject user ?, resource ?, label user=?",
         ),
         ("/v1/events?correlation_id=zelda", "case ?"),
+        ("/v1/top/targets?title=zelda&findings=true", "by target title ?, only findings"),
         ("/v1/events/stream?from=tail&correlationId=zelda", "control.events.v1 ?"),
         ("/v1/top/types?kind=host&subject=zelda", "by type subject host ?"),
         ("/v1/rules/history?kind=user&subject=zelda", "subject user ?"),

@@ -8,7 +8,7 @@ mod attacks;
 mod bridge;
 pub mod client;
 mod connections;
-mod console;
+pub mod console;
 mod credentials;
 mod enrolment;
 mod haul;

@@ -6,11 +6,14 @@ use std::collections::BTreeMap;
 use cybermesh_answers::{at, ms};
 use cybermesh_api::pb;
 use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::message::pb::event::v1::{Encryption, Event};
+use cybermesh_proto::reader::{ENCAPSULATION_BYTES, SCHEME};
 use cybermesh_proto::wire::decode_canonical;
 use serde_json::{Value, json};
 
 use crate::access::client::{Client, OK, OUTSIDE_LIMITS, answer};
 use crate::access::log::{expect_line, serve_with_log};
+use crate::access::model::rule;
 use crate::access::search_model::{FILTERS, Row, World, time_of};
 use crate::access::server::{frozen, serve, settings};
 use crate::test_node::Node;
@@ -28,6 +31,7 @@ fn query_of(filter: &pb::Filter) -> String {
         ("tenant", filter.tenant.clone()),
         ("severity", filter.severity.to_string()),
         ("resource", filter.resource.clone()),
+        ("title", filter.title.clone()),
         ("kind", filter.kind.clone()),
         ("subject", filter.subject.clone()),
         ("correlation_id", filter.correlation_id.clone()),
@@ -117,6 +121,8 @@ fn groups_of<'a>(
         let key = match by {
             pb::Group::Subjects => row.subject.clone(),
             pb::Group::Types => row.event.r#type.clone(),
+            pb::Group::Titles => row.event.title.clone(),
+            pb::Group::Targets => "web-1".into(),
             pb::Group::Producers => row.kid.clone(),
             _ => (time_of(row.height) / step_ms * step_ms).to_string(),
         };
@@ -133,15 +139,25 @@ fn groups_of<'a>(
 }
 
 async fn expect_top_lists(world: &mut World) {
-    use pb::Group::{Producers, Subjects, Time, Types};
+    use pb::Group::{Producers, Subjects, Targets, Time, Titles, Types};
     for member in world.members().await {
         let mut grpc = member.client.queries().await;
         for filter in world.filters(&member) {
             let (groups_max, step_ms) = (*world.rng.pick(&[2, 100]), *world.rng.pick(&[1, 2500, 60_000]));
-            let rows = world.expected(&member, &filter);
-            for (by, name) in
-                [(Subjects, "subjects"), (Types, "types"), (Producers, "producers"), (Time, "time")]
-            {
+            for (by, name) in [
+                (Subjects, "subjects"),
+                (Types, "types"),
+                (Producers, "producers"),
+                (Time, "time"),
+                (Titles, "titles"),
+                (Targets, "targets"),
+            ] {
+                let mut rows = world.expected(&member, &filter);
+                rows.retain(|row| match by {
+                    Titles => !row.event.title.is_empty(),
+                    Targets => row.event.labels.iter().any(|label| label.name == "target"),
+                    _ => true,
+                });
                 let limit = if by == Time { 100 } else { groups_max };
                 let expected = groups_of(&rows, by, step_ms, limit as usize);
                 let path = format!("/v1/top/{name}?{}&limit={limit}&step_ms={step_ms}", query_of(&filter));
@@ -163,8 +179,13 @@ async fn expect_top_lists(world: &mut World) {
                     member.grants
                 );
 
-                let request =
-                    pb::CountEventsRequest { filter: Some(filter.clone()), by: by.into(), limit, step_ms };
+                let request = pb::CountEventsRequest {
+                    filter: Some(filter.clone()),
+                    by: by.into(),
+                    limit,
+                    step_ms,
+                    newest: 0,
+                };
                 let reply = grpc.count_events(request).await.unwrap().into_inner();
                 let counted = |(key, events, newest): (_, _, Option<&Row>)| pb::Counted {
                     key,
@@ -316,4 +337,76 @@ async fn any_address_finds_the_events_and_the_score_of_its_64() {
     let attackers = local.get("/v1/top/subjects?kind=ip&severity=1").await.json().await;
     assert_eq!(attackers["groups"][0]["key"], "cidr 2001:db8:1:2::/64");
     assert_eq!(attackers["events"], 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hidden_events_change_neither_the_newest_titles_nor_the_cursors() {
+    let mut world = World::new(6);
+    world.accounts.truncate(1);
+    for (count, clearance) in [(1, 2), (1, 0), (1, 0), (1001, 2)] {
+        let change = |event: &mut Event| {
+            event.clearance = clearance;
+            event.title = "Überfall".into();
+        };
+        let rows = (0..count).map(|_| world.event(change)).collect();
+        world.decide(rows);
+    }
+    let members = world.members().await;
+
+    for (member, query, events, covers_since) in [
+        (0, "titles", 1004, None),
+        (0, "titles?newest=1001", 1001, at(time_of(4))),
+        (2, "titles?newest=2", 2, None),
+        (2, "subjects?newest=1", 1, at(time_of(3))),
+        (2, "time?title=%C3%BCBER&step_ms=1&limit=1", 1, at(time_of(3))),
+    ] {
+        let top = members[member].client.get(&format!("/v1/top/{query}")).await.json().await;
+        assert_eq!(json!([top["events"], top["covers_since"]]), json!([events, covers_since]), "{query}");
+    }
+    for (size, next) in [(1, Some("3-0")), (2, None)] {
+        let page =
+            members[2].client.get(&format!("/v1/events?title=fall&page_size={size}")).await.json().await;
+        assert_eq!(page["next_page_token"].as_str(), next);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn search_by_title_pauses_after_its_bytes_and_misses_nothing() {
+    let mut node = Node::new();
+    node.decide(vec![node.event_with(1, |event| event.title = "needle".into())]);
+    let enlarge = |event: &mut Event| {
+        event.payload = vec![b' '; 60_000].into();
+        event.content_sha256 = cybermesh_proto::hash::sha256(&[&event.payload]).as_bytes().to_vec();
+    };
+    for block in 0..10 {
+        node.decide((2..32).map(|seq| node.event_with(30 * block + seq, enlarge)).collect());
+    }
+    let local = serve(frozen(&node), settings()).await;
+
+    assert_eq!(local.get("/v1/events?title=needle").await.json().await["events"], json!([]));
+    assert_eq!(http_pages(&local, "/v1/events?title=needle").await.len(), 1);
+    assert!(local.get("/v1/top/titles").await.json().await["covers_since"].is_string());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn parallel_counts_of_findings_have_encrypted_events_and_no_command() {
+    let mut node = Node::new();
+    let finding = node.event_with(1, |event| {
+        event.title = "Port scan".into();
+        event.encryption = Some(Encryption {
+            scheme: SCHEME,
+            recipient: vec![1; 32],
+            encapsulation: vec![2; ENCAPSULATION_BYTES],
+            reader: "soc".into(),
+            person: String::new(),
+        });
+    });
+    node.decide(vec![finding, rule(&node, 2, "Deny", "acme", "203.0.113.8")]);
+    let local = serve(frozen(&node), settings()).await;
+
+    let count =
+        async |query: &str| local.get(&format!("/v1/top/{query}")).await.json().await["events"].clone();
+    let queries =
+        ["subjects", "subjects?findings=true", "titles?findings=true", "types?title=scan&findings=true"];
+    assert_eq!(futures::future::join_all(queries.map(count)).await, [2, 1, 1, 1]);
 }

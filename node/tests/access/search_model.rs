@@ -35,7 +35,8 @@ const SUBJECTS: [[&str; 3]; 6] = [
     ["user", "ann lee", "ann lee"],
     ["ip", "nonsense", "nonsense"],
 ];
-const LABELS: [&str; 3] = ["env=prod", "port=22", "rule=a=b"];
+const LABELS: [&str; 3] = ["env=prod", "rule=a=b", "target=web-1"];
+const TITLES: [&str; 4] = ["", "Port scan", "SSH Scan", "Log4j attempt"];
 const RESOURCES: [&str; 3] = ["", "urn:web:1", "urn:web:2"];
 const CASES: [&str; 3] = ["", "case-a", "case-b"];
 const OUTCOMES: [Code; 3] = [Code::EventApplied, Code::EventDatedAhead, Code::EventSubject];
@@ -76,6 +77,7 @@ impl Row {
             && any(&filter.outcomes, &[self.outcome.name()])
             && filter.severity <= if event.severity_id == 99 { 2 } else { event.severity_id }
             && filter.labels.iter().all(has_label)
+            && event.title.to_uppercase().contains(&filter.title.to_uppercase())
             && same(&filter.resource, &event.resource)
             && same(&filter.kind, &event.entity_kind)
             && canonical.is_none_or(|[kind, _, value]| self.subject == format!("{kind} {value}"))
@@ -187,6 +189,7 @@ impl World {
             r#type: (*rng.pick(&TYPES)).into(),
             severity_id: *rng.pick(&[0, 1, 2, 3, 5, 6, 99]),
             confidence_bp: 100,
+            title: TITLES[self.seq as usize % TITLES.len()].into(),
             labels: LABELS.into_iter().filter(|_| rng.once_in(2)).filter_map(label).collect(),
             resource: (*rng.pick(&RESOURCES)).into(),
             trace: Some(Trace {
@@ -247,13 +250,16 @@ impl World {
                 value.into()
             },
             correlation_id: some(rng, &CASES).pop().unwrap_or_default(),
+            title: some(rng, &["sCAN", "4j a"]).pop().unwrap_or_default(),
+            findings: false,
         }
     }
 
-    /// Returns no filter, each case alone, and random filters.
+    /// Returns no filter, each case alone, a title alone, and random filters.
     pub fn filters(&mut self, member: &Member) -> Vec<pb::Filter> {
         let cases = CASES.map(|case| pb::Filter { correlation_id: case.into(), ..pb::Filter::default() });
-        cases.into_iter().chain((0..FILTERS).map(|_| self.filter(member))).collect()
+        let titled = pb::Filter { title: "scan".into(), ..pb::Filter::default() };
+        cases.into_iter().chain([titled]).chain((0..FILTERS).map(|_| self.filter(member))).collect()
     }
 
     pub fn expected(&self, member: &Member, filter: &pb::Filter) -> Vec<&Row> {

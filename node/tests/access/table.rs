@@ -359,8 +359,7 @@ async fn each_role_may_make_exactly_the_calls_of_the_table() {
         let channel = client.channel().await.unwrap();
         for (cells, row) in TABLE {
             let expected = if cells.split(' ').nth(column).unwrap() == "x" { OK } else { *refusal };
-            let is_missing =
-                *row == "GET /verify.html" && cybermesh_node_api::console::verify_page().is_none();
+            let is_missing = *row == "GET /verify.html" && cybermesh_console::verify_page().is_none();
             let expected = if is_missing { "404 api.not_found" } else { expected };
             let found = call(client, client.over(channel.clone()), row, &items).await;
             if found != expected {

@@ -30,9 +30,19 @@ fn printed(command: &mut Command) -> String {
     String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
 }
 
+fn console_of_dev_gives_a_fresh_code(dev: &Dev) {
+    let mut ask = command(dev, "console --code --output json");
+    let output = ask.env("TMPDIR", std::env::temp_dir()).output().unwrap();
+    let fresh: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+    let [url, code] = ["url", "code"].map(|name| fresh[name].as_str().unwrap());
+    assert!(dev.printed.contains(&format!("  console  {url}\n  code  ")), "{}", dev.printed);
+    assert!(!dev.printed.contains(code));
+}
+
 #[test]
 fn alert_in_a_log_reaches_the_agent_and_is_explained() {
     let mut dev = Dev::start_with(&["--bus", "none"]);
+    console_of_dev_gives_a_fresh_code(&dev);
     let alert = |attacker: &str| {
         let record = json!({
             "timestamp": utc_from_ms(now_ms()), "host": "fw-1", "event_type": "alert", "proto": "TCP", "app_proto": "http",

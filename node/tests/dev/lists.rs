@@ -145,7 +145,7 @@ fn pending_entry_is_sent_once_and_can_be_removed(dev: &Dev) {
     let file = "44.0.0.0/15 45.0.0.0/15";
     assert_eq!(dev.sync(0, feed, file)["needs_approval"].as_array().unwrap().len(), 2);
     assert_eq!(counts(&dev.sync(0, feed, file)), [0, 0, 0, 2]);
-    dev.act("rule approve 44.0.0.0/15", "approved");
+    dev.approve("44.0.0.0/15", "approved");
     assert!(dev.sync(0, feed, "44.0.0.0/15")["needs_approval"].is_null());
     assert_eq!(dev.entries_of("c"), "44.0.0.0/15");
 }
@@ -189,7 +189,7 @@ fn spared_or_wide_subject_needs_yes(dev: &Dev) {
 fn address_finds_the_rules_of_its_64(dev: &Dev) {
     dev.send_finding(1, "2001:db8:7::/64", "crm");
     dev.says("rule explain 2001:db8:7::9", "because", "its rule is pending");
-    dev.act("rule approve 2001:db8:7::9", "approved: deny cidr 2001:db8:7::/64");
+    dev.approve("2001:db8:7::9", "approved: deny cidr 2001:db8:7::/64");
     dev.act("rule lift 2001:db8:7::9 --reason ours", "lifted: deny cidr 2001:db8:7::/64");
     dev.says("rule explain 2001:db8:7::9", "result", "is not blocked");
 }

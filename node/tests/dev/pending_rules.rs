@@ -52,6 +52,12 @@ impl Dev {
         self.settled(self.expect(line, "result", headline))
     }
 
+    /// Looks at the only pending rule of a subject, and approves it by its id.
+    pub(super) fn approve(&self, subject: &str, headline: &str) {
+        let shown = self.exits(2, &format!("rule approve {subject}"));
+        self.act(&format!("rule approve {subject} --id {}", shown["id"].as_str().unwrap()), headline);
+    }
+
     pub(super) fn administer(&self, line: &str) {
         self.settled(self.expect(&format!("{line} {TWO_KEYS}"), "outcome", "governance.applied"));
     }
@@ -208,6 +214,7 @@ fn rule_for_all_needs_the_key_of_another_owner(dev: &Dev) {
 
 fn lift_of_a_wide_allow_needs_a_second_operator(dev: &Dev) {
     let allow = dev.act("rule allow 100.64.0.0/10 --reason carrier", "pending, not in force");
+    approval_without_a_long_id_only_shows_the_rule(dev, &allow);
     dev.act(&format!("{} --key bob.key", next_command(&allow)), "approved: allow");
     let lift = dev.act("rule lift 100.64.0.0/10 --reason over", "pending, not in force: lift allow");
     dev.says("rule explain 100.64.0.1", "result", "is allowed");
@@ -222,6 +229,23 @@ fn lift_of_a_wide_allow_needs_a_second_operator(dev: &Dev) {
         "proposed operator",
     ];
     assert_eq!(dev.story("100.64.0.1"), story);
+}
+
+fn approval_without_a_long_id_only_shows_the_rule(dev: &Dev, proposed: &Value) {
+    let approve = "rule approve 100.64.0.0/10 --key bob.key";
+    let shown = dev.exits(2, approve);
+    for part in ["not approved", "allow cidr 100.64.0.0/10", "tenant acme", "priority 500", "lasting "] {
+        assert!(shown["result"].as_str().unwrap().contains(part), "{shown}");
+    }
+    let facts = ["addresses", "proposed_by", "reason"].map(|name| shown[name].as_str().unwrap());
+    assert_eq!(facts, ["4194304", "operator", "carrier"]);
+    assert_eq!(shown["next"], proposed["next"]);
+
+    let id = shown["id"].as_str().unwrap();
+    let too_short = format!("{approve} --id {id:.31}");
+    let refused = crate::common::run(&dev.path(""), &Vec::from_iter(too_short.split(' ')), &[]);
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("32 hex digits"), "{refused:?}");
+    assert_eq!(dev.proposed("100.64.0.0/10", "id"), [id]);
 }
 
 fn wide_automatic_rule_needs_two_operators(dev: &Dev) {
@@ -263,7 +287,9 @@ fn denied_event_shows_its_message_and_is_retried_after_the_policy_ends(dev: &Dev
 
     let refused =
         dev.until(&["dlq", "list", "--code", "rule.own_request"], |list| list["result"] == "2 dead letters");
-    let again = retry(refused["dead_letters"][0]["name"].as_str().unwrap());
+    let command = refused["dead_letters"][0]["name"].as_str().unwrap();
+    assert!(!dev.line(&format!("dlq show {command}"))["do"].as_str().unwrap().contains("retry"));
+    let again = retry(command);
     assert!(
         again["outcome"] == "not redriven" && again["because"].to_string().contains("never retries"),
         "{again}"

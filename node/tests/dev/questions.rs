@@ -57,6 +57,8 @@ fn each_filter_selects_its_events(dev: &Dev) {
         ("--resource urn:acme:host:web-1", 2),
         ("--subject deploy --kind user", 2),
         ("--kind user", 2),
+        ("--label detector=sshd --title ADMIN", 7),
+        ("--target db-1", 5),
         ("--case INC-1042 --since 2000-01-01", 5),
         ("--case INC-1042 --since 1h", 5),
         ("--until 1h", 0),
@@ -77,6 +79,8 @@ fn each_filter_selects_its_events(dev: &Dev) {
 fn top_lists_count_by_name(dev: &Dev) {
     for (options, noun, name, events) in [
         ("subjects --label detector=sshd", "subject", "ip 198.51.100.23", 16),
+        ("titles --label user=admin", "title", "Failed password for invalid user admin", 7),
+        ("targets --title port_scan", "target", "db-1", 5),
         ("types", "type", "Login.Fail.v1", 24),
         ("producers", "producer", "edge-1", 25),
     ] {

@@ -19,7 +19,7 @@ struct Volumes(TempDir);
 impl Volumes {
     fn empty() -> Self {
         let folder = TempDir::new().unwrap();
-        for name in ["node-1", "node-2", "node-3", "node-4", "grafana", "gateway", "forward"]
+        for name in ["node-1", "node-2", "node-3", "node-4", "grafana", "gateway", "forward", "console"]
             .into_iter()
             .chain(BRIDGES)
         {
@@ -104,6 +104,20 @@ fn each_bridge_gets_the_addresses_and_a_certificate_with_only_its_role() {
             principals.iter().find(|found| found.name.as_str() == format!("cert:{bridge}")).unwrap();
         assert_eq!(Vec::from_iter(principal.grants.iter().map(|grant| grant.role.as_str())), ["bridge"]);
     }
+}
+
+#[test]
+fn console_gets_only_the_key_and_the_role_of_an_operator() {
+    let volumes = Volumes::empty();
+    volumes.ask("cluster init --volumes");
+    let folder = volumes.0.path().join("console");
+    assert!(folder.join("operator.key").exists());
+    assert_eq!(fs::read_dir(&folder).unwrap().count(), 4, "the key, and the three entries of a bridge");
+
+    let home = volumes.home("node-3");
+    let principals = &home.genesis.genesis().principals;
+    let principal = principals.iter().find(|found| found.name.as_str() == "cert:console").unwrap();
+    assert_eq!(Vec::from_iter(principal.grants.iter().map(|grant| grant.role.as_str())), ["operator"]);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! node's rate limit.
 
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use cybermesh_api::status;
@@ -11,10 +12,11 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::header::AUTHORIZATION;
-use tonic::codegen::http::{HeaderValue, Request, Response};
+use tonic::codegen::http::{Request, Response};
 use tonic::transport::Channel;
 
 use super::backoff::Backoff;
+use super::token::Token;
 
 /// A call is sent at most 8 times. The pauses add up to more than 2 s, and the node's limit counts by the second.
 const ATTEMPTS_MAX: u32 = 8;
@@ -22,10 +24,10 @@ const ATTEMPTS_MAX: u32 = 8;
 const LOAD: &str = "/cybermesh.api.v1.Node/Load";
 
 /// A connection to one node, with the client's token.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct NodeChannel {
     pub(super) channel: Channel,
-    pub(super) authorization: Option<HeaderValue>,
+    pub(super) token: Option<Arc<Token>>,
 }
 
 impl Service<Request<Body>> for NodeChannel {
@@ -39,14 +41,17 @@ impl Service<Request<Body>> for NodeChannel {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        if let Some(authorization) = &self.authorization {
-            request.headers_mut().insert(AUTHORIZATION, authorization.clone());
-        }
-        let channel = self.channel.clone();
-        if request.uri().path() == LOAD {
-            return Box::pin(send_once(channel, request));
-        }
-        Box::pin(send_within_rate(channel, request))
+        let Self { channel, token } = self.clone();
+        Box::pin(async move {
+            if let Some(token) = token {
+                let header = token.header().await.map_err(|refusal| status::from_refusal(&refusal))?;
+                request.headers_mut().insert(AUTHORIZATION, header);
+            }
+            if request.uri().path() == LOAD {
+                return send_once(channel, request).await;
+            }
+            send_within_rate(channel, request).await
+        })
     }
 }
 
@@ -84,11 +89,11 @@ fn to_status(error: impl std::error::Error + Send + Sync + 'static) -> Status {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Mutex;
 
     use axum::Router;
     use axum::body::Bytes;
-    use axum::http::HeaderMap;
+    use axum::http::{HeaderMap, HeaderValue};
     use cybermesh_api::pb;
     use cybermesh_proto::Refusal;
     use tokio::net::TcpListener;
@@ -116,7 +121,8 @@ mod tests {
 
         let channel = Channel::from_shared(address).unwrap().connect().await.unwrap();
         let authorization = Some(HeaderValue::from_static("Bearer secret"));
-        let channel = NodeChannel { channel, authorization: authorization.clone() };
+        let token = Token { source: Arc::new(|| Ok("secret".to_owned())), keep_ms: 0, last: None.into() };
+        let channel = NodeChannel { channel, token: Some(Arc::new(token)) };
         let request = pb::RowRequest { key: vec![7], height: 0 };
         let refused = pb::node_client::NodeClient::new(channel).row(request).await.unwrap_err();
         assert_eq!(status::to_refusal(&refused).unwrap().code, Code::ApiNotFound);

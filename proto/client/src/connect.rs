@@ -31,6 +31,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::{ClientError, NodeChannel};
 use crate::error::Result;
+use crate::token::{Token, bearer};
 
 /// Timeout for opening a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,7 +44,7 @@ const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 #[derive(Clone, Default)]
 pub struct Channels {
     tls: Option<Arc<ClientConfig>>,
-    pub(super) authorization: Option<HeaderValue>,
+    token: Option<Arc<Token>>,
 }
 
 impl Channels {
@@ -78,26 +79,32 @@ impl Channels {
 
     fn secured(mut config: ClientConfig) -> Self {
         config.alpn_protocols = vec![tls::PROTOCOL.to_vec()];
-        Self { tls: Some(Arc::new(config)), authorization: None }
+        Self { tls: Some(Arc::new(config)), token: None }
     }
 
     /// Sends this API key or JWT with every call of a [`super::Client`].
     pub fn with_token(self, token: &str) -> Result<Self, Refusal> {
-        // The note does not quote the token, which is a secret.
-        let invalid = || Refusal::new(Code::AuthnDenyToken, "a token is one word of printable ASCII");
-        if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(invalid());
-        }
-        let mut authorization = HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| invalid())?;
-        authorization.set_sensitive(true);
-        Ok(Self { authorization: Some(authorization), ..self })
+        bearer(token)?;
+        let token = token.to_owned();
+        Ok(self.with_tokens(u64::MAX, move || Ok(token.clone())))
+    }
+
+    /// Sends a token of `source` with every call, also over open connections. A call asks the source again if the last
+    /// answer is `keep_ms` old. The source may block.
+    #[must_use]
+    pub fn with_tokens<F>(self, keep_ms: u64, source: F) -> Self
+    where
+        F: Fn() -> Result<String, Refusal> + Send + Sync + 'static,
+    {
+        let token = Token { source: Arc::new(source), keep_ms, last: None.into() };
+        Self { token: Some(Arc::new(token)), ..self }
     }
 
     /// Opens a channel that sends the token with every call.
     pub async fn open(&self, node: &super::Endpoint) -> Result<NodeChannel> {
-        self.check_token_is_protected(&node.grpc)?;
+        self.authorization(&node.grpc).await?;
         let channel = connect(self, &node.name, &node.grpc).await?;
-        Ok(NodeChannel { channel, authorization: self.authorization.clone() })
+        Ok(NodeChannel { channel, token: self.token.clone() })
     }
 
     /// Sends one request with the token to a node's HTTP port, over a new connection. The connection closes with the
@@ -108,12 +115,11 @@ impl Channels {
         address: &str,
         mut request: Request<Body>,
     ) -> Result<Response<Incoming>> {
-        self.check_token_is_protected(address)?;
         let unreachable = |cause: String| ClientError::unreachable(node, cause);
         let host = HeaderValue::from_str(address).map_err(|cause| unreachable(cause.to_string()))?;
         request.headers_mut().insert(header::HOST, host);
-        if let Some(authorization) = &self.authorization {
-            request.headers_mut().insert(header::AUTHORIZATION, authorization.clone());
+        if let Some(authorization) = self.authorization(address).await? {
+            request.headers_mut().insert(header::AUTHORIZATION, authorization);
         }
         let connected = timeout(CONNECT_TIMEOUT, self.connect_http(address)).await;
         let connected = connected.map_err(|_| unreachable("the connection timed out".into()))?;
@@ -131,12 +137,14 @@ impl Channels {
         start_http(TlsConnector::from(Arc::new(config)).connect(name, tcp).await?).await
     }
 
-    fn check_token_is_protected(&self, address: &str) -> Result<()> {
-        if self.authorization.is_some() && self.tls.is_none() && !is_loopback(address) {
+    /// Returns the header with the token, and refuses an address on whose way others could read it.
+    async fn authorization(&self, address: &str) -> Result<Option<HeaderValue>> {
+        let Some(token) = &self.token else { return Ok(None) };
+        if self.tls.is_none() && !is_loopback(address) {
             let note = format!("a token for {address} needs TLS: name the nodes' CA with --tls-authority");
             return Err(ClientError::unsent(Refusal::new(Code::ConfigUnsafe, note)));
         }
-        Ok(())
+        token.header().await.map(Some).map_err(ClientError::unsent)
     }
 }
 

@@ -30,6 +30,24 @@ pub struct Endpoints {
     /// The producer as which the client signs by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub producer: Option<OwnProducer>,
+    /// The issuer at which the folder's user logs in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub login: Option<LoginSettings>,
+}
+
+/// The settings of `cybermesh login`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LoginSettings {
+    /// The URL of the OpenID Connect issuer.
+    pub issuer: String,
+    /// The id of a public client of that issuer.
+    pub client: String,
+    /// The issuer's CA, relative to `endpoints.json`. The default is the system's authorities.
+    pub authority: Option<PathBuf>,
+    /// The scopes beside `openid`.
+    #[serde(default)]
+    pub scopes: Vec<String>,
 }
 
 /// A producer whose key is in the client's folder.
@@ -73,7 +91,7 @@ impl Endpoints {
     /// Lists nodes without TLS, Kafka or a producer.
     #[must_use]
     pub const fn new(genesis: ChainId, nodes: Vec<Endpoint>) -> Self {
-        Self { genesis, nodes, brokers: Vec::new(), tls: None, producer: None }
+        Self { genesis, nodes, brokers: Vec::new(), tls: None, producer: None, login: None }
     }
 
     /// Parses the content of `endpoints.json`.
@@ -154,6 +172,7 @@ mod tests {
             brokers: vec!["kafka-1:9092".into()],
             tls: Some("client".into()),
             producer: Some(OwnProducer { tenant: "acme".into(), key: "producers/shop.key".into() }),
+            login: None,
         };
         let folder = tempfile::tempdir().unwrap();
         endpoints.write(folder.path()).unwrap();

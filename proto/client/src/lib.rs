@@ -63,6 +63,7 @@ mod state;
 mod stored;
 pub mod submitter;
 pub mod survey;
+mod token;
 
 pub use agent::AgentStream;
 pub use audit::FirstLeaf;
@@ -75,7 +76,7 @@ pub use counter::Counter;
 pub use cybermesh_verify::heights::Detail;
 pub use deny_clauses::DenyClauses;
 pub use draft::{DRAFT_BYTES_MAX, Draft, marking};
-pub use endpoints::{Endpoint, Endpoints, OwnProducer, genesis_as_hex};
+pub use endpoints::{Endpoint, Endpoints, LoginSettings, OwnProducer, genesis_as_hex};
 pub use error::ClientError;
 pub use heights::HeightSource;
 pub use key_signer::KeySigner;

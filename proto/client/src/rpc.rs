@@ -31,6 +31,8 @@ pub(crate) const CALLS_MAX: usize = 64;
 /// A connection to one node, with the epochs that the client has verified so far.
 #[derive(Clone)]
 pub struct Client {
+    /// The client refuses decisions from before this Unix time, with which a node could hide newer rows. It is 0 at first.
+    pub oldest_ms: u64,
     name: String,
     channel: NodeChannel,
     pub(super) node: NodeClient<NodeChannel>,
@@ -71,22 +73,13 @@ impl Client {
         let genesis = reply_of(&name, client.genesis(pb::GenesisRequest {}).await)?.genesis;
         let genesis = TrustedGenesis::read(&genesis, chain);
         let genesis = genesis.map_err(|refusal| ClientError::invalid_reply(&name, refusal))?;
-        Ok(Self { name, channel, node: client, light_client: LightClient::new(genesis) })
+        Ok(Self { oldest_ms: 0, name, channel, node: client, light_client: LightClient::new(genesis) })
     }
 
     /// Returns the connection, for the calls of another service.
     #[must_use]
     pub fn channel(&self) -> NodeChannel {
         self.channel.clone()
-    }
-
-    /// Sends the token of `channels` from now on. The connection stays.
-    pub fn renew_token(&mut self, channels: &Channels) {
-        // `Channels::open` has checked that the connection protects a token only if it had one.
-        if self.channel.authorization.is_some() {
-            self.channel.authorization.clone_from(&channels.authorization);
-            self.node = NodeClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
-        }
     }
 
     /// Refuses from now on what contradicts the epoch ends of an earlier connection.
@@ -358,7 +351,11 @@ impl Client {
             self.follow().await?;
         }
         let decision = claimed.check(&mut self.light_client, height, &Fast);
-        self.check(decision)
+        let decision = self.check(decision)?;
+        if decision.time_us.ms() < self.oldest_ms {
+            return Err(ClientError::unreachable(&self.name, "its state is too old by this machine's clock"));
+        }
+        Ok(decision)
     }
 
     /// Enters the next epoch if the proven `decision` ends its epoch, so that the client knows the new

@@ -64,6 +64,14 @@ fn of_request(path: &str, field: &FieldDescriptorProto) -> String {
     if OUTSIDE_THE_QUERY.contains(&path) {
         return for_schema("param(ignore, value_type = String)");
     }
+    if field.r#type() == Type::Enum {
+        let kind = field.type_name().rsplit('.').next().unwrap_or_default().to_lowercase();
+        let names = format!("crate::json::names::{kind}");
+        return format!(
+            r#"#[serde(serialize_with = "{names}::serialize", deserialize_with = "{names}::known")]"#
+        ) + &for_schema("param(value_type = Option<String>)");
+    }
+
     // A query repeats a name for each value, so the name is singular.
     match field.name().strip_suffix('s') {
         Some(singular) if field.label() == Label::Repeated => format!("#[serde(rename = {singular:?})]"),

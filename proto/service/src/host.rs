@@ -36,3 +36,14 @@ pub fn check_site(headers: &HeaderMap) -> Result<(), Refusal> {
     let origin = text("origin").unwrap_or("another site");
     Err(Refusal::new(Code::AuthzDenyCrossSite, format!("the request comes from a page of {origin}")))
 }
+
+/// Returns the token of the `Authorization` header. Any other content is refused, so a mistake never falls back to
+/// the wider rights of a certificate or of `local`.
+pub fn bearer_token(headers: &HeaderMap) -> Result<Option<&str>, Refusal> {
+    let mut values = headers.get_all(header::AUTHORIZATION).iter();
+    let Some(value) = values.next() else { return Ok(None) };
+    match (value.to_str().unwrap_or_default().split_once(' '), values.next()) {
+        (Some((scheme, token)), None) if scheme.eq_ignore_ascii_case("bearer") => Ok(Some(token.trim())),
+        _ => Err(Refusal::new(Code::AuthnDenyToken, "expected one header `Authorization: Bearer TOKEN`")),
+    }
+}

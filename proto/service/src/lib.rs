@@ -8,6 +8,7 @@
 //! | [`problem`], [`host`] | problem documents, and the refusal of foreign web pages |
 //! | [`tls`], [`credentials`] | TLS between our programs, and towards other systems |
 //! | [`logs`], [`time`], [`files`], [`process`] | the log, the clock, atomic files, runtimes and shutdown |
+//! | [`openid`] | requests to an issuer of tokens |
 //! | [`dead_file`] | the files with the dead letters of gateways and forwarders |
 //! | [`persons`] | the store of the secrets behind pseudonyms |
 //! | [`traces`] | OpenTelemetry traces of events |
@@ -27,6 +28,7 @@ pub mod limiter;
 pub mod listen;
 pub mod logs;
 pub mod metrics;
+pub mod openid;
 pub mod persons;
 pub mod problem;
 pub mod process;

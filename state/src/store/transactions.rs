@@ -49,6 +49,13 @@ impl Transaction {
         Self::new(index, entry, self.item.clone(), nth)
     }
 
+    /// Returns the size of the transaction's item, or 0 if that item also contains `previous`.
+    #[must_use]
+    pub fn bytes_beyond(&self, previous: Option<&Self>) -> usize {
+        let is_shared = previous.is_some_and(|previous| previous.neighbour(self.index, self.entry).is_some());
+        if is_shared { 0 } else { self.item.bytes().len() }
+    }
+
     /// Returns the kind of the transaction's item.
     #[must_use]
     pub const fn kind(&self) -> ItemKind {

@@ -1,7 +1,7 @@
-// Real agents enforce a rule, and the pages show the fleet, the coverage and the kill switch.
+// Real agents enforce a rule, a real gateway reports, and the pages show the fleet, the coverage and the kill switch.
 
 import assert from 'node:assert/strict';
-import { readFileSync } from 'node:fs';
+import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { expectAccessible } from '../support/accessibility.js';
 import { openConsole } from '../support/browser.js';
@@ -14,7 +14,8 @@ const SCOPE = 'acme/pop';
 const [RUNNING, STOPPED] = ['fra-7', 'ams-1'];
 /** A rule for the path of the two agents blocks this address. */
 const SOURCE = '198.51.100.99';
-const COVERAGE = `/coverage/ip/${SOURCE}`;
+const COVERAGE = `/subject/ip/${SOURCE}`;
+const FILTER = 'Name, attribute or output';
 const MARKUP = '<img src=x onerror=alert(1)>';
 
 const fleet = lazy(async () => {
@@ -55,6 +56,17 @@ const fleet = lazy(async () => {
   const hasRule = (name) =>
     assert.ok(readFileSync(join(cluster.folder, `${name}.txt`), 'utf8').includes(SOURCE));
   await eventually(() => Object.keys(agents).forEach(hasRule));
+
+  writeFileSync(join(cluster.folder, 'eve.json'), '');
+  const gateway = start('gateway', cluster.folder, [
+    'gateway',
+    '--suricata',
+    'eve.json',
+    '--home-network',
+    '10.0.0.0/8',
+  ]);
+  await eventually(async () => assert.match(JSON.stringify(await cluster.get('/v1/detectors')), /healthy/));
+  await gateway.kill();
   return { cluster, agents };
 });
 
@@ -66,7 +78,7 @@ export const tests = {
   async 'coverage shows the agents that enforce a rule, and an acknowledgement has a verified receipt'() {
     const { cluster, agents } = await fleet();
     const tab = await openConsole(cluster.origin, cluster.genesis);
-    await tab.visitUntil(COVERAGE, /2 of 2 agents block ip/);
+    await tab.visitUntil(COVERAGE, /2 of 2 agents block it/);
     // The agent falls silent while the next tests run.
     await agents[STOPPED].kill();
     await tab.shows(
@@ -79,8 +91,7 @@ export const tests = {
     assert.match(await row(tab, SOURCE).innerText(), /path acme\/pop/);
     await row(tab, SOURCE).getByRole('link', { name: SOURCE }).click();
     await tab.shows(`ip ${SOURCE} is blocked for path ${SCOPE} until`);
-    await tab.page.getByRole('link', { name: 'Show which agents block' }).click();
-    await tab.settled('coverage');
+
     await row(tab, RUNNING).locator('[data-label=Acknowledged] a').click();
     await tab.shows(
       `Agent ${SCOPE}/${RUNNING} acknowledged the rules of height`,
@@ -95,7 +106,7 @@ export const tests = {
     const proxy = await startProxy(cluster.origin);
     const tab = await openConsole(proxy.origin, cluster.genesis);
     for (const [route, kind] of [
-      ['/agents', 'agents'],
+      ['/fleet', 'agents'],
       [COVERAGE, 'agents'],
       ['/rules', 'scopes'],
     ]) {
@@ -103,7 +114,8 @@ export const tests = {
         path.startsWith(`/v1/subtrees/${kind}/acme`) ? json.rows.pop() : json?.proof?.lists?.splice(0);
       await tab.visit(route);
       await tab.shows('state_proof.root');
-      assert.ok(!(await tab.text()).includes(SCOPE));
+      // The subject's own proof still holds, and its rule names the scope.
+      assert.ok(!(await tab.text()).includes(route === COVERAGE ? `${SCOPE}/` : SCOPE));
     }
   },
 
@@ -118,9 +130,9 @@ export const tests = {
     );
     assert.match(await row(tab, ATTACKER).innerText(), /suspended for acme\/pop/);
     assert.doesNotMatch(await row(tab, SOURCE).innerText(), /suspended/);
-    await row(tab, ATTACKER).getByRole('link', { name: 'coverage' }).click();
+    await row(tab, ATTACKER).getByRole('link', { name: ATTACKER }).click();
     await tab.shows('2 suspended', 'The switch suspends 1 rule about this subject.');
-    await tab.visit(`/subject/ip/${ATTACKER}`);
+
     await tab.shows('A kill switch stands.', `A kill switch suspends the rule for path ${SCOPE}.`);
     await cluster.ask('rule', 'resume', '--scope', SCOPE);
     await tab.visitUntil(`/subject/ip/${ATTACKER}`, /^(?!.*kill switch).*is blocked for/s);
@@ -130,48 +142,82 @@ export const tests = {
     const { cluster, agents } = await fleet();
     await agents[STOPPED].kill();
     const tab = await openConsole(cluster.origin, cluster.genesis);
-    await tab.visitUntil(COVERAGE, /1 enforcing.*1 silent/s);
-    assert.equal(await tab.heading(), `1 of 2 agents blocks ip ${SOURCE}.`);
-    assert.match(await tab.page.locator('tbody tr').first().innerText(), /ams-1.*silent since/s);
+    await tab.visitUntil(COVERAGE, /1 enforcing.*1 (stale|unreachable)/s);
+    await tab.shows('1 of 2 agents blocks it.');
+    assert.match(
+      await tab.page.locator('.coverage tbody tr').first().innerText(),
+      /ams-1.*(stale|unreachable) since/s,
+    );
     await expectAccessible(tab, 'coverage');
     await tab.visit('/');
-    await tab.shows(/Silent agents\s+[1-9]\s+of \d agents/, `${SCOPE}/${STOPPED}`);
+    await tab.shows(new RegExp(`Agent ${SCOPE}/${STOPPED} is (stale|unreachable)`));
     assert.ok(!(await tab.text()).includes(RUNNING));
-    await tab.visit('/agents');
+    await tab.visit('/fleet');
     await tab.shows(`site=${RUNNING}${MARKUP}`, 'The list of agents is proven complete for all tenants.');
-    assert.match(await row(tab, STOPPED).innerText(), /stale|unreachable/);
+    assert.match(await row(tab, SCOPE).first().innerText(), /ams-1\s+(stale|unreachable)/);
     assert.doesNotMatch(await tab.text(), /\b(undefined|null|NaN)\b|\[object/);
     await expectAccessible(tab, 'agents');
-    await tab.page.getByLabel('Path, attribute or output').fill(`SITE=${STOPPED}`);
+    await tab.page.getByLabel(FILTER).fill(`SITE=${STOPPED}`);
+    await tab.page.keyboard.press('Enter');
+    await tab.page.waitForURL(/filter=SITE/);
+    await tab.page.reload();
+    await tab.settled();
     assert.deepEqual(await tab.page.locator('[data-label=Agent] strong').allInnerTexts(), [
       `${SCOPE}/${STOPPED}`,
     ]);
     await tab.page.getByLabel('State').selectOption('healthy');
     await tab.shows('No agent matches.');
+
+    const customer = '198.51.100.98';
+    for (const verb of ['deny', 'lift'])
+      await cluster.ask('rule', verb, customer, '--scope', SCOPE, '--reason', 'a mistake');
+    await tab.visitUntil(`/subject/ip/${customer}`, /is not blocked.*ams-1.* may still block it/s);
+  },
+
+  async 'a dead sensor needs a person, and its detector is not alive despite recent events'() {
+    const { cluster } = await fleet();
+    const proxy = await startProxy(cluster.origin);
+    proxy.rewrite = ({ json }) => json?.detectors?.forEach(({ activity }) => (activity.events = 207));
+    const tab = await openConsole(proxy.origin, cluster.genesis);
+    await tab.visit('/');
+    await tab.page.getByRole('link', { name: /Sensor .*suricata is (stale|unreachable)/ }).click();
+    await tab.shows(/1 sensor .*needs? attention/, 'Check the gateway');
+    assert.equal(await row(tab, 'suricata').locator('[data-label=Filtered]').innerText(), '0');
+    await tab.visit('/fleet/detectors');
+    assert.match(await row(tab, '207').first().innerText(), /^sensor\s+(stale|unreachable)/);
   },
 
   async 'the page turns through 5,000 agents'() {
     const { cluster } = await fleet();
     const tab = await openConsole(cluster.origin, cluster.genesis);
-    await tab.visit('/health');
+    await tab.visit('/cluster');
     // The test multiplies one proven agent behind the verifier.
     await tab.page.evaluate(async () => {
       const { prototype } = (await import('/console/chain.js')).Chain;
       const { agents } = prototype;
-      prototype.agents = async function multiplied() {
-        const result = await agents.call(this);
+      prototype.agents = async function multiplied(...question) {
+        const result = await agents.apply(this, question);
         result.value.agents = Array.from({ length: 5000 }, (_, index) => ({
-          ...result.value.agents[0],
+          ...result.value.agents.at(-1),
           path: `acme/host-${index}`,
         }));
         return result;
       };
     });
-    await tab.page.getByRole('link', { name: 'Agents' }).click();
-    await tab.button('Next').click();
-    await tab.shows('101 to 200 of 5,000 agents', 'acme/host-199');
+    await tab.page.getByRole('link', { name: 'Fleet' }).click();
+    for (const name of ['Show all 5,000 agents', 'Next page'])
+      await tab.page.getByRole('link', { name }).click();
+    await tab.page.waitForURL(/fleet\/agents\?from=100$/);
+    await tab.shows('101 to 200 of 5,000', 'acme/host-199');
     assert.equal(await tab.page.locator('tbody tr').count(), 100);
-    await tab.page.getByLabel('Path, attribute or output').fill('host-4999');
-    await tab.shows('acme/host-4999', /^1 agent$/m);
+    await tab.page.getByLabel(FILTER).fill('host-4999');
+    await tab.page.keyboard.press('Enter');
+    await tab.shows('acme/host-4999');
+    assert.equal(await tab.page.locator('tbody tr').count(), 1);
+
+    await tab.page.evaluate((route) => (location.hash = route), COVERAGE);
+    await tab.shows('These are the worst 10 of 5,000.');
+    await tab.page.getByLabel('Find an agent').fill('host-4321');
+    await tab.shows('acme/host-4321');
   },
 };

@@ -93,7 +93,7 @@ export const tests = {
     await eventually(() => assert.ok(!tab.page.url().includes(cluster.genesis)));
     assert.equal(await tab.pinned(), OTHER_GENESIS);
     await enter(hashField(tab), cluster.genesis);
-    await tab.shows('4 of 4');
+    await tab.shows('rules are in force');
     assert.equal(await tab.pinned(), cluster.genesis);
   },
 
@@ -113,31 +113,31 @@ export const tests = {
     await other.load(`#genesis=${cluster.genesis}`);
     assert.equal(await other.pinned(), OTHER_GENESIS);
     await other.button("Use the link's hash").click();
-    await other.shows('4 of 4');
+    await other.shows('rules are in force');
     assert.equal(await other.pinned(), cluster.genesis);
   },
 
-  async 'the overview keeps its last values, with their time, while the node does not answer'() {
+  async 'the page Now keeps its last values, with their time, while the node does not answer'() {
     const { proxy, tab } = await throughProxy();
     const stale = tab.page.locator('main[data-stale]');
     await tab.visit('/');
-    await tab.shows('4 of 4');
+    await tab.shows('rules are in force');
     assert.equal(await stale.count(), 0);
     const colour = (selector) =>
       tab.page
         .locator(selector)
         .first()
         .evaluate((element) => getComputedStyle(element).color);
-    assert.notEqual(await colour('.lead .toned'), await colour('#page .note'));
+    assert.notEqual(await colour('.ranking .failed'), await colour('#page .note'));
     proxy.isDown = true;
     await stale.waitFor();
-    await tab.shows('4 of 4');
+    await tab.shows('rules are in force');
     const notice = await tab.page.locator('#notices').innerText();
     assert.match(notice, /The node does not answer\.\s+The grey values are from [\d: -]{19} UTC\./);
     assert.ok((await tab.heading()).startsWith(`At ${notice.match(/from ([\d: -]+UTC)\./)[1]}: `));
-    assert.equal(await colour('.lead .toned'), await colour('#page .note'));
+    assert.equal(await colour('.ranking .failed'), await colour('#page .note'));
     assert.equal(await tab.page.locator('#page .ok .mark:visible').count(), 0);
-    await expectAccessible(tab, 'stale overview');
+    await expectAccessible(tab, 'stale page');
     proxy.isDown = false;
     await stale.waitFor({ state: 'detached' });
     assert.doesNotMatch(await tab.heading(), /^At /);
@@ -149,7 +149,7 @@ export const tests = {
       proxy.rewrite = ({ path, json }) => {
         if (path === '/v1/health') for (const name of Object.keys(json.current)) json.current[name] = value;
       };
-      await tab.visit('/health');
+      await tab.visit('/cluster');
       const text = await tab.text();
       return { known: text.split('731').length - 1, unknown: text.split('unknown').length - 1 };
     }
@@ -178,20 +178,6 @@ export const tests = {
     assert.ok(!(await tab.page.evaluate(() => JSON.stringify(localStorage))).includes(token));
   },
 
-  async 'the header names the principal, and the token of a link replaces no other token unasked'() {
-    const token = await readerToken();
-    const { proxy, tab } = await throughProxy(FORWARDED);
-    const usedOther = () => proxy.requests.some(({ headers }) => headers.authorization === 'Bearer other');
-    await tab.load(`#token=${token}`);
-    await tab.shows('logged in as key:viewer · all tenants');
-    await tab.load('#token=other');
-    await tab.shows('The link contains a different token.', 'logged in as key:viewer');
-    assert.ok(!usedOther());
-    await tab.button("Use the link's token").click();
-    await tab.page.getByLabel('Token').waitFor();
-    assert.ok(usedOther() && !(await tab.text()).includes('key:viewer'));
-  },
-
   async 'a foreign page can link to the console, but its requests are refused'() {
     const { proxy, tab } = await throughProxy();
     const foreign = await tab.page.context().browser().newPage();
@@ -210,10 +196,13 @@ export const tests = {
 
   async '403 names the missing permission'() {
     const token = await readerToken();
-    const { cluster, tab } = await throughProxy(FORWARDED);
-    await tab.load(`#genesis=${cluster.genesis}&token=${token}`);
-    await tab.visit('/health');
-    await tab.shows('authz.deny.permission', /permission\W+node\b/);
+    const { tab } = await throughProxy(FORWARDED);
+    await tab.visit('/');
+    await tab.page.getByLabel('Token').fill(token);
+    await tab.page.keyboard.press('Enter');
+    await tab.shows('logged in as key:viewer · all tenants');
+    await tab.visit('/cluster/audit?show=node');
+    await tab.shows('authz.deny.permission', /permission\W+audit\b/);
   },
 
   async 'without the module the console says that it cannot verify'() {
@@ -228,7 +217,7 @@ export const tests = {
       assert.equal(await tab.proofs('verified').count(), 0, route);
     }
     await tab.visit('/rules');
-    await tab.shows(REASON);
+    assert.ok(!(await tab.text()).includes(REASON));
   },
 
   async 'an unknown event gets code, meaning and remedy'() {

@@ -18,7 +18,7 @@ async function openLive(query = '') {
   const { cluster } = await shared();
   const proxy = await startProxy(cluster.origin);
   const tab = await openConsole(proxy.origin, cluster.genesis);
-  await tab.visit(`/events${query}`);
+  await tab.visit(`/events?live=on&${query}`);
   await eventually(() => assert.equal(proxy.streams.size, 1));
   return { cluster, proxy, tab, rows: tab.main.locator('tbody tr:has(a)') };
 }
@@ -66,21 +66,28 @@ export const tests = {
     assert.ok(full.length - brief.length < 2420, 'the smallest ML-DSA signature would not fit');
   },
 
-  async 'the server filters by severity, type, subject and case'() {
+  async 'the server filters by severity, type, subject and case, and the page by title and target'() {
     const wanted = {
       type: 'Anomaly.Wanted.v1',
       entity_value: '192.0.2.81',
       severity_id: 4,
+      title: 'A wanted event',
+      labels: { target: 'web-1' },
       trace: { correlation_id: 'wanted' },
     };
     const filters = { severity: '4', type: wanted.type, entity: 'ip:192.0.2.81', correlationId: 'wanted' };
     const opened = [];
     for (const [name, value] of Object.entries(filters)) {
-      const live = await openLive(`?${new URLSearchParams({ [name]: value })}`);
+      const live = await openLive(
+        new URLSearchParams({
+          [{ entity: 'subject', correlationId: 'correlation_id' }[name] ?? name]: value,
+        }),
+      );
       const asked = new URL([...live.proxy.streams][0].path, live.proxy.origin).searchParams;
       assert.deepEqual([asked.get(name), asked.get('proof')], [value, 'false']);
       opened.push(live);
     }
+    opened.push(await openLive('title=WANTED'), await openLive('target=web-1'));
     const all = await openLive();
     await all.cluster.send({ entity_value: '192.0.2.80', severity_id: 2 });
     const { id } = await all.cluster.send(wanted);
@@ -93,13 +100,13 @@ export const tests = {
   },
 
   async 'repeated events fold into one row, which links to the newest'() {
-    const { cluster, tab, rows } = await openLive('?entity=ip:192.0.2.83');
+    const { cluster, tab, rows } = await openLive('subject=192.0.2.83');
     const repeated = { entity_value: '192.0.2.83', title: 'Failed login', severity_id: 2 };
     await cluster.send(repeated);
     await cluster.send(repeated, 'edge-2');
     const { id } = await cluster.send(repeated);
     await eventually(async () =>
-      assert.match(await rows.first().innerText(), /^\d{4}-\d\d-\d\d .*edge-1.*2 times/s),
+      assert.match(await rows.first().innerText(), /edge-1.*(ago|just now).*2 times/s),
     );
     assert.equal(await rows.count(), 2);
     assert.equal(
@@ -107,8 +114,8 @@ export const tests = {
       `#/event/${id}`,
     );
     await tab.page.getByRole('link', { name: '2 times' }).click();
-    await tab.settled('search');
-    assert.equal(await tab.page.getByRole('link', { name: 'Failed login' }).count(), 2);
+    await tab.shows('2 events match');
+    assert.equal(await tab.page.getByRole('link', { name: 'Failed login', exact: true }).count(), 2);
   },
 
   async 'the form sets a filter'() {

@@ -81,7 +81,7 @@ export const tests = {
   async 'every receipt vector ends in Chromium as in Rust'(t) {
     const { cluster } = await shared();
     const tab = await openConsole(cluster.origin, cluster.genesis);
-    await tab.visit('/health');
+    await tab.visit('/cluster');
     const times = [];
     const cases = receiptCases();
     for (const one of cases) {

@@ -26,18 +26,16 @@ const COMPLETE = 'The list of rules is proven complete for all tenants.';
 
 /** The texts that each page must show. */
 const CONTENT = {
-  overview: [
+  now: [
     /^\d+ rules are in force\.$/m,
-    '4 of 4 validators are online',
+    /needs? you/,
     'New blocks',
-    'Top attackers',
-    ATTACKER,
-    'Top detectors',
-    'edge-1',
-    'Silent agents',
-    COMPLETE,
+    'Top attacks',
+    'Top targets',
+    new RegExp(`${ATTACKER}\\s+blocked`),
+    'Reported by the node',
   ],
-  events: [BYSTANDER, 'edge-1', /Live events: \d+ received since/, 'reported by the node, without proof'],
+  live: [BYSTANDER, 'edge-1', /Live events: \d+ received since/, 'Reported by the node'],
   event: [
     TYPE,
     ATTACKER,
@@ -55,55 +53,32 @@ const CONTENT = {
   ],
   subject: [
     `ip ${ATTACKER} is blocked for`,
-    'The rule dates from',
+    'The rule was made',
     'edge-1',
     'edge-2',
     'acme',
-    /^Why$/m,
+    /^Evidence$/m,
+    /^Newest events$/m,
     /^History$/m,
     COMPLETE,
   ],
   case: [CASE, TYPE, ATTACKER, 'edge-2'],
   block: [TYPE, ATTACKER, 'edge-1'],
   rules: [ATTACKER, DENIED, REASON, COMPLETE],
-  validators: [
-    'node-1',
-    'node-2',
-    'node-3',
-    'node-4',
-    /epoch/i,
-    '4 of 4 validators are online; 3 are needed.',
-    'in step',
-    /Protocol version \d+ is active/,
-    /protocol 1/,
-  ],
-  health: [
-    /disk/i,
-    '4 of 4',
-    '3 are needed',
-    /Events per second since [\d-]+ \d\d:\d\d UTC/,
-    /finality/i,
-    'Result',
-  ],
 };
 
 function pageTest(name) {
   return async () => {
     const { cluster, event } = await shared();
     const tab = await openConsole(cluster.origin, cluster.genesis);
-    if (name === 'events')
-      await cluster.send({ entity_value: BYSTANDER, severity_id: 2, confidence_bp: 100 });
+    if (name === 'live') await cluster.send({ entity_value: BYSTANDER, severity_id: 2, confidence_bp: 100 });
     await tab.visit(routes(event)[name]);
-    await tab.settled(name);
+    await tab.settled(['live', 'case'].includes(name) ? 'events' : name);
     await tab.shows(...CONTENT[name]);
     assert.match(await tab.heading(), /\S+ \S+/);
     assert.doesNotMatch(await tab.text(), /\b(undefined|null|NaN)\b|\[object/);
     assert.equal(await tab.proofs('failed').count(), 0);
-    if (name === 'health') {
-      assert.equal(await tab.page.locator('.ring path.ok').count(), 4);
-      assert.ok((await tab.page.locator('.chart').boundingBox()).height > 0);
-    }
-    assert.equal((await tab.text()).split('A lying node can serve lying pages').length - 1, 1);
+    assert.equal((await tab.text()).split('a lying node can serve lying pages').length - 1, 1);
     assert.doesNotMatch(
       await tab.text(),
       /(?<![\d:])\d\d:\d\d(:[\d.]+)?(?![\d:.]| UTC)/,
@@ -135,7 +110,10 @@ export const tests = {
     await cluster.send({ entity_value: '192.0.2.45', severity_id: 2, title: 'A weak finding' }, 'edge-2');
     const tab = await openConsole(cluster.origin, cluster.genesis);
     await tab.visit(`/subject/ip/${ATTACKER}`);
-    assert.match(await tab.heading(), /^ip 203\.0\.113\.66 is blocked for tenant acme until .* UTC\.$/);
+    assert.match(
+      await tab.heading(),
+      /^ip 203\.0\.113\.66 is blocked for tenant acme until .* UTC, because policy .* matched 2 events\.$/,
+    );
     await tab.shows(/The score is [\d.]+\s?%, and 2 producers count\. The weight of a finding halves every/);
     assert.match(
       await tab.page.locator('.chart .curve.dashed').getAttribute('d'),
@@ -162,7 +140,7 @@ export const tests = {
     const tab = await openConsole(cluster.origin, cluster.genesis);
     await eventually(async () => assert.equal((await cluster.get('/v1/rules')).rules.length, 2));
     await tab.visit(`/subject/ip/${DENIED}`);
-    await tab.concludes(`ip ${DENIED} is blocked for tenants acme and globex.`);
+    await tab.concludes(`ip ${DENIED} is blocked for tenants acme and globex because each has its own rule.`);
 
     const proxy = await startProxy(cluster.origin, {
       authorization: `Bearer ${readFileSync(join(cluster.folder, 'viewer/client.token'), 'utf8').trim()}`,
@@ -198,8 +176,9 @@ export const tests = {
     const tab = await openConsole(cluster.origin, cluster.genesis);
     for (const [route, text] of [
       ['/rules', cause],
-      ['/rules', `Title of its event, reported by the node: ${MARKUP}`],
-      [`/subject/ip/${DENIED}`, `The cause is ${cause}.`],
+      ['/rules', MARKUP],
+      ['/rules', 'The names of attacks are reported by the node.'],
+      [`/subject/ip/${DENIED}`, `because policy acme/ssh matched ${MARKUP}.`],
       [`/event/${fired.id}`, `The cause is ${cause}.`],
       [`/event/${denied.id}`, 'Denied by policy acme/ssh revision 1, clause pii: No <b>personal</b> data'],
     ]) {
@@ -219,37 +198,44 @@ export const tests = {
 
   async 'dev prints a start URL, and every page has the policy'() {
     const { cluster } = await shared();
-    assert.ok(cluster.printed.includes(`${cluster.origin}/#genesis=${cluster.genesis}`), cluster.printed);
+    assert.match(cluster.printed, /console +http:\S+\s+code +\S+/);
     const policy =
       "default-src 'none'; script-src 'self' 'wasm-unsafe-eval'; style-src 'self'; connect-src 'self'; base-uri 'none'; " +
-      "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
+      "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types worker";
     assert.equal((await fetch(cluster.origin)).headers.get('content-security-policy'), policy);
   },
 
   async 'the tests notice a request that the policy blocks'() {
     const { cluster } = await shared();
     const tab = await openConsole(cluster.origin, cluster.genesis);
-    await tab.visit('/health');
+    await tab.visit('/cluster');
     await tab.page.evaluate(() => fetch('http://127.0.0.1:1/').catch(() => {}));
     await eventually(() => assert.match(tab.violations.join(), /policy: connect-src/));
     tab.violations.length = 0;
   },
 
-  async 'the search field takes an address, host, user, case, event or height'() {
+  async 'the search field takes an address, host, user, case, event, height or title'() {
     const { cluster, event } = await shared();
     await cluster.send({ entity_kind: 'host', entity_value: 'mail.evil.example' });
-    await cluster.send({ entity_kind: 'user', entity_value: 'mallory' });
+    await cluster.send({ entity_kind: 'user', entity_value: 'mallory', title: 'Shellshock attempt' });
     const tab = await openConsole(cluster.origin, cluster.genesis);
-    await tab.visit('/health');
+    await tab.visit('/cluster');
     for (const [query, name, text] of [
       [ATTACKER, 'subject', `ip ${ATTACKER} is blocked`],
       [event.id, 'event', '412 failed logins'],
       ['mail.evil.example', 'subject', 'host mail.evil.example'],
-      [CASE, 'case', TYPE],
+      [CASE, 'events', TYPE],
+      [`${ATTACKER}:443`, 'subject', `ip ${ATTACKER} is blocked`],
+      ['[2001:db8::7]:443', 'subject', 'ip 2001:db8::7 is not blocked because'],
+      ['203[.]0[.]113[.]66', 'subject', `ip ${ATTACKER} is blocked`],
+      ['hxxps://mail.evil[.]example:8443/a', 'subject', 'host mail.evil.example is'],
+      [BYSTANDER, 'subject', 'no recent event about it has completed a clause that blocks'],
+      ['shellshock', 'events', 'Shellshock attempt'],
       ['mallory', 'subject', 'user mallory'],
       [String(event.height), 'block', TYPE],
     ]) {
-      await tab.page.getByRole('searchbox').fill(query);
+      await tab.page.keyboard.press('/');
+      await tab.page.keyboard.type(query);
       await tab.page.keyboard.press('Enter');
       await tab.settled(name);
       await tab.shows(text);
@@ -293,7 +279,7 @@ export const tests = {
       await tab.shows(...fields.map(marked));
       assert.equal(await tab.page.locator('img, [onerror]').count(), 0);
     }
-    await tab.visit('/events');
+    await tab.visit('/events?live=on');
     const trace = Object.fromEntries(
       ['correlation_id', 'user', 'tenant_user', 'device'].map((field) => [field, marked(field)]),
     );
@@ -303,7 +289,7 @@ export const tests = {
       resource: marked('urn:'),
       device_id: marked('device_id'),
       title: marked('title'),
-      labels: { service: marked('label'), status: marked('status') },
+      labels: { service: marked('label'), target: marked('target'), status: marked('status') },
       content_type: marked('text/'),
       payload_text: marked('payload'),
       trace: { ...trace, traceparent: marked('traceparent').padEnd(55, '0') },
@@ -328,7 +314,7 @@ export const tests = {
       ],
       [`/subject/process/${encodeURIComponent(marked('subject'))}`, 'subject', 'title', 'reason'],
       [
-        `/case/${encodeURIComponent(marked('correlation_id'))}`,
+        `/events?correlation_id=${encodeURIComponent(marked('correlation_id'))}`,
         'correlation_id',
         'subject',
         'urn:',
@@ -336,7 +322,7 @@ export const tests = {
       ],
       [`/block/${event.height}`, 'subject'],
       ['/rules', 'subject', 'reason'],
-      ['/', 'subject', 'reason'],
+      ['/', 'title', 'target'],
     ]) {
       await tab.visit(route);
       await expectText(...fields);

@@ -15,7 +15,7 @@ const FORMULA = `=cmd|"x",${MARKUP}`;
 const TYPE = 'Anomaly.Probe.v1';
 const PROBER = '192.0.2.201';
 const ADMINISTRATORS = ['--key', 'administrators/admin-1.key', '--key', 'administrators/admin-2.key'];
-const SEARCH = `/search?type=${TYPE}`;
+const SEARCH = `/events?type=${TYPE}`;
 
 const POLICY = `policy:
   name: probes
@@ -70,8 +70,6 @@ async function open(route) {
 }
 
 const rows = (tab) => tab.page.locator('#page tbody tr');
-const cell = (tab, row, column) =>
-  rows(tab).filter({ hasText: row }).locator(`td[data-label="${column}"]`).innerText();
 /** Makes the node answer each search with pages of two events. */
 const inPagesOfTwo = (path) =>
   path.startsWith('/v1/events?') ? `${path.replace(/&page_size=\d+/, '')}&page_size=2` : path;
@@ -82,58 +80,39 @@ function flip(parent, field) {
   parent[field] = bytes.toString('base64');
 }
 
-/** The route of each page, and the texts that it must show. */
-const CONTENT = {
-  search: [SEARCH, '3 events match in the last 24 h.', 'Probe of port 22', '2 times', 'edge-1', FORMULA],
-  detectors: [
-    '/detectors',
-    /\d+ of \d+ detectors (is|are) silent\./,
-    'edge-1',
-    '1 false positive',
-    'mail-1',
-    'never, or pruned',
-  ],
-  policies: [
-    '/policies',
-    'runs as a shadow',
-    'acme/probes',
-    'block after 2 matches in 10 min',
-    'it would have made 1 rule',
-    PROBER,
-    `trial${MARKUP}`,
-  ],
-  audit: ['/audit?show=governance', 'governance: set policy', 'acme/probes', `trial${MARKUP}`],
-};
-
-function pageTest([name, [route, ...texts]]) {
-  async function body() {
-    const { tab } = await open(route);
-    await tab.settled(name);
-    await tab.shows(...texts, 'reported by the node, without proof');
+export const tests = {
+  async "events shows its data as the node's word, and is accessible"() {
+    const { tab } = await open(SEARCH);
+    await tab.settled('events');
+    await tab.shows(
+      '3 events match in the last 24 h.',
+      'Probe of port 22',
+      '2 times',
+      'edge-1',
+      FORMULA,
+      'Reported by the node',
+    );
     assert.doesNotMatch(await tab.text(), /\b(undefined|null|NaN)\b|\[object|[0-9a-f]{64}/);
     assert.equal(
       await tab.page.locator('#page :is(img, [data-proof=verified], [data-proof=failed])').count(),
       0,
     );
-    await expectAccessible(tab, name);
-  }
-  return [`${name} shows its data as the node's word, and is accessible`, body];
-}
-
-export const tests = {
-  ...Object.fromEntries(Object.entries(CONTENT).map(pageTest)),
+    await expectAccessible(tab, 'events');
+  },
 
   async 'the form of the search filters, and keeps a refused filter'() {
     const { tab } = await open(SEARCH);
     async function enter(label, text) {
+      if (label !== 'Subject') await tab.page.getByText('More filters').click();
       await tab.page.getByLabel(label, { exact: true }).fill(text);
       await tab.page.keyboard.press('Enter');
     }
     await enter('Subject', PROBER);
     await tab.concludes('2 events match in the last 24 h.');
-    await enter('Producer', 'nobody');
+    assert.equal(await tab.page.locator(':focus').getAttribute('name'), 'subject');
+    await enter('Detector', 'nobody');
     await tab.shows('The node refuses this filter.', 'api.argument', 'nobody');
-    await enter('Producer', 'edge-2');
+    await enter('Detector', 'edge-2');
     await tab.concludes('No event matches in the last 24 h.');
     await enter('Until (UTC)', 'tomorrow');
     await tab.concludes('The time range is invalid.');
@@ -152,10 +131,10 @@ export const tests = {
     await tab.visit(`${SEARCH}&fold=no`);
     await tab.shows('At least 3 events match', 'complete only since 2001-09-09 01:46:40 UTC');
     assert.equal(await rows(tab).count(), 2);
-    await tab.page.getByRole('link', { name: 'Older events' }).click();
-    await tab.shows('Newest events');
+    await tab.page.getByRole('link', { name: 'Next page' }).click();
+    await tab.shows('First page');
     assert.equal(await rows(tab).count(), 1);
-    assert.doesNotMatch(await tab.text(), /Older events/);
+    assert.doesNotMatch(await tab.text(), /Next page/);
   },
 
   async 'an export has all pages, equals that of the command line, and defuses a formula'() {
@@ -213,57 +192,8 @@ export const tests = {
     assert.ok(!nameless.includes('edge-1'), nameless);
   },
 
-  async 'one false positive leaves the conduct of its detector at 100 %, and a silent detector comes first'() {
-    const { tab } = await open('/detectors');
-    assert.match(await cell(tab, 'edge-2', 'Conduct'), /^100 %$/);
-    assert.equal(await cell(tab, 'edge-2', 'State'), 'active');
-    assert.match(await rows(tab).first().innerText(), /silent/);
-    await tab.visit('/detectors?since=2020-01-01&until=2020-01-02');
-    assert.equal(await cell(tab, 'edge-2', 'State'), 'silent');
-    assert.match(await cell(tab, 'edge-2', 'Last event'), / UTC$/);
-  },
-
-  async 'a detector with recent events and a dead source is not shown as alive'() {
-    const { proxy, tab } = await open('/health');
-    const report = {
-      reported_at: new Date().toISOString(),
-      read: 207,
-      filtered: 207,
-      refused: 0,
-      dropped: 0,
-      unread_age_ms: 0,
-    };
-    proxy.rewrite = ({ path, json }) => {
-      if (!path.startsWith('/v1/detectors')) return;
-      json.detectors.find(({ name }) => name === 'edge-2').sources = [
-        { ...report, name: 'web-1/sshd', state: 'healthy' },
-        { ...report, name: 'web-1/zeek', state: 'stale' },
-      ];
-    };
-    await tab.visit('/detectors');
-    const states = rows(tab).filter({ hasText: 'edge-2' }).locator('td[data-label=State]');
-    assert.deepEqual(await states.allInnerTexts(), ['stale', 'healthy', 'stale']);
-    assert.equal(await cell(tab, 'web-1/zeek', 'Filtered'), '207');
-  },
-
-  async 'the audit page names an analyst only with a proof, and finds a refusal'() {
-    const { cluster, proxy, tab } = await open('/audit');
-    const details = () =>
-      rows(tab).filter({ hasText: 'verdict: false positive' }).first().locator('td[data-label=Details]');
-    assert.equal(await details().innerText(), 'by operator');
-    proxy.rewrite = ({ path, json }) => path.startsWith('/v1/state/key/') && flip(json.proof.rows, 0);
-    await tab.visit('/audit');
-    assert.equal(await details().locator('[data-proof=failed]').count(), 1);
-    assert.equal(
-      (await fetch(`${cluster.origin}/v1/status`, { headers: { authorization: 'Bearer wrong' } })).status,
-      401,
-    );
-    await tab.visitUntil('/audit?show=refused', /authn\.deny/);
-    assert.equal(await tab.page.locator('#page td .ok').count(), 0);
-  },
-
-  async 'markup in any text of a node appears as text, and no command runs it'() {
-    const { proxy, tab } = await open('/health');
+  async 'markup in any text of a node appears as text'() {
+    const { proxy, tab } = await open('/cluster');
     const free = [
       'name',
       'tenant',
@@ -289,23 +219,8 @@ export const tests = {
       );
     };
     proxy.redirect = (path) => path.replace(/tenant=[^&]*evil&/, '');
-    for (const route of [SEARCH, '/detectors', '/policies', '/audit', '/audit?show=node']) {
-      await tab.visit(route);
-      await tab.shows(MARKUP);
-      assert.equal(await tab.page.locator('img, [onerror]').count(), 0, route);
-      assert.doesNotMatch((await tab.page.locator('.command').allInnerTexts()).join(), /evil/, route);
-    }
-  },
-
-  async 'the copied command approves the rule that a shadow proposes'() {
-    const { cluster, tab } = await open('/policies');
-    assert.equal(await cell(tab, 'probing', 'Matches of this revision'), '3');
-    const [, ...words] = (await tab.page.locator('.command code', { hasText: PROBER }).innerText()).split(
-      ' ',
-    );
-    await cluster.ask(...words);
-    await tab.visitUntil('/policies', /The shadow has no pending rule/);
-    await tab.visit('/rules');
-    await tab.shows(PROBER);
+    await tab.visit(SEARCH);
+    await tab.shows(MARKUP);
+    assert.equal(await tab.page.locator('img, [onerror]').count(), 0);
   },
 };

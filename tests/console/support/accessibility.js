@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { fromNpm } from './browser.js';
 
 const WCAG_22_AA = ['wcag2a', 'wcag2aa', 'wcag21a', 'wcag21aa', 'wcag22aa'];
-const WIDTHS = [1280, 390];
+const WIDTHS = [1280, 360];
 
 /** Runs in the page. Without `preload`, axe fetches no style sheet, which the policy would report. */
 async function axeViolations(tags) {
@@ -22,10 +22,11 @@ async function axeViolations(tags) {
 
 /** Runs in the page. The function notes each element that gets the focus, and returns the number of controls. */
 function watchFocus() {
+  // The arrow keys reach the other radio buttons of a group.
   const selector =
-    'a[href], button, input, select, textarea, summary, [role=button], [role=link], [tabindex="0"]';
+    'a[href], button, input:not([type=radio]:not(:checked)), select, textarea, summary, [role=button], [role=link], [tabindex="0"]';
   const controls = () =>
-    [...document.querySelectorAll(selector)].filter(
+    [...(document.querySelector(':modal') ?? document).querySelectorAll(selector)].filter(
       (one) => !one.disabled && one.checkVisibility({ visibilityProperty: true }),
     );
   // A page that refreshes replaces its elements, so a control is known by its position.

@@ -16,6 +16,8 @@ const FLAGS = [
   '--disable-sync',
   '--disable-quic',
   '--disable-gpu',
+  // The names of an attacker resolve to this machine.
+  '--host-resolver-rules=MAP *.evil.example 127.0.0.1',
 ];
 const tabs = [];
 let browser;

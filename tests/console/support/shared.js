@@ -32,21 +32,20 @@ export const shared = lazy(async () => {
   return { cluster, event, otherEvent, firstValidators };
 });
 
-/** Returns the route of each page, by the name in its `data-page`. */
+/** Returns the route of each page, by its name. */
 export function routes(event) {
   return {
-    overview: '/',
-    search: '/search',
+    now: '/',
     events: '/events',
+    live: '/events?live=on',
+    case: `/events?correlation_id=${CASE}`,
     event: `/event/${event.id}`,
     subject: `/subject/ip/${ATTACKER}`,
-    case: `/case/${CASE}`,
     block: `/block/${event.height}`,
     rules: '/rules',
-    detectors: '/detectors',
     policies: '/policies',
-    audit: '/audit',
-    validators: '/validators',
-    health: '/health',
+    fleet: '/fleet',
+    cluster: '/cluster',
+    audit: '/cluster/audit',
   };
 }

@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from urllib.request import ProxyHandler, Request, build_opener
 
 from support import KIT, TIMEOUT_S, Process, assert_equal, assert_in, run, run_checks, until
 
@@ -218,6 +219,27 @@ def reflection_knows_events_and_the_details_of_errors() -> None:
     assert_in('"reason": ', run(["sh", "-c", invalid], (67,)), "the error")
 
 
+def the_console_admits_a_fresh_code_and_signs_after_a_preview() -> None:
+    origin = "http://" + run([*COMPOSE, "port", "console", "7480"]).strip()
+    headers = {"origin": origin, "content-type": "application/json"}
+
+    def call(path: str, **body) -> dict:
+        request = Request(origin + path, json.dumps(body).encode() if body else None, headers)
+        with build_opener(ProxyHandler({})).open(request, timeout=TIMEOUT_S) as response:
+            return json.load(response)
+
+    fresh = json.loads(run([*COMPOSE, "exec", "console", "cybermesh", "console", "--code", "--output=json"]))
+    headers["authorization"] = "Bearer " + call("/local/session", code=fresh["code"])["token"]
+    for path in ("health", "history", "agents", "detectors", "policies", "events", "rules", "rules/pending"):
+        call(f"/v1/{path}")
+
+    action = call("/local/actions", action="deny", kind="cidr", value="198.51.100.64/30", ttl_ms=3_600_000)
+    assert_equal((action["state"], action["preview"]["addresses"]), ("previewed", "4"))
+    call(f"/local/actions/{action['id']}/confirm", reason="port scan")
+    until("the outcome", lambda: call(f"/local/actions/{action['id']}")["state"] == "done")
+    until("the rule", lambda: ask("rule", "explain", "198.51.100.65")["blocked"])
+
+
 def a_bridge_is_healthy_until_it_reaches_too_few_nodes() -> None:
     health = [
         *COMPOSE,
@@ -248,6 +270,7 @@ CHECKS = (
     the_gateway_names_a_missing_policy_and_a_wrong_token,
     protoc_names_each_field_of_the_type_in_the_header,
     reflection_knows_events_and_the_details_of_errors,
+    the_console_admits_a_fresh_code_and_signs_after_a_preview,
     a_bridge_is_healthy_until_it_reaches_too_few_nodes,
 )
 sys.exit(run_checks(CHECKS))

@@ -24,10 +24,17 @@ ADDRESSES = {name: f"172.30.0.{number}" for number, name in enumerate(SERVICES, 
 JARS = f"{os.environ['CYBERMESH_CACHE']}/kafka-{SERVICES['kafka']['image'].split(':')[1]}-tools/*"
 JAVA = f"java -Xmx320m -XX:TieredStopAtLevel=1 -Dorg.slf4j.simpleLogger.defaultLogLevel=warn -cp '{JARS}'"
 START_S = 240
+# An engine chooses a free port where compose.yaml names none. This one is below the ports of outgoing connections.
+CHOSEN_PORT = "32000"
 
 
 def sh(script: str) -> None:
     subprocess.run(["sh", "-ec", script], check=True)
+
+
+def ports(name: str) -> list:
+    """Returns the host's address, the host's port and the inner port of each published port."""
+    return [port.replace("::", f":{CHOSEN_PORT}:").split(":") for port in SERVICES[name].get("ports", [])]
 
 
 def create_network() -> None:
@@ -45,7 +52,7 @@ def create_network() -> None:
         sh(f"""touch {net}; unshare --net={net} ip link set lo up
             ip link add name {name} master engine up type veth peer name eth0 netns {net}
             nsenter --net={net} sh -ec 'ip link set eth0 up; ip address add {ip}/24 dev eth0'""")
-        for host, published, inner in (port.split(":") for port in SERVICES[name].get("ports", [])):
+        for host, published, inner in ports(name):
             sh(f"nft add rule ip engine ports ip daddr {host} tcp dport {published} dnat to {ip}:{inner}")
 
 
@@ -64,6 +71,10 @@ def inside(name: str, command: list) -> list:
         "CYBERMESH_NODE_HOME": "/srv/node",
         **service.get("environment", {}),
     }
+    if "/tmp" in service.get("tmpfs", []):
+        # A mount on /tmp could hide the program.
+        variables["TMPDIR"] = STATE / f"{name}.tmp"
+        variables["TMPDIR"].mkdir(exist_ok=True)
     alone = [
         "env",
         "-i",
@@ -97,6 +108,8 @@ def wait(name: str) -> None:
         SERVICES[name].get("healthcheck", {"test": ["CMD", "cybermesh", "node", "doctor", "--ready"]}),
         time.monotonic() + START_S,
     )
+    if check.get("disable"):
+        return
     while (
         done := subprocess.run(inside(name, check["test"][1:]), capture_output=True, text=True)
     ).returncode:
@@ -149,6 +162,8 @@ match [word for word in sys.argv[1:] if word not in ("--rm", "-T")]:
         shutil.copytree(
             STATE / "volumes/cli" / source.removeprefix("init:/srv/cluster/"), target, dirs_exist_ok=True
         )
+    case ["compose", "port", name, wanted]:
+        print(*(f"{host}:{published}" for host, published, inner in ports(name) if inner == wanted))
     case ["compose", "logs", name]:
         print((STATE / f"{name}.log").read_text())
     case ["compose", "kill", name]:

@@ -27,8 +27,8 @@ use cybermesh_support::size;
 use libtest_mimic::{Arguments, Trial};
 
 use crate::harness::Tag::{
-    Chromium, Cluster, Debug, Detectors, Enforce, Go, Hosts, Isolated, Kafka, Long, Namespaces, Prometheus,
-    Release, Secure, Softhsm, Stock, Timed, Witnesses,
+    Chromium, Cluster, Console, Debug, Detectors, Enforce, Go, Hosts, Isolated, Kafka, Long, Namespaces,
+    Prometheus, Release, Secure, Softhsm, Stock, Timed, Witnesses,
 };
 use crate::harness::scenario;
 
@@ -51,6 +51,7 @@ fn main() -> ExitCode {
         networks(),
         agents(),
         detectors(),
+        console(),
     ];
     libtest_mimic::run(&arguments, groups.into_iter().flatten().collect()).exit_code()
 }
@@ -342,6 +343,22 @@ fn agents() -> Vec<Trial> {
             benchmarks::footprint(&plan, size(1000, 10_000)).await
         }),
     ]
+}
+
+/// The browser's other tests are suites.
+fn console() -> Vec<Trial> {
+    vec![
+        scenario(&[Console, Detectors], "unblock", async |plan| enforce::detectors::unblock(&plan).await),
+        scenario(&[Console, Isolated, Release, Timed, Long], "scale", async |plan| {
+            let rules = number_in("RULES", size(10_000, 100_000))?;
+            enforce::console::scale(&plan, rules, number_in("EVENTS", size(20_000, 1_000_000))?).await
+        }),
+    ]
+}
+
+/// Reads a size from a variable of the environment.
+fn number_in(variable: &str, default: u64) -> std::io::Result<u64> {
+    std::env::var(variable).map_or(Ok(default), |text| text.parse().map_err(std::io::Error::other))
 }
 
 fn detectors() -> Vec<Trial> {

@@ -111,6 +111,9 @@ fn console() -> Vec<Trial> {
     trials.extend([
         in_browser(&[Console], "question-pages", "^questions: .*shows its data"),
         in_browser(&[Console], "questions", "^questions: (?!.*shows its data)"),
+        in_browser(&[Console], "health", "^health: "),
+        in_browser(&[Console], "oversight", "^oversight: "),
+        in_browser(&[Console], "acting", "^acting: "),
         in_browser(&[Console], "live", "^live: (?!the heap)"),
         in_browser(&[Console, Timed, Long], "heap", "^live: the heap"),
         suite(&[Console], "types", "node tests/console/types.js"),

@@ -40,17 +40,24 @@ fn lists(key: &str) -> BTreeMap<String, Vec<String>> {
 }
 
 #[test]
-fn only_the_apis_kafka_and_monitoring_are_published_and_only_on_loopback() {
+fn only_the_apis_the_console_kafka_and_monitoring_are_published_and_only_on_loopback() {
     let mut findings = Vec::new();
     for (service, ports) in lists("ports") {
         for port in ports {
             let inner = port.rsplit(':').next().unwrap();
-            if !port.starts_with("127.0.0.1:") || !["7401", "7402", "9092", "9090", "3000"].contains(&inner) {
+            if !port.starts_with("127.0.0.1:")
+                || !["7401", "7402", "7480", "9092", "9090", "3000"].contains(&inner)
+            {
                 findings.push(format!("{service} publishes {port}"));
             }
         }
     }
     assert_no_findings(&findings, "Publish it on 127.0.0.1, or not at all.");
+}
+
+#[test]
+fn the_console_has_no_port_that_another_user_could_foresee() {
+    assert_eq!(lists("ports")["console"], ["127.0.0.1::7480"]);
 }
 
 #[test]
@@ -70,7 +77,7 @@ fn the_volume_of_a_node_or_bridge_is_mounted_only_by_that_service_and_by_init() 
             let is_single = |name: &str| {
                 name.starts_with("node-")
                     || name.starts_with("bridge-")
-                    || ["gateway", "forward"].contains(&name)
+                    || ["gateway", "forward", "console"].contains(&name)
             };
             let has_keys = |name: &str| is_single(name) || name == "cli";
             if (has_keys(volume) || is_single(&service))

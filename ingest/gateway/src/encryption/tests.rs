@@ -107,7 +107,9 @@ fn labels(event: &Event) -> String {
 
 #[test]
 fn name_becomes_a_pseudonym_and_changes_no_other_field() {
-    let (process, mapping) = (Process::new(9), parse(SSHD).unwrap());
+    let process = Process::new(9);
+    let mapping =
+        parse(&format!("{SSHD}\n[source.event]\ntitle = 'Failed SSH login as ${{record.user}}'")).unwrap();
     for name in ["Alice", "false", "203", "ssh", "p-000000000000000000000000"] {
         let event = process.event(&mapping, &record(login(name)));
         let pseudonym = process.pseudonym(&name.to_lowercase());
@@ -135,7 +137,7 @@ fn erasure_takes_effect_with_the_next_batch() {
     let before = process.event(&mapping, &record);
     process.store().erase("t", Some("alice")).unwrap();
     let after = process.event(&mapping, &record);
-    assert_ne!(after.title, before.title);
+    assert_ne!(after.labels, before.labels);
     assert_eq!(
         [&before, &after].map(|event| process.decrypt(event)),
         [Err(Code::PayloadErased), Ok(login("alice"))]
@@ -147,13 +149,13 @@ fn full_store_sends_new_names_without_payload_and_keeps_them_apart() {
     let (mut process, mapping) = (Process::new(1), parse(SSHD).unwrap());
     let [ann, bob, eve] = ["ann", "bob", "eve"].map(|name| process.event(&mapping, &record(login(name))));
     assert_eq!([&ann, &bob].map(|event| process.decrypt(event)), [Ok(login("ann")), Ok(String::new())]);
-    assert!(bob.title != eve.title && process.store().by_name("t", "bob").unwrap().is_none());
+    assert!(bob.labels != eve.labels && process.store().by_name("t", "bob").unwrap().is_none());
     assert_eq!(process.encryptor.shared.metrics.unstored.with_label_values(&["log"]).get(), 2);
     let on = |process: &Process, day| process.encryptor.unstored("bob", day * DAY_MS).unwrap().pseudonym();
     assert_eq!(on(&process, 1), on(&process, 1));
     assert_ne!(on(&process, 1), on(&process, 2));
     process.encryptor = encryptor(process.folder.path(), 1);
-    assert_ne!(process.event(&mapping, &record(login("bob"))).title, bob.title);
+    assert_ne!(process.event(&mapping, &record(login("bob"))).labels, bob.labels);
 }
 
 #[test]

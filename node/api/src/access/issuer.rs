@@ -4,23 +4,17 @@
 //! While the issuer is unreachable, the known keys serve for 24 h.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use cybermesh_proto::refusal::ensure;
 use cybermesh_proto::{Code, Refusal};
+use cybermesh_service::openid::Provider;
 use jsonwebtoken::DecodingKey;
 use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
-use rustls::crypto::aws_lc_rs;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use serde_json::Value;
 use tokio::sync::watch;
-use ureq::Agent;
-use ureq::http::Uri;
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use crate::runtime::lock;
 
@@ -30,11 +24,6 @@ const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const REFRESH_AFTER: Duration = Duration::from_secs(5 * 60);
 /// Keys serve for 24 h after the last successful fetch.
 const KEYS_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// Each of the two requests of a fetch may take 4 s, so a fetch ends before the next one may begin.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
-/// A document of the issuer has at most 1 MiB, enough for hundreds of keys.
-const DOCUMENT_BYTES_MAX: u64 = 1024 * 1024;
-
 /// At most 256 requests wait for a fetch, because they are not authenticated yet.
 const WAITING_MAX: usize = 256;
 
@@ -42,8 +31,7 @@ type Keys = BTreeMap<String, DecodingKey>;
 
 /// An issuer of tokens.
 pub(super) struct Issuer {
-    url: String,
-    client: Agent,
+    provider: Provider,
     cache: Mutex<KeyCache>,
     /// Whether a fetch is running.
     fetching: watch::Sender<bool>,
@@ -92,19 +80,10 @@ fn is_older(time: Option<Instant>, age: Duration, now: Instant) -> bool {
 impl Issuer {
     /// Checks the URL, and reads the authorities if the issuer uses HTTPS.
     pub(super) fn new(url: &str, authorities: &Path) -> Result<Self, Refusal> {
-        if !is_protected(url) {
-            let note = format!("access.issuers: {url} is neither https nor on loopback");
-            return Err(Refusal::new(Code::ConfigUnsafe, note));
-        }
-
-        let roots = if url.starts_with("https:") { read_authorities(authorities)? } else { Vec::new() };
-        let tls = TlsConfig::builder()
-            .root_certs(RootCerts::new_with_certs(&roots))
-            .unversioned_rustls_crypto_provider(Arc::new(aws_lc_rs::default_provider()));
-        // A redirect or a proxy could lead from a protected address to an open one.
-        let config = Agent::config_builder().tls_config(tls.build()).max_redirects(0).proxy(None);
-        let client = config.timeout_global(Some(REQUEST_TIMEOUT)).build().into();
-        Ok(Self { url: url.to_owned(), client, cache: Mutex::default(), fetching: watch::Sender::new(false) })
+        let provider = Provider::new(url, Some(authorities)).map_err(|refusal| {
+            Refusal::new(refusal.code, format!("access.issuers or access.issuer_ca: {}", refusal.note))
+        })?;
+        Ok(Self { provider, cache: Mutex::default(), fetching: watch::Sender::new(false) })
     }
 
     /// Returns the key with this `kid`.
@@ -138,41 +117,17 @@ impl Issuer {
             Err(cause) => {
                 lock(&self.cache).is_failing = true;
                 let remedy = "check access.issuers and access.issuer_ca; known keys serve for 24 h";
-                tracing::warn!(event = "issuer_unreachable", issuer = self.url, cause, remedy);
+                tracing::warn!(event = "issuer_unreachable", issuer = self.provider.url, cause, remedy);
             }
         }
         self.fetching.send_replace(false);
     }
 
     fn fetch(&self) -> Result<Keys, String> {
-        let discovery =
-            self.get(&format!("{}/.well-known/openid-configuration", self.url.trim_end_matches('/')))?;
-        let document = self.get(address_of_keys(&self.url, &discovery)?)?;
+        let document = self.provider.get(self.provider.address(&self.provider.discover()?, "jwks_uri")?)?;
         let listed = document.get("keys").and_then(Value::as_array).ok_or("the issuer lists no keys")?;
         Ok(listed.iter().filter_map(signing_key).collect())
     }
-
-    fn get(&self, url: &str) -> Result<Value, String> {
-        let failed = |cause: &dyn std::fmt::Display| format!("{url}: {cause}");
-        let mut response = self.client.get(url).call().map_err(|cause| failed(&cause))?;
-        let body = response.body_mut().with_config().limit(DOCUMENT_BYTES_MAX).read_to_vec();
-        serde_json::from_slice(&body.map_err(|cause| failed(&cause))?).map_err(|cause| failed(&cause))
-    }
-}
-
-/// Returns the address of the keys, if the discovery document is that of `issuer`. An HTTPS issuer may not name plain
-/// loopback, where any local user could answer.
-fn address_of_keys<'a>(issuer: &str, discovery: &'a Value) -> Result<&'a str, String> {
-    let field = |name: &str| discovery.get(name).and_then(Value::as_str).unwrap_or_default();
-    let named = field("issuer");
-    let address = field("jwks_uri");
-    if named != issuer {
-        return Err(format!("the discovery document names the issuer `{named:.200}`, and not {issuer}"));
-    }
-    if !is_protected(address) || (issuer.starts_with("https:") && !address.starts_with("https:")) {
-        return Err(format!("the discovery document names keys at `{address:.200}`, which is not https"));
-    }
-    Ok(address)
 }
 
 /// Returns `None` for a key of an unknown type or for encryption, which must not hide the issuer's other keys.
@@ -182,21 +137,6 @@ fn signing_key(listed: &Value) -> Option<(String, DecodingKey)> {
         return None;
     }
     Some((jwk.common.key_id.clone()?, DecodingKey::from_jwk(&jwk).ok()?))
-}
-
-/// Returns whether no other machine can answer in place of this URL.
-fn is_protected(url: &str) -> bool {
-    let Ok(uri) = url.parse::<Uri>() else { return false };
-    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-    let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-    url.starts_with("https://") || (url.starts_with("http://") && is_loopback)
-}
-
-fn read_authorities(file: &Path) -> Result<Vec<Certificate<'static>>, Refusal> {
-    let list = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let unreadable =
-        |cause| Refusal::new(Code::ConfigField, format!("access.issuer_ca {}: {cause}", file.display()));
-    Ok(list.map_err(unreadable)?.iter().map(|der| Certificate::from_der(der).to_owned()).collect())
 }
 
 #[cfg(test)]
@@ -220,27 +160,5 @@ mod tests {
         assert_eq!([599, 600].map(|seconds| cache.awaits_fetch("a", at(seconds))), [false, true]);
         cache.is_failing = true;
         assert!(!cache.awaits_fetch("a", at(600)), "an issuer that is down must not delay known keys");
-    }
-
-    #[test]
-    fn only_https_and_loopback_are_protected() {
-        let urls =
-            ["https://id.example", "http://[::1]:80/a", "http://id.example", "http://localhost@id.example"];
-        assert_eq!(urls.map(is_protected), [true, true, false, false]);
-    }
-
-    #[test]
-    fn discovery_must_name_its_issuer_and_keys_that_are_as_protected() {
-        let (remote, local) = ("https://id.example", "http://127.0.0.1:8080");
-        for (issuer, named, keys, is_accepted) in [
-            (remote, remote, "https://keys.example/jwks", true),
-            (local, local, "http://127.0.0.1:8080/jwks", true),
-            (remote, "https://id.example/other", "https://id.example/jwks", false),
-            (remote, remote, "http://127.0.0.1:8080/jwks", false),
-            (local, local, "http://id.example/jwks", false),
-        ] {
-            let discovery = serde_json::json!({ "issuer": named, "jwks_uri": keys });
-            assert_eq!(address_of_keys(issuer, &discovery).is_ok(), is_accepted, "{issuer}: {discovery}");
-        }
     }
 }

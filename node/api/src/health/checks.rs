@@ -10,8 +10,7 @@ use utoipa::ToSchema;
 
 use crate::peer_reply;
 
-/// A command names the node's home with this placeholder. The console shows only the commands that
-/// `node/console/commands.js` lists.
+/// A command names the node's home with this placeholder.
 const HOME: &str = "{home}";
 /// This command collects the facts for a support request.
 pub(crate) const DEBUG_REPORT: &str = "cybermesh node doctor --report cybermesh-debug.json --home {home}";
@@ -23,7 +22,7 @@ pub const SETTINGS: &str = "cybermesh node config --home {home}";
 pub(crate) const STATUS: &str = "cybermesh status";
 
 /// This command shows the links.
-pub(crate) const PEERS: &str = "cybermesh status --peers";
+const PEERS: &str = "cybermesh status --peers";
 /// This command shows the limit of open files.
 pub const FILE_LIMIT: &str = "ulimit -Hn";
 /// This command shows the memory of the machine.

@@ -44,7 +44,6 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::authorize::{Authorizer, authorize};
-use crate::console;
 use crate::metered::{Protocol, meter};
 pub use crate::query::AnsweringNode;
 use crate::reads::items::CALL_TIMEOUT;
@@ -104,9 +103,9 @@ pub static OPENAPI: LazyLock<String> = LazyLock::new(|| openapi::document(operat
 
 fn routes(app: Arc<AppState>, authorizer: Authorizer) -> Router {
     let documents = Router::new()
-        .route("/", get(console::page))
-        .route("/console/{name}", get(console::page))
-        .route("/verify.html", get(console::page))
+        .route("/", get(cybermesh_console::page))
+        .route("/console/{name}", get(cybermesh_console::page))
+        .route("/verify.html", get(cybermesh_console::page))
         .route(
             "/openapi.json",
             get(|| async { ([(header::CONTENT_TYPE, "application/json")], OPENAPI.as_str()) }),

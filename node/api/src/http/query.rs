@@ -20,7 +20,8 @@ use crate::access::Rights;
 use crate::search;
 
 /// The parameters of a search that do not belong to its filter.
-const BESIDE_THE_FILTER: [&str; 5] = ["page_size", "page_token", "oldest_first", "limit", "step_ms"];
+const BESIDE_THE_FILTER: [&str; 6] =
+    ["page_size", "page_token", "oldest_first", "limit", "step_ms", "newest"];
 /// The default interval of a count of blocks is an hour.
 const STEP_MS_DEFAULT: u64 = 3_600_000;
 
@@ -190,10 +191,13 @@ pub(super) async fn case_timeline(call: Call, path: Segments<String>) -> Answer<
     Ok(Json(call.app.list_events(&call.rights, request).await?))
 }
 
-/// Counts the kept events that match a filter, by subject, type, producer or time.
+/// Counts the kept events that match a filter, by subject, title, target, type, producer or time.
 #[utoipa::path(
     get, path = "/v1/top/{group}",
-    params(("group" = String, Path, pattern = "^(subjects|types|producers|time)$"), pb::Filter, pb::CountEventsRequest),
+    params(
+        ("group" = String, Path, pattern = "^(subjects|titles|targets|types|producers|time)$"),
+        pb::Filter, pb::CountEventsRequest,
+    ),
     responses((status = OK, body = pb::Counts)),
 )]
 pub(super) async fn count_events(call: Call, path: Segments<String>) -> Answer<pb::Counts> {
@@ -222,6 +226,6 @@ pub(super) async fn count_blocks(call: Call) -> Answer<pb::Counts> {
     let BlocksQuery { tenant, since, until, step_ms } = call.request()?;
     let filter = Some(pb::Filter { since, until, tenant, ..Default::default() });
     let step_ms = step_ms.unwrap_or(STEP_MS_DEFAULT);
-    let request = pb::CountEventsRequest { filter, by: pb::Group::Time.into(), limit: 0, step_ms };
+    let request = pb::CountEventsRequest { filter, by: pb::Group::Time.into(), limit: 0, step_ms, newest: 0 };
     Ok(Json(search::count(&call.app.reads, &call.rights, request, search::rules::query_of_blocks).await?))
 }

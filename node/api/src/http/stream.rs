@@ -13,7 +13,6 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use cybermesh_executor::context::outbound;
 use cybermesh_model::chain::Topic;
-use cybermesh_model::subject::Subject;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::problem::Problem;
 use cybermesh_state::ItemPosition;
@@ -174,7 +173,9 @@ async fn open(client: Client, params: StreamQuery, name: &'static str) -> Reply 
     let StreamQuery { topic, correlation, entity, r#type, severity, after, from, since, proof, user } =
         params;
     let subject = entity.map(|entity| {
-        let subject = entity.split_once(':').and_then(|(kind, value)| Subject::parse(kind, value));
+        let subject = entity
+            .split_once(':')
+            .and_then(|(kind, value)| cybermesh_answers::parse_subject(value, kind).ok());
         subject.ok_or_else(|| Problem::argument("entity: expected a valid subject, as <kind>:<value>"))
     });
     let topic = topic.as_deref().and_then(Topic::named);

@@ -38,7 +38,8 @@ impl Queries {
             self.reads.run(rights, Cost::Search, move |view| count_verdicts(view, &verdicts.events)).await?;
 
         let by = pb::Group::Producers.into();
-        let all = pb::CountEventsRequest { filter: Some(range.clone()), by, limit: u32::MAX, step_ms: 0 };
+        let all =
+            pb::CountEventsRequest { filter: Some(range.clone()), by, limit: u32::MAX, ..Default::default() };
         let counts = self.count_events(rights, all).await?;
         let has_all_groups = counts.groups.iter().map(|group| group.events).sum::<u64>() == counts.events;
 

@@ -30,8 +30,8 @@ use crate::reads::{ClientView, Cost, ReadPool, rows};
 use crate::search;
 use feed::Feed;
 
-/// An answer has 20 titles, because each takes the read of a batch.
-const TITLES_MAX: usize = 20;
+/// An answer has 50 titles, because each takes the read of a batch.
+const TITLES_MAX: usize = 50;
 
 /// The facts about the answering node that its engine does not know.
 #[derive(Clone)]
@@ -101,7 +101,7 @@ impl Queries {
     ) -> Result<pb::Subject, Status> {
         rights.set_object(about(&request.kind, &request.subject));
         let mut subject = self.ask(rights, Space::Rules, &request.tenant, &request).await?;
-        self.add_titles(rights, subject.rule.as_mut_slice()).await?;
+        self.add_titles(rights, subject.rule.as_mut_slice(), &mut subject.pending_rules).await?;
         Ok(subject)
     }
 
@@ -112,14 +112,24 @@ impl Queries {
     ) -> Result<pb::RuleList, Status> {
         let mut list = self.ask(rights, Space::Rules, &request.tenant, &request).await?;
         if request.newest {
-            self.add_titles(rights, &mut list.rules).await?;
+            self.add_titles(rights, &mut list.rules, &mut []).await?;
         }
         Ok(list)
     }
 
     /// Gives the first automatic rules the titles of their events, as far as the node has these and the client may read them.
-    async fn add_titles(&self, rights: &Rights, rules: &mut [pb::Rule]) -> Result<(), Status> {
-        let caused = Vec::from_iter(rules.iter_mut().filter(|rule| rule.cause.is_some()).take(TITLES_MAX));
+    async fn add_titles(
+        &self,
+        rights: &Rights,
+        rules: &mut [pb::Rule],
+        pending: &mut [pb::PendingRule],
+    ) -> Result<(), Status> {
+        let caused = rules
+            .iter_mut()
+            .chain(pending.iter_mut().filter_map(|pending| pending.rule.as_mut()))
+            .filter(|rule| rule.cause.is_some())
+            .take(TITLES_MAX)
+            .collect::<Vec<_>>();
         if caused.is_empty() {
             return Ok(());
         }
@@ -137,7 +147,9 @@ impl Queries {
         rights: &Rights,
         request: pb::ListPendingRulesRequest,
     ) -> Result<pb::PendingRuleList, Status> {
-        self.ask(rights, Space::Pending, &request.tenant, &request).await
+        let mut list = self.ask(rights, Space::Pending, &request.tenant, &request).await?;
+        self.add_titles(rights, &mut [], &mut list.pending_rules).await?;
+        Ok(list)
     }
 
     pub(crate) async fn list_policies(

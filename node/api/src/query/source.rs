@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cybermesh_answers::{Error, Reads, Rows, State, pb};
+use cybermesh_answers::{Error, Reads, Rows, State, Visit, pb};
 use cybermesh_executor::tree::{self, TreeView as _};
 use cybermesh_model::rows::Key;
 use cybermesh_model::view::View as _;
@@ -85,9 +85,7 @@ impl Store<'_> {
         if !scope_of(key).is_some_and(|scope| self.version.tree().has_tenant(tenant_of(scope))) {
             return Err(unknown_tenant(key));
         }
-        ensure(self.reads_left > 0, Code::ApiFull, "too many rows; name a tenant")?;
-        self.reads_left -= 1;
-        Ok(())
+        count_read(&mut self.reads_left)
     }
 
     fn proof(self) -> Result<pb::Proof, ReadError> {
@@ -128,6 +126,12 @@ impl Store<'_> {
     }
 }
 
+fn count_read(reads_left: &mut usize) -> Result<(), Refusal> {
+    ensure(*reads_left > 0, Code::ApiFull, "too many rows; name a tenant")?;
+    *reads_left -= 1;
+    Ok(())
+}
+
 impl Rows for Store<'_> {
     fn may_read(&mut self, subtree: &[u8]) -> bool {
         let may_read = self.view.sees(&Audience::of_subtree(subtree));
@@ -148,5 +152,16 @@ impl Rows for Store<'_> {
         let subtree = subtree_of(from).unwrap_or(from);
         self.read.lists.insert(subtree.to_vec());
         Ok(self.version.first(from, below)?.filter(|(key, _)| key.starts_with(subtree)))
+    }
+
+    fn scan(&mut self, subtree: &[u8], visit: Visit<'_>) -> Result<(), Error> {
+        self.admit(subtree)?;
+        self.read.lists.insert(subtree.to_vec());
+        for row in self.version.rows_from(subtree, Digest::ZERO)? {
+            count_read(&mut self.reads_left)?;
+            let (key, value) = row?;
+            visit(&key, &value)?;
+        }
+        Ok(())
     }
 }

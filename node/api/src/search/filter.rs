@@ -8,7 +8,7 @@ use cybermesh_executor::tree::TreeView as _;
 use cybermesh_model::rows::{KeyRow, Space, decode, keys};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
-use cybermesh_proto::event_type::is_event_type;
+use cybermesh_proto::event_type::{is_event_type, is_evidence, is_exempt};
 use cybermesh_proto::{Code, Digest, Height, Refusal};
 use cybermesh_state::ItemPosition;
 use cybermesh_state::search::{Condition, Query, Table, events};
@@ -73,6 +73,8 @@ pub(super) fn describe(filter: &pb::Filter) -> String {
         ("until", time(filter.until)),
         ("subject", format!("{} {}", filter.kind, nameless(&filter.subject)).trim().to_owned()),
         ("case", nameless(&filter.correlation_id).to_owned()),
+        ("title", nameless(&filter.title).to_owned()),
+        ("only", if filter.findings { "findings".into() } else { String::new() }),
         ("producer", filter.producers.join(",")),
         ("type", filter.types.join(",")),
         ("severity", if filter.severity == 0 { String::new() } else { filter.severity.to_string() }),
@@ -85,7 +87,7 @@ pub(super) fn describe(filter: &pb::Filter) -> String {
 }
 
 impl ClientView {
-    /// Returns the query for the events that match a filter and that the client may read.
+    /// Returns the query for the events that the client may read and that match a filter, apart from its title.
     pub(crate) fn query_of_events(&self, filter: &pb::Filter) -> Result<Query, ReadError> {
         let tenants = self.searched_tenants(&filter.tenant)?;
         let mut conditions = conditions(filter)?;
@@ -195,6 +197,11 @@ fn conditions(filter: &pb::Filter) -> Result<Vec<Condition>, Refusal> {
     }
     if !types.is_empty() {
         conditions.push(Condition::one_of(events::TYPE, types.clone()));
+    }
+    if filter.findings {
+        conditions.push(Condition::new(events::TYPE, |_, name| {
+            str::from_utf8(name).is_ok_and(|name| !is_exempt(name) && !is_evidence(name))
+        }));
     }
     if !outcomes.is_empty() {
         let numbers: Result<Vec<_>, _> = outcomes.iter().map(|name| outcome_number(name)).collect();

@@ -6,9 +6,11 @@
 //!
 //! **Limits.** A page reads one slice of the index, and then returns a cursor. A count reads slice after slice, and
 //! gives up its place in the [queues](crate::reads::queues) between them. A client that disconnects ends its count.
+//! Searches by title or target have [lower limits](titles).
 
 pub(crate) mod filter;
 pub(crate) mod rules;
+mod titles;
 
 use std::num::NonZeroU64;
 
@@ -16,7 +18,7 @@ use cybermesh_answers::{argument, at, page_size};
 use cybermesh_api::pb;
 use cybermesh_model::rows::{KeyRow, Space, keys, read};
 use cybermesh_proto::{Height, Refusal};
-use cybermesh_state::search::{Counted, GroupBy, Order, Paging, Query, SLICE_BYTES, events};
+use cybermesh_state::search::{Counted, GroupBy, HITS_MAX, Order, Paging, Query, SLICE_BYTES, events};
 use cybermesh_state::store::Transaction;
 use cybermesh_state::{ItemPosition, StateError};
 use prost::Message as _;
@@ -28,6 +30,7 @@ use crate::reads::visibility::Audience;
 use crate::reads::{ClientView, Cost, ReadPool};
 use crate::runtime::refused;
 use filter::{describe, format_cursor, parse_cursor};
+use titles::Key;
 
 /// An answer has at most 1,000 events or groups.
 const LIMIT_MAX: usize = 1000;
@@ -62,7 +65,7 @@ pub(crate) async fn find(
     reads.run(rights, Cost::Search, move |view| view.scan_events(&filter, &paging)).await
 }
 
-/// Counts the rows that `query_of` selects. Only events have other groups than intervals.
+/// Counts the rows that `query_of` selects. Only events have titles, `newest`, and other groups than intervals.
 pub(crate) async fn count(
     reads: &ReadPool,
     rights: &Rights,
@@ -73,9 +76,15 @@ pub(crate) async fn count(
     let filter = request.filter.unwrap_or_default();
     rights.set_object(format!("by {name} {}", describe(&filter)).trim_end().to_owned());
 
+    let covers_all = request.newest == 0 && filter.title.is_empty();
+    let (Key::Indexed(indexed), true) = (by, covers_all) else {
+        let read = move |view: &ClientView| view.count_newest(&filter, by, limit, request.newest);
+        return reads.run(rights, Cost::Search, read).await;
+    };
+
     let turn = reads.search_turn(rights).await?;
     let begin = move |view: &ClientView| {
-        Ok((view.engine.state.count(&query_of(view, &filter)?, by, limit)?, view.searched(None)))
+        Ok((view.engine.state.count(&query_of(view, &filter)?, indexed, limit)?, view.searched(None)))
     };
     let (mut count, searched) = reads.run_slice(rights, &turn, begin).await?;
 
@@ -93,15 +102,18 @@ pub(crate) async fn count(
 }
 
 /// Returns the name of the groups, their kind, and their greatest number.
-fn grouping(request: &pb::CountEventsRequest) -> Result<(&'static str, GroupBy, usize), Refusal> {
+fn grouping(request: &pb::CountEventsRequest) -> Result<(&'static str, Key, usize), Refusal> {
+    let column = |column| Key::Indexed(GroupBy::Column(column));
     let (name, by, default) = match (request.by(), NonZeroU64::new(request.step_ms)) {
-        (pb::Group::Subjects, _) => ("subject", GroupBy::Column(events::SUBJECT), GROUPS_DEFAULT),
-        (pb::Group::Types, _) => ("type", GroupBy::Column(events::TYPE), GROUPS_DEFAULT),
-        (pb::Group::Producers, _) => ("producer", GroupBy::Column(events::PRODUCER), GROUPS_DEFAULT),
-        (pb::Group::Time, Some(step_ms)) => ("time", GroupBy::Time(step_ms), LIMIT_MAX),
+        (pb::Group::Subjects, _) => ("subject", column(events::SUBJECT), GROUPS_DEFAULT),
+        (pb::Group::Types, _) => ("type", column(events::TYPE), GROUPS_DEFAULT),
+        (pb::Group::Producers, _) => ("producer", column(events::PRODUCER), GROUPS_DEFAULT),
+        (pb::Group::Titles, _) => ("title", Key::Title, GROUPS_DEFAULT),
+        (pb::Group::Targets, _) => ("target", Key::Target, GROUPS_DEFAULT),
+        (pb::Group::Time, Some(step_ms)) => ("time", Key::Indexed(GroupBy::Time(step_ms)), LIMIT_MAX),
         (pb::Group::Time, None) => return Err(argument("step_ms: specify the length of an interval")),
         (pb::Group::Unspecified, _) => {
-            return Err(argument("by: specify subjects, types, producers or time"));
+            return Err(argument("by: specify subjects, titles, targets, types, producers or time"));
         }
     };
     Ok((name, by, if request.limit == 0 { default } else { page_size(request.limit) }))
@@ -135,7 +147,12 @@ impl ClientView {
     }
 
     fn scan_events(&self, filter: &pb::Filter, paging: &Paging<'_>) -> Result<pb::EventList, ReadError> {
-        let found = self.engine.state.find(&self.query_of_events(filter)?, paging)?;
+        let found = if filter.title.is_empty() {
+            self.engine.state.find(&self.query_of_events(filter)?, paging)?
+        } else {
+            let mut room = 0..paging.limit;
+            self.take_matches(filter, Paging { limit: HITS_MAX, ..*paging }, |_, _| room.next().is_some())?
+        };
         let oldest = self.engine.state.oldest_journal();
         // Events between the pages would be missing. In the other order, the list only ends earlier.
         if let (Order::OldestFirst, Some(from)) = (paging.order, paging.from)
@@ -224,16 +241,16 @@ impl ClientView {
         Ok(Some(pb::Item { producer_name, ..pb::Item::new(&transaction.leaf(), height.get(), time_ms) }))
     }
 
-    fn top(&self, searched: pb::AsOf, by: GroupBy, counted: Counted) -> Result<pb::Counts, ReadError> {
+    fn top(&self, searched: pb::AsOf, by: Key, counted: Counted) -> Result<pb::Counts, ReadError> {
         let mut groups = Vec::new();
         let mut bytes = 0;
         for group in counted.groups {
             let key = match (by, group.key.first_chunk()) {
-                (GroupBy::Time(_), Some(start_ms)) => u64::from_be_bytes(*start_ms).to_string(),
-                (GroupBy::Column(events::PRODUCER), _) => hex::encode(&group.key),
+                (Key::Indexed(GroupBy::Time(_)), Some(start_ms)) => u64::from_be_bytes(*start_ms).to_string(),
+                (Key::Indexed(GroupBy::Column(events::PRODUCER)), _) => hex::encode(&group.key),
                 _ => String::from_utf8_lossy(&group.key).into_owned(),
             };
-            let has_event = matches!(by, GroupBy::Column(_)) && bytes < EVENTS_BYTES;
+            let has_event = !matches!(by, Key::Indexed(GroupBy::Time(_))) && bytes < EVENTS_BYTES;
             let newest =
                 if has_event { self.listed(group.newest, &self.transaction(group.newest)?)? } else { None };
             bytes += key.len() + newest.as_ref().map_or(0, pb::Item::encoded_len);
@@ -241,6 +258,6 @@ impl ClientView {
         }
 
         let as_of = Some(pb::AsOf { complete_since: counted.complete_since_ms.and_then(at), ..searched });
-        Ok(pb::Counts { as_of, groups, events: counted.rows })
+        Ok(pb::Counts { as_of, groups, events: counted.rows, covers_since: None })
     }
 }

@@ -29,6 +29,15 @@ pub(crate) fn title_of(rule: Fields<'_>) -> pb::Rule {
     pb::Rule { title: rule.optional_text("title").map(Into::into), ..Default::default() }
 }
 
+/// Reads the ids and titles of a reply's pending rules.
+pub(crate) fn pending_titles(reply: Fields<'_>) -> Vec<pb::PendingRule> {
+    Vec::from_iter(reply.list("pending_rules").map(|pending| pb::PendingRule {
+        id: pending.optional_text("id").unwrap_or_default().into(),
+        rule: Some(title_of(pending.get("rule"))),
+        ..Default::default()
+    }))
+}
+
 impl Follower {
     /// Runs a constructor, which returns the result of the operation, over the rows of a reply's proof.
     pub(crate) fn rebuild(
@@ -87,12 +96,6 @@ impl Follower {
         let decision = self.decision(proof.decision.as_ref(), question.height)?;
         let block = Block::new(decision, &proof, question.first_item()?)?;
         self.rebuild(request, 0, &mut |state| Ok(proven(&block.decision, &json!(block.answer(state)?))))
-    }
-
-    pub(crate) fn status(&mut self, request: Fields<'_>) -> Result<Value, Refusal> {
-        let status: pb::Status = request.parse("reply")?;
-        let decision = self.decision(status.proof.as_ref().and_then(|proof| proof.decision.as_ref()), 0)?;
-        Ok(proven(&decision, &json!(status.verified(self.light_client.genesis().chain(), Some(&decision)))))
     }
 
     /// Verifies the entry in a reply of `/v1/subtrees`, and returns the `from` of the next page. That is null if the caller

@@ -81,6 +81,7 @@ impl Session {
 
 fn run_on_chain(follower: &mut Follower, operation: &str, request: Fields<'_>) -> Result<Value, Refusal> {
     let reply = request.get("reply");
+    let pending_rules = answers::pending_titles(reply);
     match operation {
         "epoch" => Ok(follower.light_client.epoch().get().into()),
         "memory" => Ok(hex::encode(follower.memory(request.hex("remembered")?)?.to_bytes()).into()),
@@ -90,14 +91,18 @@ fn run_on_chain(follower: &mut Follower, operation: &str, request: Fields<'_>) -
         }
         "GetSubject" => {
             let rule = Some(answers::title_of(reply.get("rule")));
-            follower.ask::<pb::GetSubjectRequest>(request, Some(pb::Subject { rule, ..Default::default() }))
+            let word = pb::Subject { rule, pending_rules, ..Default::default() };
+            follower.ask::<pb::GetSubjectRequest>(request, Some(word))
         }
         "GetRow" => follower.ask::<pb::GetRowRequest>(request, None),
         "ListRules" => {
             let rules = reply.list("rules").map(answers::title_of).collect();
             follower.ask::<pb::ListRulesRequest>(request, Some(pb::RuleList { rules, ..Default::default() }))
         }
-        "ListPendingRules" => follower.ask::<pb::ListPendingRulesRequest>(request, None),
+        "ListPendingRules" => {
+            let word = pb::PendingRuleList { pending_rules, ..Default::default() };
+            follower.ask::<pb::ListPendingRulesRequest>(request, Some(word))
+        }
         "ListPolicies" => follower.ask::<pb::ListPoliciesRequest>(request, None),
         "ListAgents" => follower.ask::<pb::ListAgentsRequest>(request, None),
         "ListDetectors" => follower.ask::<pb::ListDetectorsRequest>(request, Some(request.parse("reply")?)),
@@ -107,7 +112,6 @@ fn run_on_chain(follower: &mut Follower, operation: &str, request: Fields<'_>) -
         }
         "GetEvent" => follower.event(request),
         "GetHeight" => follower.height(request),
-        "GetStatus" => follower.status(request),
         "next_page" => follower.next_page(request),
         "presence" => validators::presence(follower, request),
         "epochs" => validators::epochs(follower, reply),

@@ -4,7 +4,7 @@
 //! flood therefore displaces only the responses of its sender.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Instant;
 
 use cybermesh_engine::InboundSink;
@@ -12,6 +12,7 @@ use cybermesh_join::PEERS_MAX;
 use cybermesh_net::EventReceiver;
 use cybermesh_proto::network::{NetworkEvent, Peer};
 use cybermesh_proto::peer::Kind;
+use cybermesh_service::process::lock;
 
 use super::capture::Capture;
 
@@ -41,12 +42,8 @@ struct Inner {
 }
 
 impl Inbox {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn claim(&self, claim: Claim) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         inner.claim = claim;
         if claim == Claim::Nothing {
             inner.responses.clear();
@@ -58,14 +55,14 @@ impl Inbox {
         let NetworkEvent::Message(message) = event else { return Some(event) };
         match message.kind {
             Kind::SnapshotResponse => {
-                let mut inner = self.lock();
+                let mut inner = lock(&self.inner);
                 if inner.claim != Claim::Nothing && inner.responses.len() < PEERS_MAX {
                     inner.responses.insert(message.from, message.bytes);
                     self.arrived.notify_one();
                 }
                 None
             }
-            Kind::BlocksResponse if self.lock().claim == Claim::PiecesAndBlocks => None,
+            Kind::BlocksResponse if lock(&self.inner).claim == Claim::PiecesAndBlocks => None,
             _ => Some(NetworkEvent::Message(message)),
         }
     }
@@ -74,7 +71,7 @@ impl Inbox {
     pub(super) fn take(&self, deadline: Instant) -> BTreeMap<Peer, Vec<u8>> {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let waited =
-            self.arrived.wait_timeout_while(self.lock(), timeout, |inner| inner.responses.is_empty());
+            self.arrived.wait_timeout_while(lock(&self.inner), timeout, |inner| inner.responses.is_empty());
         std::mem::take(&mut waited.unwrap_or_else(PoisonError::into_inner).0.responses)
     }
 }

@@ -5,13 +5,14 @@ use cybermesh_model::protected::is_wider;
 use cybermesh_model::rows::{RuleAction, keys};
 use cybermesh_model::score::SubjectRow;
 use cybermesh_model::subject::Subject;
+use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::event_type::FINDING_URN;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
 use cybermesh_proto::scope::tenant_of;
-use cybermesh_proto::{Digest, ItemId};
+use cybermesh_proto::{Code, Digest, ItemId, Outcome};
 use cybermesh_service::Failure;
 use cybermesh_service::time::format_duration;
 use prost::Message as _;
@@ -79,19 +80,20 @@ impl Session {
         Ok(())
     }
 
-    /// Refuses a block that may lock out the operator's own users.
-    pub async fn refuse_risky_block(&mut self, subject: &Subject) -> Result<(), Failure> {
+    /// Says why a block may lock out the operator's own users. The words follow the subject in a sentence.
+    pub async fn risk_of_block(&mut self, subject: &Subject) -> Result<Option<&'static str>, Failure> {
         let tenant = tenant_of(&self.scope);
         let policies = self.client.read(|state| state.in_force(tenant)).await?;
-        let is_spared = policies.spares(subject);
-        // The chain refuses a protected subject, with or without --yes.
-        if policies.protects(subject) || !(is_spared || is_wider(subject, 16, 48)) {
-            return Ok(());
+        // The chain refuses a protected subject anyway.
+        if policies.protects(subject) {
+            return Ok(None);
         }
-        let risk =
-            if is_spared { "overlaps a policy's never_block" } else { "is wider than /16 (IPv6: /48)" };
-        let what = format!("no rule was made, because {} {risk}", subject.value);
-        Err(Failure::usage(what, "to block it all the same, repeat the command with --yes"))
+        Ok(if policies.spares(subject) { Some("overlaps a policy's never_block") } else { width(subject) })
+    }
+
+    /// Says why a rule about a subject reaches so far that a chain may demand a second operator.
+    pub fn far_reach(&self, subject: &Subject) -> Option<&'static str> {
+        if self.scope == ALL_TENANTS { Some("is affected in all tenants") } else { width(subject) }
     }
 
     /// Returns the proven subject of a finding that the key may judge.
@@ -120,7 +122,7 @@ impl Session {
 
     /// Returns the blocked subject, and the steps that allow it, refute the cited events, and lift what no verdict ends.
     /// Each step must wait for the one before: the `allow` ends the harm at once, and after a lift no rule would cite the
-    /// events any more. A subject without a block gets no steps.
+    /// events any more. A subject without a block is an error.
     pub async fn false_positive(
         &mut self,
         named: &Subject,
@@ -136,9 +138,10 @@ impl Session {
         steps.extend(of_network);
 
         // A mistyped address must not get an `allow`.
-        if let Some(ttl_ms) = allow_ms
-            && !steps.is_empty()
-        {
+        if steps.is_empty() {
+            return Err(self.no_rule(named).await);
+        }
+        if let Some(ttl_ms) = allow_ms {
             self.check_ttl("--allow", ttl_ms)?;
             let terms = RuleRequest { ttl_ms, priority: PRIORITY_DEFAULT, ..self.terms(reason) };
             let allow = rule_event(Some(RuleAction::Allow), &subject, &terms)?;
@@ -150,9 +153,9 @@ impl Session {
     /// Returns the verdicts and the lifts that free a subject.
     async fn steps_for(&mut self, subject: &Subject, reason: &str) -> Result<Vec<Step>, Failure> {
         let mut blocks = self.rules_of(subject).await?;
-        blocks.retain(|rule| rule.action() != pb::RuleAction::Allow);
+        blocks.retain(|(_, rule)| rule.action() != pb::RuleAction::Allow);
         let mut findings = Vec::new();
-        for rule in blocks.iter().filter(|rule| rule.cause.is_some()) {
+        for (_, rule) in blocks.iter().filter(|(_, rule)| rule.cause.is_some()) {
             // An approved rule cites its approval last.
             let cited = rule.rests_on.len().saturating_sub(rule.by.is_some().into());
             let ids = rule.rests_on.iter().take(cited).filter_map(|id| Digest::from_hex(id));
@@ -206,6 +209,33 @@ pub fn rule_event(
     })?;
     let event = event_about(subject, event_type.into());
     Ok(Event { content_type: RULE_REQUEST_TYPE.into(), payload: payload.into(), ..event })
+}
+
+/// Returns a command with another reason. A verdict has none.
+pub fn with_reason(event: &Event, reason: &str) -> Result<Event, Failure> {
+    if event.content_type != RULE_REQUEST_TYPE {
+        return Ok(event.clone());
+    }
+    let invalid = || Failure::usage("the reason is invalid", "write one line of 1 to 256 bytes");
+    let mut request = RuleRequest::decode(&event.payload[..]).map_err(|_| invalid())?;
+    request.reason = reason.into();
+
+    let payload = request.encode_to_vec();
+    rule_request(&payload, request.ttl_ms == 0).map_err(|_| invalid())?;
+    Ok(Event { payload: payload.into(), ..event.clone() })
+}
+
+/// Describes the outcome of a step that has reached its goal, and returns `None` for any other.
+pub fn step_result(outcome: Outcome) -> Option<&'static str> {
+    match outcome.code() {
+        Some(Code::RuleUnknown) => Some("none was left"),
+        Some(Code::VerdictRecorded) => Some("recorded; nothing else changed"),
+        _ => outcome.is_applied().then_some("done"),
+    }
+}
+
+fn width(subject: &Subject) -> Option<&'static str> {
+    is_wider(subject, 16, 48).then_some("is wider than /16 (IPv6: /48)")
 }
 
 fn event_about(Subject { kind, value }: &Subject, r#type: String) -> Event {

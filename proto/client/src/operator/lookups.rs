@@ -1,31 +1,29 @@
 //! Reads the rules, pending rules and offers of a session's scope, before and after a command.
 
-use std::time::Duration;
-
+use cybermesh_answers::json::names::ruleaction;
 use cybermesh_answers::{ms, pb};
 use cybermesh_model::policy::DAY_MS;
 use cybermesh_model::rows::{Offer, Origin, RuleAction, RuleRow, keys};
 use cybermesh_model::subject::Subject;
 use cybermesh_model::winner::{matches, ranked};
 use cybermesh_proto::access::ALL_TENANTS;
-use cybermesh_proto::scope::is_tenant;
+use cybermesh_proto::scope::{binds, is_tenant};
 use cybermesh_service::{Exit, Failure};
 
-use super::session::{Session, lags};
+use super::session::{Session, hint, lags};
 use crate::ProvenItem;
-
-/// A hint delays an operator's request by at most 5 s, however many rules the chain has.
-const HINT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Runs a query whose result is only a hint. A slow or failed query gives `None`, and does not stop the command.
-pub async fn hint<T, E>(query: impl Future<Output = Result<T, E>>) -> Option<T> {
-    tokio::time::timeout(HINT_TIMEOUT, query).await.ok()?.ok()
-}
 
 /// Returns the question about a subject in a scope.
 pub fn about(Subject { kind, value }: &Subject, scope: Option<&str>) -> pb::GetSubjectRequest {
     let tenant = scope.unwrap_or_default().into();
     pb::GetSubjectRequest { tenant, subject: value.to_string(), kind: kind.to_string(), ..Default::default() }
+}
+
+/// Returns the number of addresses of an address or a prefix, in decimal digits.
+pub fn address_count(subject: &Subject) -> Option<String> {
+    let host_bits = 128 - i32::from(subject.net()?.length);
+    // A float holds each power of two exactly, also 2^128.
+    Some(format!("{:.0}", 2_f64.powi(host_bits)))
 }
 
 /// Names a scope in a sentence.
@@ -35,6 +33,36 @@ pub fn scope_label(scope: &str) -> String {
         path if path.contains('/') => format!("scope {path}"),
         tenant => format!("tenant {tenant}"),
     }
+}
+
+/// Describes a rule with its scope.
+pub fn summary(rule: &pb::Rule) -> String {
+    format!("{} {}, for {}", ruleaction::of(rule.action), subject_label(rule), scope_label(&rule.scope))
+}
+
+/// Names the subject of a rule with its kind.
+pub fn subject_label(rule: &pb::Rule) -> String {
+    if rule.action() == pb::RuleAction::Suspend {
+        return "automatic rules".into();
+    }
+    format!("{} {}", rule.kind, rule.value)
+}
+
+/// Names the policy, the list, the partners or the operator behind a rule.
+pub fn creator(rule: &pb::Rule) -> String {
+    match (rule.origin(), &rule.cause, &rule.by) {
+        (pb::RuleOrigin::Policy, Some(cause), _) => format!("policy {}", cause.policy),
+        (pb::RuleOrigin::Policy, None, _) => "a policy".into(),
+        (pb::RuleOrigin::List, ..) => format!("list {}", rule.list()),
+        (pb::RuleOrigin::Shared, Some(cause), _) => format!("partners {}", cause.partners.join(", ")),
+        (.., Some(kid)) => rule.by_name.clone().unwrap_or_else(|| format!("key {kid:.16}")),
+        (.., None) => "an operator".into(),
+    }
+}
+
+/// Returns whether a rule stays in force after a lift.
+pub fn survives_lift(rule: &RuleRow, action: RuleAction, subject: &Subject, scope: &str) -> bool {
+    rule.subject != *subject || rule.scope.as_str() != scope || rule.action != action || rule.list.is_some()
 }
 
 /// Says how to undo a rule, if it is the entry of a list.
@@ -85,7 +113,10 @@ impl Session {
             return Ok(None);
         }
         match self.client.row(keys::offer(&self.scope, subject), 0).await {
-            Err(error) if error.is_denial() => Ok(None),
+            Err(error) if error.is_denial() => {
+                self.was_denied = true;
+                Ok(None)
+            }
             row => row?.read(),
         }
     }
@@ -100,12 +131,13 @@ impl Session {
         Some(if answer.blocked() { format!("{}: {}", answer.summary, answer.why) } else { answer.summary })
     }
 
-    /// Returns the strongest of the `wanted` rules that cover a subject. The result is only a [`hint`].
+    /// Returns the strongest of the `wanted` rules that cover a subject. The function reads all rules, so callers
+    /// treat it as a [`hint`].
     pub async fn strongest(
         &mut self,
         subject: &Subject,
         wanted: impl Fn(&RuleRow) -> bool,
-    ) -> Option<RuleRow> {
+    ) -> Result<Option<RuleRow>, Failure> {
         // The scope `*` meets the rules of every tenant.
         let path = if self.scope == ALL_TENANTS { None } else { Some(self.scope.as_str()) };
         let counts = |rule: &RuleRow| rule.action == RuleAction::Suspend || wanted(rule);
@@ -113,24 +145,50 @@ impl Session {
             let rules = state.rules(path, &|rule| matches(rule, subject) && counts(rule))?;
             Ok(ranked(&rules, path, state.now_ms).first().copied().cloned())
         });
-        hint(found).await?
+        found.await
     }
 
-    /// Returns what a lift of exactly this subject can end: rules, pending rules and the offer.
-    pub(super) async fn rules_of(&mut self, subject: &Subject) -> Result<Vec<pb::Rule>, Failure> {
-        let mut found = Vec::from_iter(self.offer(subject).await?.map(|offer| pb::Rule::from(&offer.rule)));
+    /// Returns a kill switch of a wider scope that also binds the session's. The result is only a [`hint`].
+    pub async fn wider_switch(&mut self) -> Option<(pb::Rule, Option<pb::AsOf>)> {
+        let first = pb::ListRulesRequest { tenant: self.scope.clone(), page_size: 1, ..Default::default() };
+        let list = hint(self.client.ask(first)).await?;
+        let is_wider = |rule: &pb::Rule| rule.scope != self.scope && binds(&rule.scope, &self.scope);
+        Some((list.kill_switches.into_iter().find(is_wider)?, list.as_of))
+    }
+
+    /// Describes all that the lifts of these actions end.
+    pub async fn ended_by_lift(
+        &mut self,
+        subject: &Subject,
+        lifted: &[RuleAction],
+    ) -> Result<Vec<String>, Failure> {
+        let mut found = self.rules_of(subject).await?;
+        found.retain(|(_, rule)| lifted.iter().any(|action| rule.action == *action as i32));
+        let texts =
+            found.iter().map(|(noun, rule)| format!("{noun} of {}: {}", creator(rule), summary(rule)));
+        Ok(texts.collect())
+    }
+
+    /// Returns what a lift of exactly this subject can end: rules, pending rules and the offer, each with its noun.
+    pub(super) async fn rules_of(
+        &mut self,
+        subject: &Subject,
+    ) -> Result<Vec<(&'static str, pb::Rule)>, Failure> {
+        let offer = self.offer(subject).await?;
+        let mut found = Vec::from_iter(offer.map(|offer| ("offer", pb::Rule::from(&offer.rule))));
         for action in [RuleAction::Deny, RuleAction::Allow, RuleAction::Quarantine] {
             for origin in [Origin::Requested, Origin::Policy, Origin::Shared] {
                 let row = self.client.row(keys::rule(subject, &self.scope, origin, action.into()), 0).await?;
-                found.extend(row.read::<RuleRow>()?.as_ref().map(pb::Rule::from));
+                found.extend(row.read::<RuleRow>()?.map(|rule| ("rule", pb::Rule::from(&rule))));
             }
         }
 
         match self.pending_rules(Some(subject)).await {
-            Err(failure) if failure.exit == Exit::Access => {}
-            list => found.extend(list?.pending_rules.into_iter().filter_map(|pending| pending.rule)),
+            Err(failure) if failure.exit == Exit::Access => self.was_denied = true,
+            list => found
+                .extend(list?.pending_rules.into_iter().filter_map(|it| Some(("pending rule", it.rule?)))),
         }
-        found.retain(|rule| rule.list.is_none());
+        found.retain(|(_, rule)| rule.list.is_none());
         Ok(found)
     }
 
@@ -138,13 +196,13 @@ impl Session {
     pub async fn find_target(
         &mut self,
         named: &Subject,
-        chosen: Option<RuleAction>,
+        chosen: Option<&str>,
     ) -> Result<(Subject, RuleAction), Failure> {
         let mut subjects = vec![named.clone(), named.of_attacker()];
         subjects.dedup();
         for subject in subjects {
             let mut found = actions(&self.rules_of(&subject).await?);
-            found.retain(|action| chosen.is_none_or(|chosen| chosen == *action));
+            found.retain(|action| chosen.is_none_or(|chosen| chosen == action.name()));
             match found.as_slice() {
                 [] => {}
                 [action] => return Ok((subject, *action)),
@@ -157,20 +215,21 @@ impl Session {
         }
 
         // The client may lack the right to read a pending rule or an offer.
+        let chosen = RuleAction::ALL.into_iter().find(|known| chosen == Some(known.name()));
         let Some(action) = chosen else { return Err(self.no_rule(named).await) };
         Ok((named.clone(), action))
     }
 
     /// Returns the error for a subject that has no rule to lift.
     pub async fn no_rule(&mut self, subject: &Subject) -> Failure {
-        let advice = self.strongest(subject, |_| true).await.as_ref().and_then(list_advice);
+        let advice = hint(self.strongest(subject, |_| true)).await.flatten().as_ref().and_then(list_advice);
         let explain = "`cybermesh rule explain` shows the rules that cover it; name a rule's prefix instead, or its scope with --scope";
         let what = format!("{} has no rule for {} that a lift ends", subject.value, scope_label(&self.scope));
         Failure::not_found(what).with_remedy(advice.as_deref().unwrap_or(explain))
     }
 }
 
-pub(super) fn actions(rules: &[pb::Rule]) -> Vec<RuleAction> {
+pub(super) fn actions(rules: &[(&str, pb::Rule)]) -> Vec<RuleAction> {
     let all = RuleAction::ALL.into_iter();
-    all.filter(|action| rules.iter().any(|rule| rule.action == *action as i32)).collect()
+    all.filter(|action| rules.iter().any(|(_, rule)| rule.action == *action as i32)).collect()
 }

@@ -5,7 +5,7 @@
 //!
 //! | to | look first with | build with |
 //! |---|---|---|
-//! | deny, allow, quarantine | [`Session::check_ttl`], [`Session::refuse_risky_block`] | [`rule_event`] |
+//! | deny, allow, quarantine | [`Session::check_ttl`], [`Session::risk_of_block`] | [`rule_event`] |
 //! | suspend, resume | [`Session::check_ttl`] | [`rule_event`], [`Session::lift`] |
 //! | lift | [`Session::find_target`] | [`Session::lift`], [`Session::false_positive`] |
 //! | approve | [`Session::pending_rules`] | [`Session::approval`] |
@@ -18,6 +18,8 @@ mod lookups;
 mod session;
 pub mod sync;
 
-pub use commands::{PRIORITY_DEFAULT, Step, Verdict, rule_event};
-pub use lookups::{about, hint, list_advice, scope_label};
-pub use session::{OPERATOR_STREAM, Session};
+pub use commands::{PRIORITY_DEFAULT, Step, Verdict, rule_event, step_result, with_reason};
+pub use lookups::{
+    about, address_count, creator, list_advice, scope_label, subject_label, summary, survives_lift,
+};
+pub use session::{OPERATOR_STREAM, Session, hint};

@@ -1,6 +1,7 @@
 //! Numbers, signs and delivers the events of an operator.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cybermesh_keys::{KeySet, Signer as _};
@@ -12,6 +13,7 @@ use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::BUNDLE_EVENTS_MAX;
 use cybermesh_proto::message::pb::event::v1::{Event, SourceReport};
 use cybermesh_proto::message::source_event;
+use cybermesh_proto::protocol::Protocol;
 use cybermesh_proto::{Code, ItemId, Kid, Outcome};
 use cybermesh_service::Failure;
 use cybermesh_service::time::now_ms;
@@ -29,6 +31,8 @@ const ATTEMPTS_MAX: u32 = 8;
 const LAG_MS: u32 = 10_000;
 /// 4 bundles in flight keep the nodes busy. With more, a slow cluster would get each bundle through several nodes.
 const BUNDLES_IN_FLIGHT: usize = 4;
+/// A hint delays an operator's request by at most 5 s, however many rules the chain has.
+const HINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An operator's key and a connection to its cluster. A session serves one task, because it reads the parameters once.
 pub struct Session {
@@ -42,19 +46,29 @@ pub struct Session {
     pub parameters: Parameters,
     /// [`Self::decide_all`] calls this function with the numbers of the decided commands and of all.
     pub on_progress: fn(usize, usize),
+    /// The height at which the session has read the parameters.
+    pub height: u64,
+    /// The number of the next command. A caller may raise it.
+    pub seq: u64,
+    /// Whether the node has refused to show pending rules or an offer. Such a refusal has no proof.
+    pub was_denied: bool,
     pub(super) kid: Kid,
     cluster: Cluster,
-    keys: KeySet,
-    seq: u64,
+    keys: Arc<KeySet>,
     within_s: u64,
     /// The proven time of the chain. After clocks were set back, a command with this machine's time would have expired.
     chain_ms: u64,
 }
 
 impl Session {
-    /// Connects with the registered keys from `file`. Each command waits `within_s` seconds for its outcome.
-    pub async fn open(cluster: Cluster, keys: KeySet, file: &Path, within_s: u64) -> Result<Self, Failure> {
-        let mut client = cluster.client().await?;
+    /// Begins at the node of `client`, with the registered keys from `file`. Each command waits `within_s` seconds for its outcome.
+    pub async fn open(
+        mut client: Client,
+        cluster: Cluster,
+        keys: Arc<KeySet>,
+        file: &Path,
+        within_s: u64,
+    ) -> Result<Self, Failure> {
         let kid = keys.key_list().kid();
         let tenant = tenant_of_key(&mut client, &keys, file).await?;
         let seq = next_seq(&mut client, ProducerId { tenant: &tenant, kid }, OPERATOR_STREAM).await?;
@@ -66,6 +80,8 @@ impl Session {
             tenant,
             parameters: row.read::<Parameters>()?.unwrap_or_default(),
             on_progress: |_, _| {},
+            height: row.decision.height.get(),
+            was_denied: false,
             kid,
             cluster,
             keys,
@@ -123,24 +139,85 @@ impl Session {
     pub async fn decide(&mut self, event: Event) -> Result<ProvenItem, Failure> {
         let mut attempts = 1;
         loop {
-            let seq = self.seq;
             let bundle = self.sign(std::slice::from_ref(&event))?;
-            let sent = self.cluster.deliver(ItemKind::Event, bundle.received().to_vec(), self.within_s).await;
-
-            // A node that lied about the number would get a second signed command, which it could release later.
-            let code =
-                sent.as_ref().map_or_else(Failure::refusal_code, |sent| sent.proven.verified.outcome.code());
-            let is_taken = match code {
-                Some(Code::EventSeqTaken) => sent.is_ok(),
-                Some(Code::EventSeqUsed) => self.is_taken(seq, bundle.first().id()).await?,
-                _ => false,
-            };
-            if !is_taken || attempts == ATTEMPTS_MAX {
-                return Ok(sent?.proven);
+            let sent = self.deliver(&bundle).await;
+            if !self.has_lost_number(&bundle, &sent).await? || attempts == ATTEMPTS_MAX {
+                return sent;
             }
 
             attempts += 1;
             self.skip_used_numbers().await?;
+        }
+    }
+
+    /// Works like [`Self::decide`], but resends the same bytes until their outcome is proven and final. `None` means that
+    /// the command has provably expired, and that its outcome is unknown. After an error, the command has had no effect.
+    ///
+    /// `report` gets the id of each signed event, and then the cause of each delay.
+    pub async fn settle(
+        &mut self,
+        event: &Event,
+        report: impl Fn(ItemId, Option<&Failure>),
+    ) -> Result<Option<ProvenItem>, Failure> {
+        // The outcome `event.seq_used` may belong to the copy of an applied event.
+        let is_settled = |proven: &ProvenItem| {
+            let outcome = proven.verified.outcome;
+            outcome.is_final() && outcome != Code::EventSeqUsed && outcome != Code::EventSeqTaken
+        };
+        let lifetime_ms = self.parameters.max_age_ms.min(Protocol::RELEASED.command_age_ms_max);
+        let undecided = Failure::unhealthy("the command has no final outcome yet", "wait for it");
+        let mut backoff = Backoff::default();
+
+        for _ in 0..ATTEMPTS_MAX {
+            let bundle = self.sign(std::slice::from_ref(event))?;
+            let id = bundle.first().id();
+            let expires_ms = self.now_ms().saturating_add(lifetime_ms);
+            report(id, None);
+
+            loop {
+                let sent = self.deliver(&bundle).await;
+                if sent.as_ref().is_ok_and(is_settled) {
+                    return sent.map(Some);
+                }
+                if hint(self.has_lost_number(&bundle, &sent)).await == Some(true) {
+                    break;
+                }
+                report(id, Some(sent.as_ref().err().unwrap_or(&undecided)));
+                backoff.wait().await;
+
+                let proven_ms = hint(self.move_to_next_node()).await;
+                let found = hint(self.client.item(id, 0)).await.flatten().filter(is_settled);
+                if found.is_some() || proven_ms > Some(expires_ms) {
+                    return Ok(found);
+                }
+            }
+            hint(self.skip_used_numbers()).await;
+        }
+        Err(Failure::unhealthy("other commands of this key have taken each number", "try again"))
+    }
+
+    /// Asks the next node from now on, and returns the time that it proves.
+    async fn move_to_next_node(&mut self) -> Result<u64, Failure> {
+        self.cluster.nodes.rotate_left(1);
+        self.client = self.cluster.connect(0).await?;
+        Ok(self.client.row(keys::single(Space::Parameters), 0).await?.decision.time_us.ms())
+    }
+
+    async fn deliver(&self, bundle: &Bundle) -> Result<ProvenItem, Failure> {
+        Ok(self.cluster.deliver(ItemKind::Event, bundle.received().to_vec(), self.within_s).await?.proven)
+    }
+
+    /// Returns whether another event provably has the number of a command. A node that lied about the number would get a
+    /// second signed command, which it could release later.
+    async fn has_lost_number(
+        &mut self,
+        own: &Bundle,
+        sent: &Result<ProvenItem, Failure>,
+    ) -> Result<bool, Failure> {
+        match sent.as_ref().map_or_else(Failure::refusal_code, |proven| proven.verified.outcome.code()) {
+            Some(Code::EventSeqTaken) => Ok(sent.is_ok()),
+            Some(Code::EventSeqUsed) => self.is_taken(own.first().event().seq, own.first().id()).await,
+            _ => Ok(false),
         }
     }
 
@@ -216,4 +293,9 @@ impl Session {
 
 pub(super) fn lags() -> Failure {
     Failure::not_found("the node has not reached the request's height")
+}
+
+/// Runs a query whose result is only a hint. A slow or failed query gives `None`, and does not stop the command.
+pub async fn hint<T, E>(query: impl Future<Output = Result<T, E>>) -> Option<T> {
+    tokio::time::timeout(HINT_TIMEOUT, query).await.ok()?.ok()
 }

@@ -164,7 +164,8 @@ impl Cluster {
         Err(failure)
     }
 
-    async fn identity_at(&self, node: &Endpoint) -> Result<IdentityReply, ClientError> {
+    /// Asks one node for the client's principal and rights. The reply has no proof.
+    pub async fn identity_at(&self, node: &Endpoint) -> Result<IdentityReply, ClientError> {
         let reply = NodeClient::new(self.channels.open(node).await?).identity(IdentityRequest {}).await;
         reply_of(&node.name, reply)
     }

@@ -9,7 +9,7 @@ use cybermesh_proto::scope::{source_of, tenant_of};
 pub struct AuditFields {
     /// The kind of the entry, such as `governance` or `rule`.
     pub kind: String,
-    /// The action, such as `set` or `lift`.
+    /// The action, such as `set` or `end`.
     pub method: String,
     /// The object of the action.
     pub object: String,
@@ -65,7 +65,9 @@ impl AuditFields {
                 let is_end = matches!(fact("change").as_str(), "lift" | "end_pending");
                 let relation = if is_end { "which came from" } else { "by" };
                 let reason = format!("{}{path}, {relation} {by}", fact("action"));
-                Self { tenant, ..fields(&fact("change"), format!("{kind} {value}"), reason) }
+                // A leaf does not tell a lift from an expiry.
+                let method = fact("change").replace("lift", "end");
+                Self { tenant, ..fields(&method, format!("{kind} {value}"), reason) }
             }
             AuditEntry::Isolation(isolation) => {
                 let reason = format!("offense {}, until height {}", isolation.offense, isolation.until);
@@ -111,13 +113,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lift_is_not_ascribed_to_the_policy_that_made_the_rule() {
+    fn end_is_neither_called_a_lift_nor_ascribed_to_the_policy_that_made_the_rule() {
         let reason = |change| {
             let (kind, value) = (Text::new("ip").unwrap(), Text::new("203.0.113.7").unwrap());
             let rule =
                 RuleChange { kind, value, action: 1, scope: Scope::new("acme").unwrap(), origin: 2, change };
-            AuditFields::of(&AuditEntry::Rule(rule)).reason
+            let AuditFields { method, reason, .. } = AuditFields::of(&AuditEntry::Rule(rule));
+            format!("{method}: {reason}")
         };
-        assert_eq!([1, 2].map(reason), ["deny, by a policy", "deny, which came from a policy"]);
+        assert_eq!([1, 2].map(reason), ["set: deny, by a policy", "end: deny, which came from a policy"]);
     }
 }

@@ -23,6 +23,13 @@ pub mod names {
                     let name = Option::<String>::deserialize(input)?.unwrap_or_default();
                     Ok(NAMES.iter().find(|(_, own)| *own == name).map_or(0, |(number, _)| *number))
                 }
+
+                /// Refuses an unknown name, which in a request would select everything.
+                pub fn known<'de, D: Deserializer<'de>>(input: D) -> Result<i32, D::Error> {
+                    let name = Option::<String>::deserialize(input)?.unwrap_or_default();
+                    let found = NAMES.iter().chain(&[(0, "")]).find(|(_, own)| *own == name);
+                    found.map(|(number, _)| *number).ok_or_else(|| serde::de::Error::custom("unknown value"))
+                }
             }
         };
     }

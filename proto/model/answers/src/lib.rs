@@ -25,6 +25,7 @@ mod events;
 pub mod json;
 mod page;
 mod policies;
+pub mod policy_text;
 mod proven;
 pub mod records;
 mod rules;
@@ -40,7 +41,9 @@ pub use page::page_size;
 pub use policies::ProvenPolicies;
 pub use proven::{LISTS, ProvenRows, Reads};
 pub use score::format_bp;
-pub use state::{Call, Error, Question, Rows, State, argument, check_kind, parse_scope, parse_subject};
+pub use state::{
+    Call, Error, Question, Rows, State, Visit, argument, check_kind, parse_scope, parse_subject,
+};
 pub use timestamp::{Timestamp, at, ms, utc_from_ms};
 
 /// The generated messages. The files in `proto/cybermesh/model/v1` document them.
@@ -51,6 +54,9 @@ pub mod pb {
 
     include!(concat!(env!("OUT_DIR"), "/cybermesh.model.v1.rs"));
 }
+
+/// The label that names the victim of an attack.
+pub const TARGET_LABEL: &str = "target";
 
 /// Returns a text, unless it is empty.
 #[must_use]

@@ -1,5 +1,7 @@
 //! Pages of rows. A token is the key of the next entry, so it stays valid while the state changes.
 
+use std::collections::BTreeMap;
+
 use cybermesh_model::rows::keys::Bounds;
 use cybermesh_model::rows::{Key, Row, Space};
 use cybermesh_proto::Refusal;
@@ -11,6 +13,8 @@ use crate::{Error, State, argument};
 
 /// A page ends with the entry that reaches 1.5 MiB, so that it fits the default limit of gRPC clients with its proof.
 const PAGE_BYTES: usize = 3 << 19;
+/// A token is a key, before which a list by time puts less than 16 bytes.
+const TOKEN_BYTES_MAX: usize = STATE_KEY_BYTES_MAX + 16;
 
 /// Returns the number of entries in a page: 100 by default, and at most 1,000.
 #[must_use]
@@ -31,7 +35,7 @@ impl<T: Message> Page<T> {
     pub(crate) fn new(state: &State<'_>, space: Space, size: u32, token: &str) -> Result<Self, Refusal> {
         let from = hex::decode(token).unwrap_or_default();
         let is_key =
-            Space::of(&from) == Some(space) && scope_of(&from).is_some() && from.len() <= STATE_KEY_BYTES_MAX;
+            Space::of(&from) == Some(space) && scope_of(&from).is_some() && from.len() <= TOKEN_BYTES_MAX;
         if !token.is_empty() && !is_key {
             return Err(argument("page_token: expected the `next_page_token` of the previous page"));
         }
@@ -47,6 +51,16 @@ impl<T: Message> Page<T> {
         } else if key >= self.from.as_slice() {
             self.bytes_left = self.bytes_left.saturating_sub(entry.encoded_len());
             self.entries.push(entry);
+        }
+    }
+
+    /// Of rows that arrive in any order, keeps those of this page and the first of the next.
+    pub(crate) fn keep<R>(&self, kept: &mut BTreeMap<Key, R>, key: Key, row: R) {
+        if key >= self.from {
+            kept.insert(key, row);
+        }
+        if kept.len() > self.size.saturating_add(1) {
+            kept.pop_last();
         }
     }
 

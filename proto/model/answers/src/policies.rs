@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 
 use cybermesh_model::in_force::InForce;
 use cybermesh_model::policy::Policy;
-use cybermesh_model::rows::{Activity, Mode, Policies, Revision, Space, keys};
+use cybermesh_model::rows::{Activity, Mode, Policies, Revision, RuleRow, Space, keys};
 use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::scope::binds;
 
 use crate::page::Page;
+use crate::policy_text::{print, print_condition};
 use crate::{Error, Question, State, at, parse_scope, pb};
 
 /// The policies of `*` and of some tenants, at one height.
@@ -64,6 +66,12 @@ impl pb::Policy {
         let clauses = policy.clauses.iter().enumerate().map(|(position, clause)| pb::Clause {
             name: clause.name.to_string(),
             action: clause.action.name().into(),
+            condition: if clause.counts_offers() {
+                String::new()
+            } else {
+                print_condition(&clause.condition)
+            },
+            rules: None,
             count: clause.trigger.as_ref().map(|trigger| trigger.count.into()),
             within_ms: clause.trigger.as_ref().map(|trigger| trigger.within_ms),
             matches: sum(&|row| match row.matches.get(position) {
@@ -88,7 +96,32 @@ impl pb::Policy {
             late: sum(&|row| row.late),
             too_wide: sum(&|row| row.too_wide),
             too_many: sum(&|row| row.too_many),
+            text: None,
         }
+    }
+
+    /// Adds the text, and the number of each clause's rules in these tenants.
+    fn add_details(
+        &mut self,
+        state: &mut State<'_>,
+        policy: &Policy,
+        tenants: &[String],
+    ) -> Result<(), Error> {
+        self.text = Some(print(policy));
+        // No clause makes a rule for `*`, whose lists can be long.
+        for tenant in tenants.iter().filter(|tenant| *tenant != ALL_TENANTS) {
+            if !binds(policy.id.tenant.as_str(), tenant) || !state.may_read(Space::Rules, tenant) {
+                continue;
+            }
+            self.clauses.iter_mut().for_each(|clause| clause.rules = Some(clause.rules()));
+            state.scan(tenant, &mut |_, rule: RuleRow| {
+                let Some(cause) = rule.cause.filter(|cause| cause.policy == policy.id) else { return };
+                for clause in self.clauses.iter_mut().filter(|clause| clause.name == cause.clause.as_str()) {
+                    clause.rules = Some(clause.rules() + 1);
+                }
+            })?;
+        }
+        Ok(())
     }
 }
 
@@ -107,11 +140,17 @@ impl Question for pb::ListPoliciesRequest {
 
         scopes.push(ALL_TENANTS.into());
         scopes.sort_unstable();
-        for scope in scopes {
-            for revision in state.policies(&scope)?.current {
+        for scope in &scopes {
+            for revision in state.policies(scope)?.current {
                 let id = &revision.policy.id;
-                let key = [&keys::subtree(Space::Policies, &scope), id.name.as_str().as_bytes()].concat();
-                page.offer(&key, pb::Policy::new(&revision, activities.get(id).map_or(&[], Vec::as_slice)));
+                let key = [&keys::subtree(Space::Policies, scope), id.name.as_str().as_bytes()].concat();
+                let mut policy = pb::Policy::new(&revision, activities.get(id).map_or(&[], Vec::as_slice));
+                if self.policy == policy.policy {
+                    policy.add_details(state, &revision.policy, &scopes)?;
+                } else if !self.policy.is_empty() {
+                    continue;
+                }
+                page.offer(&key, policy);
             }
         }
 

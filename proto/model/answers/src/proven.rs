@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh_model::rows::{Key, Space};
+use cybermesh_model::rows::{Key, Space, keys};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::genesis::Genesis;
 use cybermesh_proto::state_proof::{StateProof, subtree_of};
@@ -13,7 +13,7 @@ use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_verify::{SubtreeList, check_state};
 
-use crate::{Error, Rows, State, pb};
+use crate::{Error, Rows, State, Visit, pb};
 
 /// The lists that `/v1/subtrees` serves, by their names in the path.
 pub const LISTS: [(&str, Space); 11] = [
@@ -140,5 +140,14 @@ impl Rows for ProvenRows {
         }
         let mut rows = self.rows.range(from.to_vec()..).take_while(|(key, _)| key.as_slice() < below);
         Ok(rows.find_map(|(key, value)| Some((key.clone(), value.clone()?))))
+    }
+
+    fn scan(&mut self, subtree: &[u8], visit: Visit<'_>) -> Result<(), Error> {
+        let (mut from, below) = keys::whole(subtree.to_vec());
+        while let Some((key, value)) = self.first(&from, &below)? {
+            visit(&key, &value)?;
+            from = keys::successor(&key);
+        }
+        Ok(())
     }
 }

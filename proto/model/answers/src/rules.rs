@@ -1,6 +1,7 @@
 //! Rules, kill switches and pending rules, and their lists.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use cybermesh_model::history::ChangedRule;
 use cybermesh_model::rows::{Held, PendingRule, RuleAction, RuleRow, ScopeRow, Space, keys};
@@ -12,22 +13,23 @@ use cybermesh_proto::scope::binds;
 
 use crate::page::Page;
 use crate::state::whole;
-use crate::{Error, Question, State, argument, at, page_size, parse_scope, pb, texts};
+use crate::{Error, Question, State, at, page_size, parse_scope, parse_subject, pb, texts};
 
 /// An answer describes 16 kill switches, because each description passes over all rules.
 const SWITCHES_MAX: usize = 16;
 
+fn reason(row: &RuleRow) -> String {
+    let words = String::from_utf8_lossy(row.reason.as_slice());
+    match (&row.cause, &row.list) {
+        (_, Some(list)) if words.is_empty() => format!("list {list}"),
+        (_, Some(list)) => format!("list {list}: {words}"),
+        (Some(cause), _) if words.is_empty() => RuleCause::from(cause).describe(),
+        _ => words.into_owned(),
+    }
+}
+
 impl From<&RuleRow> for pb::Rule {
     fn from(row: &RuleRow) -> Self {
-        let cause = row.cause.as_ref().map(RuleCause::from);
-        let words = String::from_utf8_lossy(row.reason.as_slice());
-        let reason = match (&cause, &row.list) {
-            (_, Some(list)) if words.is_empty() => format!("list {list}"),
-            (_, Some(list)) => format!("list {list}: {words}"),
-            (Some(cause), _) if words.is_empty() => cause.describe(),
-            _ => words.into_owned(),
-        };
-
         Self {
             kind: row.subject.kind.to_string(),
             value: row.subject.value.to_string(),
@@ -35,15 +37,22 @@ impl From<&RuleRow> for pb::Rule {
             scope: row.scope.to_string(),
             priority: row.priority.into(),
             origin: u8::from(row.origin).into(),
-            reason,
+            reason: reason(row),
             made_at: at(row.made_ms),
             expires_at: at(row.expires_ms),
             rests_on: texts(&row.rests_on),
-            cause: cause.map(Into::into),
+            cause: row.cause.as_ref().map(|cause| RuleCause::from(cause).into()),
             by: row.by.map(|kid| kid.to_string()),
             list: row.list.as_ref().map(ToString::to_string),
             ..Self::default()
         }
+    }
+}
+
+impl pb::Rule {
+    /// Only an automatic rule has a title, so a node cannot present an operator's rule as the answer to an attack.
+    pub(crate) fn take_title(&mut self, claimed: Option<String>) {
+        self.title = self.cause.as_ref().and(claimed);
     }
 }
 
@@ -196,34 +205,62 @@ pub(crate) fn suspended_scope<'a>(rule: &'a RuleRow, switch: &'a RuleRow, now_ms
     path
 }
 
+/// Returns the test of whether a request selects a rule.
+fn selector(request: &pb::ListRulesRequest) -> impl Fn(&RuleRow) -> bool {
+    let text = request.search.trim().to_ascii_lowercase();
+    let subject = parse_subject(&text, "").ok();
+    let is_found = move |rule: &RuleRow| {
+        let has_text = |field: &str| field.to_ascii_lowercase().contains(text.as_str());
+        subject.iter().any(|subject| rule.subject.encloses(subject))
+            || [rule.subject.value.as_str(), rule.scope.as_str(), reason(rule).as_str()]
+                .into_iter()
+                .any(has_text)
+    };
+
+    let pb::ListRulesRequest { action, origin, policy, search, .. } = request;
+    move |rule: &RuleRow| {
+        [0, i32::from(u8::from(rule.action))].contains(action)
+            && [0, i32::from(u8::from(rule.origin))].contains(origin)
+            && (policy.is_empty() || rule.cause.iter().any(|cause| cause.policy.to_string() == *policy))
+            && (search.is_empty() || is_found(rule))
+    }
+}
+
 impl Question for pb::ListRulesRequest {
     fn answer(&self, state: &mut State<'_>) -> Result<pb::RuleList, Error> {
         let scope = parse_scope(&self.tenant)?;
         let mut page = Page::new(state, Space::Rules, self.page_size, &self.page_token)?;
-        if self.newest && !self.page_token.is_empty() {
-            return Err(argument("page_token: the list of the newest rules has only one page").into());
-        }
+        let is_selected = selector(self);
 
         let tenants = state.tenants(Space::Rules, scope)?;
         let scopes = state.rule_scopes(&tenants, scope)?;
         let mut switches =
             Switches::among(&state.matching(&scopes, &Subject::automatic_rules())?, state.now_ms);
 
-        let mut newest = Vec::<RuleRow>::new();
         let mut total = 0;
-        let ranges = scopes.iter().map(|scope| whole(Space::Rules, &scope.name)).collect();
-        page.fill(state, ranges, |state, _, rule: RuleRow| {
-            switches.count(&rule);
-            if !self.newest {
-                return switches.rule(state, &rule).map(Some);
+        if self.newest {
+            // The place of a rule begins like a key, so that it can be a token.
+            let start = keys::subtree(Space::Rules, ALL_TENANTS);
+            let mut newest = BTreeMap::new();
+            for scope in &scopes {
+                state.scan(&scope.name, &mut |key, rule: RuleRow| {
+                    switches.count(&rule);
+                    if is_selected(&rule) {
+                        total += 1;
+                        let age = (u64::MAX - rule.made_ms).to_be_bytes();
+                        page.keep(&mut newest, [start.as_slice(), age.as_slice(), key].concat(), rule);
+                    }
+                })?;
             }
-            total += 1;
-            newest.insert(newest.partition_point(|other| other.made_ms >= rule.made_ms), rule);
-            newest.truncate(page_size(self.page_size));
-            Ok(None)
-        })?;
-        for rule in &newest {
-            page.entries.push(switches.rule(state, rule)?);
+            for (place, rule) in &newest {
+                page.offer(place, switches.rule(state, rule)?);
+            }
+        } else {
+            let ranges = scopes.iter().map(|scope| whole(Space::Rules, &scope.name)).collect();
+            page.fill(state, ranges, |state, _, rule: RuleRow| {
+                switches.count(&rule);
+                if is_selected(&rule) { switches.rule(state, &rule).map(Some) } else { Ok(None) }
+            })?;
         }
 
         Ok(pb::RuleList {
@@ -239,7 +276,11 @@ impl Question for pb::ListRulesRequest {
     fn add_word(answer: &mut pb::RuleList, word: pb::RuleList) {
         // Only the list of the newest rules has a total, and titles.
         if answer.total.is_some() {
-            answer.rules.iter_mut().zip(word.rules).for_each(|(rule, claimed)| rule.title = claimed.title);
+            answer
+                .rules
+                .iter_mut()
+                .zip(word.rules)
+                .for_each(|(rule, claimed)| rule.take_title(claimed.title));
         }
     }
 }
@@ -263,8 +304,40 @@ impl Question for pb::ListPendingRulesRequest {
         Ok(pb::PendingRuleList {
             pending_rules: page.entries,
             next_page_token: page.next,
-            as_of: state.as_of(&[]),
+            as_of: state.as_of(&["pending_rules.rule.title"]),
             proof: None,
         })
+    }
+
+    fn add_word(answer: &mut pb::PendingRuleList, word: pb::PendingRuleList) {
+        copy_titles(&mut answer.pending_rules, &word.pending_rules);
+    }
+}
+
+/// Copies the node's titles by id, because a whole list has another order than its first page.
+pub(crate) fn copy_titles(proven: &mut [pb::PendingRule], word: &[pb::PendingRule]) {
+    for pending in proven {
+        let claimed = word.iter().take(page_size(u32::MAX)).find(|claimed| claimed.id == pending.id);
+        if let Some(rule) = &mut pending.rule {
+            rule.take_title(claimed.and_then(|claimed| claimed.rule.as_ref()?.title.clone()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pending(id: &str, is_automatic: bool, title: Option<&str>) -> pb::PendingRule {
+        let cause = is_automatic.then(pb::RuleCause::default);
+        let rule = pb::Rule { cause, title: title.map(Into::into), ..Default::default() };
+        pb::PendingRule { id: id.into(), rule: Some(rule), ..Default::default() }
+    }
+
+    #[test]
+    fn only_the_automatic_rule_with_the_same_id_takes_a_title() {
+        let mut proven = [pending("a", true, None), pending("b", false, None)];
+        copy_titles(&mut proven, &[pending("b", true, Some("forged")), pending("a", true, Some("scan"))]);
+        assert_eq!(proven, [pending("a", true, Some("scan")), pending("b", false, None)]);
     }
 }

@@ -3,9 +3,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use cybermesh_model::condition::NumberField;
 use cybermesh_model::in_force::InForce;
 use cybermesh_model::parameters::Parameters;
-use cybermesh_model::policy::Clause;
+use cybermesh_model::policy::{Clause, Policy};
 use cybermesh_model::rows::{KeyRow, Space, keys};
 use cybermesh_model::score::SubjectRow;
 use cybermesh_model::subject::Subject;
@@ -70,6 +71,7 @@ impl Scored {
         }
         findings.sort_by_key(|finding| Reverse(finding.current_bp));
 
+        let in_force = state.in_force(&self.tenant)?;
         let score = row.score(now_ms, &parameters);
         let curve = if with_curve { curve(&row, now_ms, &parameters) } else { Vec::new() };
         Ok(pb::Score {
@@ -79,7 +81,8 @@ impl Scored {
             half_life_ms: parameters.half_life_ms,
             findings,
             counts_from: at(row.counts_from_ms),
-            counts: counts(&row, &state.in_force(&self.tenant)?, now_ms),
+            counts: counts(&row, &in_force, now_ms),
+            is_read: in_force.policies.iter().any(|running| reads_score(running.policy())),
             curve: curve
                 .into_iter()
                 .map(|(ms, score)| pb::ScorePoint { time: at(ms), score_bp: score.into() })
@@ -102,6 +105,11 @@ impl Scored {
         }
         Ok(row)
     }
+}
+
+fn reads_score(policy: &Policy) -> bool {
+    policy.clauses.iter().any(Clause::reads_score)
+        || policy.propose_if.iter().any(|doubt| doubt.reads(&[NumberField::Score, NumberField::Producers]))
 }
 
 /// Lists how close the subject is to each clause that has counted it.

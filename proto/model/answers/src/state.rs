@@ -44,7 +44,12 @@ pub trait Rows {
     fn get(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>, Error>;
     /// Returns the first row in a range of one subtree.
     fn first(&mut self, from: &[u8], below: &[u8]) -> Result<Option<(Key, Vec<u8>)>, Error>;
+    /// Visits all rows of a subtree, in any order. A store needs one seek for that, and `first` needs one for each row.
+    fn scan(&mut self, subtree: &[u8], visit: Visit<'_>) -> Result<(), Error>;
 }
+
+/// A function that receives the key and the value of a row.
+pub type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), ViewError>;
 
 /// A call of the service `Query` that reads the state at one height.
 pub trait Call: prost::Message + Clone + 'static {
@@ -182,6 +187,12 @@ impl<'a> State<'a> {
         Ok(rows)
     }
 
+    /// Visits all rows of one type in a scope. A node and a client see different orders, so no answer may depend on it.
+    pub(crate) fn scan<R: Row>(&mut self, scope: &str, visit: &mut dyn FnMut(&[u8], R)) -> Result<(), Error> {
+        let subtree = keys::subtree(R::SPACE, scope);
+        self.store.scan(&subtree, &mut |key, value| decode(key, value).map(|row| visit(key, row)))
+    }
+
     /// Returns all rows of one type in a scope, by key.
     pub fn rows<R: Row>(&mut self, scope: &str) -> Result<Vec<R>, Error> {
         self.find(whole(R::SPACE, scope), &|_| true)
@@ -256,6 +267,8 @@ pub fn parse_scope(tenant: &str) -> Result<Option<&str>, Refusal> {
 }
 
 /// Parses the fields `subject` and `kind`. Without a kind, the subject is an address, a prefix or a host.
+///
+/// These three may be pasted with blanks, a port, brackets or `[.]`. An event must not have such a form.
 pub fn parse_subject(subject: &str, kind: &str) -> Result<Subject, Refusal> {
     check_kind(kind)?;
     let (kind, expected) = match kind {
@@ -263,7 +276,21 @@ pub fn parse_subject(subject: &str, kind: &str) -> Result<Subject, Refusal> {
         "" => ("host", "address or host name; a subject of another kind needs `kind`"),
         kind => (kind, kind),
     };
-    Subject::parse(kind, subject).ok_or_else(|| argument(format!("subject: expected a valid {expected}")))
+    let parsed = match kind {
+        "ip" | "cidr" | "host" => Subject::parse(kind, without_port(&subject.trim().replace("[.]", "."))),
+        _ => Subject::parse(kind, subject),
+    };
+    parsed.ok_or_else(|| argument(format!("subject: expected a valid {expected}")))
+}
+
+/// Removes a port and brackets. An IPv6 address without brackets has no port, because that would be its last group.
+fn without_port(text: &str) -> &str {
+    let takes_port = |host: &str| host.ends_with(']') || (host.contains('.') && !host.contains(':'));
+    let host = match text.rsplit_once(':') {
+        Some((host, port)) if takes_port(host) && port.parse::<u16>().is_ok() => host,
+        _ => text,
+    };
+    host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(host)
 }
 
 /// Checks the field `kind`.
@@ -272,4 +299,28 @@ pub fn check_kind(kind: &str) -> Result<(), Refusal> {
         return Err(argument("kind: expected a word in lower case, such as ip or user"));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pasted_address_is_understood() {
+        for (text, kind, expected) in [
+            (" 1.2.3.4:443\n", "", "ip 1.2.3.4"),
+            ("1.2.3[.]4", "ip", "ip 1.2.3.4"),
+            ("1.2.3[.]0/24", "", "cidr 1.2.3.0/24"),
+            ("[2001:db8::1]:443", "", "ip 2001:db8::1"),
+            ("[2001:db8::1]", "", "ip 2001:db8::1"),
+            ("2001:db8::1:443", "", "ip 2001:db8::1:443"),
+            ("evil[.]example:8080", "", "host evil.example"),
+            ("a[.]b:1", "user", "user a[.]b:1"),
+        ] {
+            assert_eq!(parse_subject(text, kind).unwrap().to_string(), expected);
+        }
+        for text in ["1.2.3.4:65536", "1.2.3.4:", "[1.2.3.4", "user:1000", "1.2.3.4:1:2"] {
+            assert!(parse_subject(text, "").is_err(), "{text}");
+        }
+    }
 }

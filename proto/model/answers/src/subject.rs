@@ -9,7 +9,7 @@ use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::scope::{binds, prefixes, tenant_of};
 
 use crate::page::Page;
-use crate::rules::{Switches, meets};
+use crate::rules::{Switches, copy_titles, meets};
 use crate::score::Scored;
 use crate::state::whole;
 use crate::{Error, Question, State, parse_scope, parse_subject, pb, texts};
@@ -71,7 +71,7 @@ impl Question for pb::GetSubjectRequest {
             Some(rule) => rule.reason.clone(),
             None => why_no_rule(state, &answer, &subject, scope, scores.first())?,
         };
-        answer.as_of = state.as_of(&["rule.title"]);
+        answer.as_of = state.as_of(&["rule.title", "pending_rules.rule.title"]);
         // The node chooses the tenants if the request names none, so the sentence says what it leaves open.
         if scope.is_none() && !answer.blocked() && answer.as_of.iter().any(|as_of| !as_of.all_tenants) {
             answer.summary += &format!(" (the answer covers only {})", tenants.join(", "));
@@ -80,8 +80,9 @@ impl Question for pb::GetSubjectRequest {
     }
 
     fn add_word(answer: &mut pb::Subject, word: pb::Subject) {
+        copy_titles(&mut answer.pending_rules, &word.pending_rules);
         if let Some((rule, claimed)) = answer.rule.as_mut().zip(word.rule) {
-            rule.title = claimed.title;
+            rule.take_title(claimed.title);
         }
     }
 }
@@ -170,7 +171,18 @@ fn why_no_rule(
                 .into(),
         );
     }
-    Ok("no operator and no policy blocks the subject now".into())
+    Ok(format!("no operator and no policy blocks the subject now{}", progress(&answer.scores)))
+}
+
+/// Names the clause that is closest to a rule, or else the last lift.
+fn progress(scores: &[pb::Score]) -> String {
+    let counts = scores.iter().flat_map(|score| &score.counts).filter(|count| count.counted > 0);
+    let closest = counts.min_by_key(|count| count.needed.saturating_sub(count.counted));
+    if let Some(pb::ClauseCount { policy, clause, counted, needed, .. }) = closest {
+        return format!("; clause {clause} of policy {policy} has counted {counted} of {needed}");
+    }
+    let lifted = scores.iter().find_map(|score| score.counts_from);
+    lifted.map(|time| format!("; a rule or pending rule was lifted at {time}")).unwrap_or_default()
 }
 
 /// The winners among the rules that match a subject, in one scope and below it.
@@ -252,6 +264,17 @@ mod tests {
             list: None,
             is_shareable: false,
         }
+    }
+
+    #[test]
+    fn reason_names_the_clause_that_lacks_the_fewest_events() {
+        let counts = [(0, 1), (5, 9), (2, 4)].map(|(counted, needed)| pb::ClauseCount {
+            counted,
+            needed,
+            ..Default::default()
+        });
+        let score = pb::Score { counts: counts.into(), ..Default::default() };
+        assert!(progress(&[score]).ends_with("has counted 2 of 4"));
     }
 
     #[test]

@@ -4,7 +4,10 @@ use super::query::{Column, Order, Place, Query};
 use super::walk::{Visit, Walk};
 use crate::error::{Result, ensure_within};
 use crate::store::StateReader;
-use crate::store::journal::{ItemPosition, PAGE_MAX};
+use crate::store::journal::ItemPosition;
+
+/// A page has at most 10,000 rows, because a search sorts them after each segment.
+pub const HITS_MAX: usize = 10_000;
 
 /// The page that a search asks for.
 #[derive(Clone, Copy, Debug)]
@@ -13,7 +16,7 @@ pub struct Paging<'a> {
     pub order: Order,
     /// The `next` of the previous page.
     pub from: Option<ItemPosition>,
-    /// The most rows in the page, at most 1,000.
+    /// The most rows in the page, at most [`HITS_MAX`].
     pub limit: usize,
     /// The bytes after which the page ends, such as [`SLICE_BYTES`](super::SLICE_BYTES). The first segment of each
     /// tenant is free, so every page advances.
@@ -46,7 +49,7 @@ pub struct Found {
 impl StateReader {
     /// Returns a page of the rows that match. A page that has used its budget is short or empty, and has a `next`.
     pub fn find(&self, query: &Query, paging: &Paging<'_>) -> Result<Found> {
-        ensure_within("page size", paging.limit, PAGE_MAX)?;
+        ensure_within("page size", paging.limit, HITS_MAX)?;
         let rank = |position| paging.order.rank(position);
         let mut walk = Walk::new(self, query.clone(), paging.order, paging.from.map(|from| from.height))?;
         let start = walk.frontier();

@@ -27,7 +27,7 @@ use cybermesh_executor::context::applied::Applied;
 use crate::db::Batch;
 
 pub use count::{Count, Counted, Group, GroupBy};
-pub use find::{Found, Hit, Paging};
+pub use find::{Found, HITS_MAX, Hit, Paging};
 pub use query::{Column, Condition, Order, Place, Query, SLICE_BYTES, Table};
 
 pub(super) use merge::Merger;

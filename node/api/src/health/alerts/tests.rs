@@ -1,7 +1,7 @@
 //! Writes the alerts into `rules.yml`, and lets them fire and clear.
 
 use super::*;
-use crate::health::checks::{CERTIFICATE_HELP, FILE_LIMIT, PEERS, merge};
+use crate::health::checks::merge;
 use crate::health::sample::{DISK_FREE, HOUR_MS, PEAK_MS, Sample, TREND_MS};
 
 /// The generated alerts follow this line, at the end of the file.
@@ -63,15 +63,6 @@ fn rules_of_prometheus_are_current() {
         std::fs::write(path, expected).unwrap();
     } else {
         assert_eq!(found, expected, "run `make bless`");
-    }
-}
-
-#[test]
-fn console_knows_every_command_of_a_check() {
-    let known = include_str!("../../../../console/commands.js");
-    let others = [CERTIFICATE_HELP, DEBUG_REPORT, FILE_LIMIT, FREE_SPACE, PEERS, SETTINGS, STATUS];
-    for command in ALERTS.iter().map(|alert| alert.command).chain(others) {
-        assert!(known.contains(&format!("  '{command}',\n")), "commands.js lacks {command}");
     }
 }
 

@@ -58,9 +58,13 @@ fn parse_line(line: &str) -> Option<Vec<Subject>> {
     }
 }
 
-/// A name needs two labels, so that a server's `Forbidden.` is no entry.
+/// A name needs two labels, so that a server's `Forbidden.` is no entry. Nor is a word with a port or brackets,
+/// because `shop.example:8080` must not block the whole shop.
 fn subject(word: &str) -> Option<Subject> {
-    parse_subject(word, "").ok().filter(|subject| subject.value.as_str().contains(['.', ':']))
+    let subject = parse_subject(word, "").ok()?;
+    let is_plain =
+        ["ip", "cidr", "host"].iter().any(|kind| Subject::parse(kind, word).as_ref() == Some(&subject));
+    (is_plain && subject.value.as_str().contains(['.', ':'])).then_some(subject)
 }
 
 #[cfg(test)]
@@ -99,6 +103,9 @@ mod tests {
             "192.0.2.1 printer.example",
             "https://shop.example/malware",
             "shop.example##.banner",
+            "shop.example:8080",
+            "192.0.2.1:443",
+            "[section.example]",
             "Forbidden.",
             "*.com",
         ] {

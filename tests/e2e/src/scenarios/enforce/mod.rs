@@ -5,6 +5,7 @@
 
 pub mod benchmarks;
 pub mod churn;
+pub mod console;
 pub mod detectors;
 pub mod differential;
 pub mod fail2ban;

@@ -281,10 +281,20 @@ impl Site<'_> {
 
     /// Adds a ready policy, and sends `count` copies of a finding as the detector.
     pub(super) async fn report(&mut self, policy: &str, count: u64, finding: Event) -> Result<(), TestError> {
+        self.report_each(policy, count, move |_| finding.clone()).await
+    }
+
+    /// Works like [`Self::report`]. `make` gets the number of each finding.
+    pub(super) async fn report_each(
+        &mut self,
+        policy: &str,
+        count: u64,
+        make: impl Fn(u64) -> Event + Send + Sync + 'static,
+    ) -> Result<(), TestError> {
         administer(self.cluster, &["policy", "add", policy]).await?;
         let detector = self.signer(1, self.detector_seq)?;
         self.detector_seq += count;
-        let load = Load::of(self.cluster, detector, IN_FLIGHT, count, move |_| finding.clone());
+        let load = Load::of(self.cluster, detector, IN_FLIGHT, count, make);
         self.settle(load, count).await.map(drop)
     }
 

@@ -18,11 +18,15 @@ fn print(value: u64, units: &[(&str, u64)]) -> String {
     unit.map_or_else(|| value.to_string(), |(unit, size)| format!("{}{unit}", value / size))
 }
 
-pub(crate) fn parse_duration(text: &str) -> Option<u64> {
+/// Parses a time, such as `10m`, to ms.
+#[must_use]
+pub fn parse_duration(text: &str) -> Option<u64> {
     parse(text, TIMES)
 }
 
-pub(crate) fn parse_rate(text: &str, is_bytes: bool) -> Option<Rate> {
+/// Parses a rate, such as `100/min`.
+#[must_use]
+pub fn parse_rate(text: &str, is_bytes: bool) -> Option<Rate> {
     let (amount, period) = text.split_once('/')?;
     let period_ms = parse(period, TIMES).or_else(|| parse(&format!("1{period}"), TIMES))?;
     Some(Rate { amount: parse(amount, if is_bytes { BYTES } else { EVENTS })?, period_ms })

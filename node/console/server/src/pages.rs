@@ -10,16 +10,18 @@ use cybermesh_proto::hash::sha256;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::problem::Problem;
 
-use super::files::{INDEX, MODULE, SOURCES};
-use super::offline::OFFLINE_PAGE;
+use crate::files::{INDEX, MODULE, SOURCES};
+use crate::offline::OFFLINE_PAGE;
 
 /// The content security policy of all files except `verify.html`.
 const POLICY: &str = "default-src 'none'; script-src 'self' 'wasm-unsafe-eval'; style-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
-                      require-trusted-types-for 'script'; trusted-types 'none'";
+                      require-trusted-types-for 'script'; trusted-types worker";
 const HTML: &str = "text/html; charset=utf-8";
 const MODULE_PATH: &str = "/console/verifier.wasm";
 const OFFLINE_PATH: &str = "/verify.html";
+/// No request has this path, so a node never serves the index of `cybermesh console`.
+const LOCAL_INDEX: &str = "local index";
 
 struct Page {
     content_type: &'static str,
@@ -37,6 +39,8 @@ impl Page {
 /// The files by their paths.
 static PAGES: LazyLock<BTreeMap<String, Page>> = LazyLock::new(|| {
     let mut pages = BTreeMap::from([("/".to_owned(), Page::new(HTML, INDEX.as_bytes()))]);
+    let local: &str = INDEX.replacen("<head>", r#"<head><meta name="console" content="local">"#, 1).leak();
+    pages.insert(LOCAL_INDEX.into(), Page::new(HTML, local.as_bytes()));
     for &(name, text) in SOURCES {
         let kind =
             if name.ends_with(".css") { "text/css; charset=utf-8" } else { "text/javascript; charset=utf-8" };
@@ -54,14 +58,23 @@ static PAGES: LazyLock<BTreeMap<String, Page>> = LazyLock::new(|| {
 });
 
 /// Returns whether a path belongs to the console, and not to the API.
-pub(super) fn is_page(path: &str) -> bool {
+pub(crate) fn is_page(path: &str) -> bool {
     path == "/" || path == OFFLINE_PATH || path.starts_with("/console/")
 }
 
 /// Returns the file with the request's path, or 304 if the browser has it.
-pub(crate) async fn page(uri: Uri, headers: HeaderMap) -> Response {
-    let Some(page) = PAGES.get(uri.path()) else {
-        let note = match uri.path() {
+pub async fn page(uri: Uri, headers: HeaderMap) -> Response {
+    file(uri.path(), &headers)
+}
+
+/// Works like [`page`], but the index tells its scripts that `/local/*` exists.
+pub(crate) fn local_page(path: &str, headers: &HeaderMap) -> Response {
+    file(if path == "/" { LOCAL_INDEX } else { path }, headers)
+}
+
+fn file(path: &str, headers: &HeaderMap) -> Response {
+    let Some(page) = PAGES.get(path) else {
+        let note = match path {
             MODULE_PATH | OFFLINE_PATH => "this program was built without the verifier: build it with `make`",
             _ => "the console has no such file",
         };

@@ -10,16 +10,16 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cybermesh_proto::hash::sha256;
 
-use super::files::{MODULE, SOURCES, VERIFY_TEMPLATE};
+use crate::files::{MODULE, SOURCES, VERIFY_TEMPLATE};
 
 /// The assembled page.
-pub(super) struct OfflinePage {
-    pub(super) html: String,
+pub(crate) struct OfflinePage {
+    pub(crate) html: String,
     /// The content security policy, which allows the page's script and style by their hashes.
-    pub(super) policy: String,
+    pub(crate) policy: String,
 }
 
-pub(super) static OFFLINE_PAGE: LazyLock<Option<OfflinePage>> =
+pub(crate) static OFFLINE_PAGE: LazyLock<Option<OfflinePage>> =
     LazyLock::new(|| MODULE.map(|module| assemble(VERIFY_TEMPLATE, SOURCES, module)));
 
 /// Returns `verify.html`, or `None` if the program was built without the WebAssembly module.

@@ -3,12 +3,14 @@
 //! For every policy that passes its check, the text parses to a policy with the same meaning. Only redundant operators
 //! of a hand-made tree are lost. No string can end its quotes or its line.
 
+mod units;
+
 use cybermesh_model::condition::{Condition, Likeness, Node, Operand, Order, trees};
 use cybermesh_model::policy::{Clause, Policy, Quota};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::message::text_is_clean;
 
-use crate::units::{duration, print_rate};
+pub use self::units::{duration, parse_duration, parse_rate, print_rate};
 
 /// CEL does not allow these words after a dot.
 const RESERVED: &str = "as break const continue else false for function if import in let loop namespace null package \

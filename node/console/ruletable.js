@@ -1,0 +1,101 @@
+// The tables of rules and of pending rules. A rule in force has its button before its proof, because the program proves the preview.
+
+import { canAct, pendingActions, ruleActions } from './act.js';
+import { actionCell, scopeName } from './badges.js';
+import { clipped, h, isolated, quoted } from './dom.js';
+import { duration, msOf, number, short } from './format.js';
+import { ago, note, tableAround, tableRow } from './parts.js';
+import { href, subjectLink, tenantOf } from './routes.js';
+
+/** @import { Content } from './dom.js' */
+/** @import { PendingRule, Rule } from 'answers' */
+
+/** @param {string} policy The tenant and the name. */
+export function policyLink(policy) {
+  return h('a', { href: href(['policies', ...policy.split('/')]) }, isolated(policy));
+}
+
+/** @param {Rule} rule @returns {Content} */
+function subjectCell({ action, kind, value, scope }) {
+  if (action === 'suspend') return 'automatic rules and deny lists';
+  return subjectLink(kind, value, tenantOf(scope), clipped);
+}
+
+/** Names the attack or the operator's reason, and below it the rule's author. @param {Rule} rule @returns {Content} */
+function whyCell({ title, reason, cause, by, by_name }) {
+  // A title has no proof, so it never replaces the words of an operator.
+  if (title && cause && !by)
+    return [
+      h('a', { class: 'reported', href: href(['events'], { title, since: '30d' }) }, quoted(title)),
+      note(isolated(reason)),
+    ];
+  return [isolated(reason), by && note('by ', isolated(by_name ?? short(by, 8)))];
+}
+
+/** @param {string[]} names @param {{key: string, cells: Content[], actions: Content}[]} rows @param {boolean} hasButtons */
+function withActions(names, rows, hasButtons) {
+  const columns = hasButtons && canAct() ? [...names, 'Actions'] : names;
+  const body = rows.map(({ key, cells, actions }) =>
+    tableRow(columns, [...cells, actions].slice(0, columns.length), key),
+  );
+  const table = tableAround(columns, h('tbody', {}, body));
+  return h(
+    'div',
+    { class: 'rules' },
+    table,
+    table.querySelector('.reported') && note('The names of attacks are reported by the node.'),
+  );
+}
+
+/** @param {Rule[]} rules */
+export function rulesTable(rules, hasButtons = true) {
+  const rows = rules.map((rule) => ({
+    key: [rule.kind, rule.value, rule.scope, rule.action, rule.origin, rule.list].join(' '),
+    cells: [
+      subjectCell(rule),
+      actionCell(rule),
+      whyCell(rule),
+      isolated(scopeName(rule.scope)),
+      number(rule.priority),
+      ago(rule.expires_at),
+    ],
+    actions: ruleActions(rule),
+  }));
+  return withActions(['Subject', 'Rule', 'Why', 'For', 'Priority', 'Ends'], rows, hasButtons);
+}
+
+/** Returns the size, the lifetime and the priority. @param {PendingRule} pending */
+function terms({ rule: { kind, value, made_at, expires_at, priority }, lifts }) {
+  const isV6 = value.includes(':');
+  const bits = (isV6 ? 128 : 32) - Number(value.split('/')[1]);
+  const parts = [
+    kind === 'cidr' && `${isV6 ? `2^${bits}` : number(2 ** bits)} addresses`,
+    !lifts && `for ${duration(msOf(expires_at) - msOf(made_at))}`,
+    `priority ${number(priority)}`,
+  ];
+  return note(parts.filter(Boolean).join(', '));
+}
+
+/** @param {PendingRule[]} pendingRules */
+export function pendingTable(pendingRules, isProven = true) {
+  const rows = pendingRules.map((pending) => {
+    const { id, rule, lifts, held } = pending;
+    return {
+      key: id,
+      cells: [
+        [
+          lifts && 'lift ',
+          actionCell(rule),
+          ' ',
+          subjectCell(rule),
+          isolated(` for ${scopeName(rule.scope)}`),
+          terms(pending),
+        ],
+        whyCell(rule),
+        [isolated(held), note('lapses ', ago(pending.expires_at))],
+      ],
+      actions: pendingActions(pending),
+    };
+  });
+  return withActions(['Pending rule', 'Why', 'Waits'], rows, isProven);
+}

@@ -1,0 +1,65 @@
+//! The token of a client's calls, which its source may replace while the connections stay.
+
+use std::sync::Arc;
+
+use cybermesh_proto::{Code, Refusal};
+use cybermesh_service::time::now_ms;
+use tokio::sync::Mutex;
+use tonic::codegen::http::HeaderValue;
+
+type Header = Result<HeaderValue, Refusal>;
+
+/// A source of tokens, with its last answer.
+pub(crate) struct Token {
+    pub(crate) source: Arc<dyn Fn() -> Result<String, Refusal> + Send + Sync>,
+    /// The time for which an answer serves. A refusal serves too, so waiting calls share one attempt.
+    pub(crate) keep_ms: u64,
+    /// The answer has the time of the wall clock, because the monotonic clock stops while a laptop sleeps.
+    pub(crate) last: Mutex<Option<(u64, Header)>>,
+}
+
+impl Token {
+    /// Returns the header `Authorization` for the next call.
+    pub(crate) async fn header(&self) -> Header {
+        let mut last = self.last.lock().await;
+        if let Some((at_ms, header)) = &*last
+            && now_ms().abs_diff(*at_ms) < self.keep_ms
+        {
+            return header.clone();
+        }
+
+        let source = Arc::clone(&self.source);
+        let header = tokio::task::spawn_blocking(move || bearer(&source()?)).await;
+        let header = header.map_err(|cause| Refusal::new(Code::NodeStopping, cause.to_string()))?;
+        *last = Some((now_ms(), header.clone()));
+        header
+    }
+}
+
+/// Turns a token into the value of its header.
+pub(crate) fn bearer(token: &str) -> Header {
+    // The note does not quote the token, which is a secret.
+    let invalid = || Refusal::new(Code::AuthnDenyToken, "a token is one word of printable ASCII");
+    if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err(invalid());
+    }
+    let mut header = HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| invalid())?;
+    header.set_sensitive(true);
+    Ok(header)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn token_is_replaced_after_the_clock_has_jumped_either_way() {
+        let hour_ms = 3_600_000;
+        let now = now_ms();
+        for (at_ms, expected) in [(now, "old"), (now - 2 * hour_ms, "new"), (now + 2 * hour_ms, "new")] {
+            let last = Mutex::new(Some((at_ms, bearer("old"))));
+            let token = Token { source: Arc::new(|| Ok("new".to_owned())), keep_ms: hour_ms, last };
+            assert_eq!(token.header().await, bearer(expected));
+        }
+    }
+}

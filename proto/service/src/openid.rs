@@ -1,0 +1,119 @@
+//! The HTTP client for an OpenID Connect provider, which nodes and `cybermesh login` share. Its calls block.
+//!
+//! Each address must use HTTPS, unless the provider is on loopback. The client follows no redirect, and uses no proxy.
+
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use cybermesh_proto::{Code, Refusal};
+use serde_json::Value;
+use ureq::http::{Request, Response, Uri};
+use ureq::{Agent, AsSendBody, Error};
+
+use crate::credentials::{certificates, http_client};
+
+/// A request may take 4 s, so a node's two requests for keys end before its next fetch may begin.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+/// An answer has at most 1 MiB, enough for hundreds of keys.
+const ANSWER_BYTES_MAX: u64 = 1024 * 1024;
+
+/// The server of an issuer of tokens.
+pub struct Provider {
+    /// The issuer's URL.
+    pub url: String,
+    client: Agent,
+}
+
+impl Provider {
+    /// Checks the URL. For HTTPS, the client trusts the PEM file `authorities`, or else the system's authorities.
+    pub fn new(url: &str, authorities: Option<&Path>) -> Result<Self, Refusal> {
+        if !is_protected(url) {
+            return Err(Refusal::new(Code::ConfigUnsafe, format!("{url} is neither https nor on loopback")));
+        }
+
+        let roots = if url.starts_with("https:") { authorities.map(certificates) } else { Some(Ok(vec![])) };
+        let roots = roots.transpose().map_err(|note| Refusal::new(Code::ConfigField, note))?;
+        Ok(Self { url: url.to_owned(), client: http_client(roots) })
+    }
+
+    /// Fetches the discovery document.
+    pub fn discover(&self) -> Result<Value, String> {
+        self.get(&format!("{}/.well-known/openid-configuration", self.url.trim_end_matches('/')))
+    }
+
+    /// Returns the address with this name, if the discovery document is that of the issuer. An HTTPS issuer may not name
+    /// plain loopback, where any local user could answer.
+    pub fn address<'a>(&self, discovery: &'a Value, name: &str) -> Result<&'a str, String> {
+        let field = |name: &str| discovery.get(name).and_then(Value::as_str).unwrap_or_default();
+        let named = field("issuer");
+        let address = field(name);
+        if named != self.url {
+            return Err(format!("the discovery document names the issuer `{named:.200}`, not {}", self.url));
+        }
+        if !is_protected(address) || (self.url.starts_with("https:") && !address.starts_with("https:")) {
+            return Err(format!(
+                "the discovery document has the {name} `{address:.200}`, which is not https"
+            ));
+        }
+        Ok(address)
+    }
+
+    /// Fetches a JSON document.
+    pub fn get(&self, url: &str) -> Result<Value, String> {
+        let body = self.fetch(Request::get(url).body(())).map_err(|cause| format!("{url}: {cause}"))?;
+        serde_json::from_slice(&body).map_err(|cause| format!("{url}: {cause}"))
+    }
+
+    /// Returns the body of a successful response.
+    pub fn fetch(&self, request: ureq::http::Result<Request<impl AsSendBody>>) -> Result<Vec<u8>, Error> {
+        let (head, body) = self.send(request?)?.into_parts();
+        if head.status.is_success() { Ok(body) } else { Err(Error::StatusCode(head.status.as_u16())) }
+    }
+
+    /// Returns the whole response, whatever its status.
+    pub fn send(&self, request: Request<impl AsSendBody>) -> Result<Response<Vec<u8>>, Error> {
+        let request = self.client.configure_request(request).timeout_global(Some(REQUEST_TIMEOUT));
+        let (head, mut body) = self.client.run(request.http_status_as_error(false).build())?.into_parts();
+        Ok(Response::from_parts(head, body.with_config().limit(ANSWER_BYTES_MAX).read_to_vec()?))
+    }
+}
+
+/// Returns whether no other machine can answer in place of this URL.
+fn is_protected(url: &str) -> bool {
+    let Ok(uri) = url.parse::<Uri>() else { return false };
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    url.starts_with("https://") || (url.starts_with("http://") && is_loopback)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_https_and_loopback_are_protected() {
+        let urls =
+            ["https://id.example", "http://[::1]:80/a", "http://id.example", "http://localhost@id.example"];
+        assert_eq!(urls.map(is_protected), [true, true, false, false]);
+    }
+
+    #[test]
+    fn discovery_must_name_its_issuer_and_keys_that_are_as_protected() {
+        let (remote, local) = ("https://id.example", "http://127.0.0.1:8080");
+        for (issuer, named, keys, is_accepted) in [
+            (remote, remote, "https://keys.example/jwks", true),
+            (local, local, "http://127.0.0.1:8080/jwks", true),
+            (remote, "https://id.example/other", "https://id.example/jwks", false),
+            (remote, remote, "http://127.0.0.1:8080/jwks", false),
+            (local, local, "http://id.example/jwks", false),
+        ] {
+            let discovery = serde_json::json!({ "issuer": named, "jwks_uri": keys });
+            assert_eq!(
+                Provider::new(issuer, None).unwrap().address(&discovery, "jwks_uri").is_ok(),
+                is_accepted,
+                "{issuer}: {discovery}"
+            );
+        }
+    }
+}
