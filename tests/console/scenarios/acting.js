@@ -317,10 +317,8 @@ export const tests = {
 
     // After a rebinding, the attacker's page has the origin of the console's port.
     const rebound = `http://rebound.evil.example:${new URL(local.origin).port}`;
-    await foreign.route(`${rebound}/page`, (route) => route.fulfill({ contentType: 'text/html', body: '' }));
     const refusal = await foreign.goto(`${rebound}/v1/status`);
     assert.equal((await refusal.json()).code, 'api.host');
-    await foreign.goto(`${rebound}/page`);
     assert.equal(await post(path, 'cors'), refusal.status());
 
     await confirm(tab, 'by the analyst');
