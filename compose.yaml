@@ -1,5 +1,5 @@
 # Four validators with their bridges, Apache Kafka, a gateway, a forwarder, the console, Prometheus and Grafana on one machine.
-# docs/operating/containers.md is the guide.
+# docs/start/compose.md is the guide.
 #
 #   docker compose up --wait                      builds the image, creates a chain once, and starts everything
 #   docker compose run --rm cli status --hello    prints the addresses, the credentials and the first commands

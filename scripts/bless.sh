@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# `make bless` regenerates the vectors, the golden roots, the alerts, the table of roles, and the pages of codes, commands
-# and costs. It also stores a chain of this version, unless the fixtures have one.
+# `make bless` regenerates the vectors, the golden roots, the alerts and the generated pages.
+# It also stores a chain of this version, unless the fixtures have one.
 . "$(dirname "$0")/steps.sh"
 . scripts/suites.sh
 begin bless cargo-nextest
@@ -17,12 +17,12 @@ copy_back() {
 }
 
 step verifier sh scripts/wasm.sh || finish
-ONLY='access::table::page ::rules_of_prometheus_' choose
+ONLY='generated_page_ ::rules_of_prometheus_' choose
 step vectors "$tools/bless"
 step golden "$tools/golden" tests/conformance/effects/tests/golden.txt
 step commands write_commands
 step costs "$tools/cybermesh-sim" costs --write
-BLESS=1 step 'roles and alerts' run_nextest test
+BLESS=1 step 'pages and alerts' run_nextest test
 step 'stored chain' bash tests/conformance/fixtures/store-chain.sh "$tools"
 step 'files of the clone' copy_back
 finish

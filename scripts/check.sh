@@ -21,10 +21,11 @@ format_all() {
 
 check_all() {
     local promtool unmet
-    unmet=$(sh scripts/setup.sh lints python npm cargo-deny 8>&-) && [ -z "$unmet" ] || give_up "${unmet:-the setup did not finish}"
+    unmet=$(sh scripts/setup.sh lints python npm cargo-deny mdbook 8>&-) && [ -z "$unmet" ] || give_up "${unmet:-the setup did not finish}"
     step format format_all --check
     step clippy cargo clippy --workspace --all-targets $LOCKED -- -D warnings
     step docs env RUSTDOCFLAGS=-Dwarnings cargo doc --workspace --no-deps $LOCKED
+    step book "$PY" deploy/release/book.py "$LOGS"
     if promtool=$(command -v promtool) || promtool=$(bash scripts/unpack.sh prometheus)/usr/bin/promtool; then
         step 'alert rules' "$promtool" test rules deploy/prometheus/*.test.yml
     else

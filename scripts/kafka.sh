@@ -11,7 +11,7 @@
 #   scripts/kafka.sh acls <folder> <arguments…>   runs kafka-acls.sh as the superuser
 #   scripts/kafka.sh grant <folder> <arguments…>  runs deploy/kafka-rights.sh as the superuser
 #
-# KAFKA_VERSION defaults to 4.1.0 and KAFKA_HEAP to 320m. The jars are cached; all other files go to a temporary folder.
+# KAFKA_VERSION defaults to 4.1.0, KAFKA_IP to 127.0.0.1 and KAFKA_HEAP to 320m. The jars are cached; all other files go to a temporary folder.
 # With KAFKA_SECURE=1 the broker requires TLS and a password (SCRAM). The user `cybermesh` is the superuser, and node-1 to node-4 have
 # the ACLs of a bridge, for the group `cybermesh` and for the group of their own name.
 # The user `consumer` has no ACL. All users share one password.
@@ -22,6 +22,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . scripts/env.sh
 
 version=${KAFKA_VERSION:-4.1.0}
+address=${KAFKA_IP:-127.0.0.1}
 jars=$CYBERMESH_CACHE/kafka-$version-tools
 nodes=(node-1 node-2 node-3 node-4)
 
@@ -73,7 +74,7 @@ secure() {
     local folder=$1 password login=org.apache.kafka.common.security.scram.ScramLoginModule
     password=$(openssl rand -hex 16)
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 30 -subj /CN=kafka \
-        -addext subjectAltName=IP:127.0.0.1 -keyout "$folder/key.pem" -out "$folder/ca.pem" 2>>"$folder/log" ||
+        -addext subjectAltName="IP:$address" -keyout "$folder/key.pem" -out "$folder/ca.pem" 2>>"$folder/log" ||
         fail "no certificate could be made: $(tail -n 3 "$folder/log")"
     cat "$folder/key.pem" "$folder/ca.pem" >"$folder/broker.pem"
     cat >>"$folder/broker.properties" <<PROPERTIES
@@ -134,14 +135,14 @@ start() {
     mkdir -p "$folder"
     read -r port controller < <(ports)
     [ -z "${KAFKA_SECURE:-}" ] || protocol=SASL_SSL
-    # Transactions time out after a minute, as docs/concepts/bus.md recommends. Auto-creation is off, because it would give topics the wrong
+    # Transactions time out after a minute, because an open one delays readers. Auto-creation is off, because it would give topics the wrong
     # partition count.
     cat >"$folder/broker.properties" <<PROPERTIES
 process.roles=broker,controller
 node.id=1
 controller.quorum.voters=1@127.0.0.1:$controller
-listeners=$protocol://127.0.0.1:$port,CONTROLLER://127.0.0.1:$controller
-advertised.listeners=$protocol://127.0.0.1:$port
+listeners=$protocol://$address:$port,CONTROLLER://127.0.0.1:$controller
+advertised.listeners=$protocol://$address:$port
 inter.broker.listener.name=$protocol
 controller.listener.names=CONTROLLER
 listener.security.protocol.map=$protocol:$protocol,CONTROLLER:PLAINTEXT
@@ -159,7 +160,7 @@ PROPERTIES
     (java_in "$folder" kafka.tools.StorageTool format -t AAAAAAAAAAAAAAAAAAAAAQ -c "$folder/broker.properties" \
         "${users[@]}") ||
         fail "the storage could not be made: $(tail -n 3 "$folder/log")"
-    echo "127.0.0.1:$port" >"$folder/bootstrap"
+    echo "$address:$port" >"$folder/bootstrap"
     up "$folder"
     [ "$protocol" = PLAINTEXT ] || rights "$folder"
     echo "$folder"
@@ -171,7 +172,7 @@ up() {
     (java_in "$folder" kafka.Kafka "$folder/broker.properties") &
     local pid=$! tries=0
     echo "$pid" >"$folder/pid"
-    until (exec 3<>"/dev/tcp/127.0.0.1/$port") 2>/dev/null; do
+    until (exec 3<>"/dev/tcp/$address/$port") 2>/dev/null; do
         kill -0 "$pid" 2>/dev/null || fail "the broker exited: $(tail -n 3 "$folder/log")"
         tries=$((tries + 1))
         [ "$tries" -lt 600 ] || { stop "$folder"; fail "the broker is not listening after two minutes"; }

@@ -15,9 +15,10 @@ packages_of() {
         java | kafka | keycloak) lacking mvn:maven openssl ;;
         network) lacking ip:iproute2 nft:nftables ;;
         delay) lacking vde_switch:vde-switch wirefilter:vde-wirefilter ;;
-        guides) lacking curl jq ping:iputils-ping ;;
+        guides) lacking curl jq openssl python3 ping:iputils-ping ;;
         clients) lacking kcat protoc:protobuf-compiler; any_file /usr/include/google/protobuf/timestamp.proto || echo libprotobuf-dev ;;
         journal) lacking journalctl:systemd ;;
+        plots) lacking gnuplot:gnuplot-nox ;;
         npm) lacking node:nodejs npm ;;
         browser)
             lacking "$CHROMIUM:chromium-headless-shell" node:nodejs npm
@@ -30,7 +31,8 @@ packages_of() {
             lacking git fakeroot patchelf nft:nftables dpkg-shlibdeps:dpkg-dev
             python3 -m pip --version >/dev/null 2>&1 || echo python3-pip ;;
         packages) lacking lintian mmdebstrap skopeo ;;
-        chart) lacking curl; any_file /usr/share/doc/busybox-static || echo busybox-static ;;
+        machines) lacking mmdebstrap systemd-nspawn:systemd-container curl ;;
+        chart) lacking curl openssl; any_file /usr/share/doc/busybox-static || echo busybox-static ;;
     esac
 }
 
@@ -39,7 +41,8 @@ provide() {
     no_download="a download failed; look at $log"
     no_namespaces='allow user namespaces; on Ubuntu, run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0'
     case $1 in
-        cargo-* | helm | grpcurl) sh scripts/tool.sh "$1" >&2 || echo "put $1 on the PATH" ;;
+        cargo-* | mdbook | helm | etcd | kube-apiserver | kubectl | grpcurl) sh scripts/tool.sh "$1" >&2 || echo "put $1 on the PATH" ;;
+        release) provide mdbook ;;
         lints)
             { logged cargo clippy --version && logged cargo fmt --version; } || logged rustup component add clippy rustfmt ||
                 echo 'install clippy and rustfmt' ;;
@@ -70,8 +73,14 @@ provide() {
             logged unshare -Urn sh -ec 'ip link add name lan type bridge; ip link add type veth
                 ip address add fd00::1/64 dev lan; nft add table bridge faults; nft add table inet test' ||
                 echo "use a kernel with bridges, IPv6 and nftables, and $no_namespaces" ;;
+        machines)
+            if [ "$(id -u)" = 0 ] && [ -w "$(findmnt -fnt cgroup2 -o TARGET)" ]; then
+                logged bash tests/e2e/release/debian.sh || echo "$no_download"
+            else
+                echo 'run as root, with a writable cgroup2 file system'
+            fi ;;
         root) logged unshare --pid --fork --mount-proc --net true || echo 'run as root, with the right to make namespaces' ;;
-        install | age | softhsm | java | delay | guides | clients | journal | release | packages) ;;
+        install | age | softhsm | java | delay | guides | clients | journal | plots | packages) ;;
         *) die "$1 is not a need" 'look at the names in scripts/needs.sh' ;;
     esac
 }

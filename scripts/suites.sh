@@ -7,16 +7,17 @@ E2E='^cybermesh-e2e::e2e '
 TAG="$E2E(.*::)?"
 SHARE_A_BROKER='^cybermesh-(ingest|gateway)::[a-z]+ broker::'
 COMPOSE='::node documents::pages::compose_'
+SECURE_KAFKA='::node documents::pages::operating::secure_kafka_'
 # Each need of scripts/needs.sh, with the pattern of its tests.
 declare -A NEEDS=(
     [python]="$TAG(conformance|kit|kafka|forward|console|api|deploy)::|^cybermesh(-forward)? .*ocsf| audit::queries_and_exports|$COMPOSE"
     [go]="${TAG}go::"
-    [witnesses]="${TAG}witnesses::"
-    [age]="::node dev::backups::|${TAG}install"
-    [softhsm]="${TAG}softhsm::|::node (dev::)?tokens::"
+    [witnesses]="${TAG}witnesses::|::node documents::pages::.*witnesses"
+    [age]="::node dev::backups::"
+    [softhsm]="${TAG}softhsm::|::node (dev::)?tokens::|::operating::.*_token_"
     [wasm]="$TAG(console|deploy)::|::node access::console::"
-    [kafka]="$TAG(kafka|forward)::|$SHARE_A_BROKER|$COMPOSE"
-    [clients]=$COMPOSE
+    [kafka]="${TAG}install|$TAG(kafka|forward)::|$SHARE_A_BROKER|$SECURE_KAFKA|$COMPOSE"
+    [clients]="$COMPOSE"
     [grpcurl]=$COMPOSE
     [browser]="$TAG(console|chromium)::"
     [forward]="${TAG}forward::"
@@ -35,7 +36,11 @@ declare -A NEEDS=(
     [install]="${TAG}release::"
     [release]="$TAG(packages|install|chart)"
     [packages]="${TAG}packages"
+    [machines]="${TAG}install"
     [helm]="${TAG}chart"
+    [etcd]="${TAG}chart"
+    [kube-apiserver]="${TAG}chart"
+    [kubectl]="${TAG}chart"
     [chart]="${TAG}chart"
 )
 # With one selection for all builds, every crate has one set of features.

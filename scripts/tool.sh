@@ -10,9 +10,13 @@ case $name in
     cargo-llvm-cov) version=0.8.5 ;;
     # The updater would add an HTTP client and a TLS library to the build.
     cargo-nextest) version=0.9.132 options='--no-default-features --features default-no-update' ;;
+    mdbook) version=0.5.2 options='--no-default-features --features search' ;;
     helm) version=4.2.0 package=kubernetes-helm module=helm.sh/helm/v4/cmd/helm ;;
+    etcd) version=3.4.16 ;;
+    kube-apiserver) version=1.34.3 package=kubernetes-server ;;
+    kubectl) version=1.34.3 package=kubernetes-client ;;
     grpcurl) version=1.9.3 module=github.com/fullstorydev/grpcurl/cmd/grpcurl ;;
-    *) echo "usage: tool.sh cargo-deny | cargo-llvm-cov | cargo-nextest | helm | grpcurl" >&2; exit 2 ;;
+    *) echo "usage: tool.sh cargo-deny | cargo-llvm-cov | cargo-nextest | mdbook | helm | etcd | kube-apiserver | kubectl | grpcurl" >&2; exit 2 ;;
 esac
 prefix=$CYBERMESH_CACHE/tools/$name-$version link=$CYBERMESH_CACHE/tools/bin/$name
 
@@ -28,6 +32,7 @@ download() {
 }
 
 compile() {
+    case $name in etcd | kube*) echo "$name comes only prebuilt; put micromamba on the PATH"; return 1 ;; esac
     echo "compiling $name: some minutes, once; with micromamba on the PATH, it would come prebuilt"
     if [ -n "$module" ]; then
         GOBIN=$prefix/bin go install "$module@v$version"

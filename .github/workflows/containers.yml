@@ -1,4 +1,4 @@
-# Runs the commands of docs/operating/containers.md with a real engine and the real images.
+# Runs the commands of docs/start/compose.md with a real engine and the real images.
 name: containers
 
 on:
@@ -18,7 +18,7 @@ jobs:
         with:
           persist-credentials: false
       - run: sudo apt-get update && sudo apt-get install -y kcat && sh scripts/tool.sh grpcurl
-      - run: python3 tests/e2e/compose/page.py docs/operating/containers.md >"$RUNNER_TEMP/page"
+      - run: python3 tests/e2e/compose/page.py docs/start/compose.md >"$RUNNER_TEMP/page"
       - run: PATH=$HOME/.cache/cybermesh/tools/bin:$PATH bash -ex -o pipefail "$RUNNER_TEMP/page"
       - if: failure()
         run: docker compose logs --tail 100

@@ -42,3 +42,10 @@ jobs:
       - run: .ci/run
         env:
           CARGO_INCREMENTAL: 0
+      # A newer version is no fault of a change, so the step only reports it, in the summary of the run.
+      - name: outdated crates
+        continue-on-error: true
+        shell: bash
+        run: |
+          . scripts/env.sh
+          cargo update --dry-run --verbose 2>&1 | sed 's/^/    /' | tee -a "$GITHUB_STEP_SUMMARY"

@@ -13,13 +13,19 @@ jobs:
   nightly:
     runs-on: ubuntu-latest
     timeout-minutes: 360
-    # The scenarios with a faulty network or a full disk create namespaces.
+    # The scenarios with a faulty network or a full disk create namespaces. The scenario `install` needs root and
+    # writable cgroups, and mounts overlays in /tmp, which therefore cannot be on the container's own overlay.
     container:
       image: debian:13
-      options: --privileged --init
+      options: --privileged --init --volume /tmp
     steps:
       # The setup installs everything else.
       - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git make golang-go
+      # The test of the chart needs etcd and Kubernetes' programs, which come only prebuilt.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - uses: actions/checkout@v4
         with:
           persist-credentials: false

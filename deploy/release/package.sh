@@ -27,7 +27,7 @@ write_archive() { # write_archive <program> <prefix>
     cp -r "$2" "$scratch/$top"
     install -m 644 LICENSE "$scratch/$top/share/doc/$1/"
     # The archive belongs into /usr/local, where zsh has another folder.
-    sed -i 's|=/usr/bin/|=/usr/local/bin/|' "$scratch/$top"/lib/systemd/system/*
+    sed -i 's|=/usr/bin/|=/usr/local/bin/|' "$scratch/$top"/lib/systemd/system/*.service
     mv "$scratch/$top"/share/zsh/{vendor-completions,site-functions}
     "${tar[@]}" --owner=0 --group=0 -C "$scratch" "$top" | gzip -n "-$level" >"$dist/$top.tar.gz"
 }
@@ -56,9 +56,15 @@ for name in "$@"; do
     root=$scratch/$name
     case $name in
         cybermesh)
-            collect "$name" "$root/usr" man1 cybermesh{,@,-backup,-list@}.service cybermesh-{backup,list@}.timer
+            collect "$name" "$root/usr" man1 cybermesh{,@,-backup,-dlq,-list@}.service cybermesh-{backup,dlq,list@}.timer
+            install -D -m 644 -t "$root/usr/lib/systemd/system/cybermesh@audit.service.d" deploy/cybermesh@audit.conf
             install -D -m 644 -t "$root/usr/share/cybermesh/lists" deploy/lists/*.env
-            install -D -m 644 -t "$root/usr/share/cybermesh" deploy/forward/chat.toml
+            # The book names these files by their paths in the sources.
+            for file in deploy/{prometheus/rules.yml,grafana/dashboards/*.json,forward/*,policies/*,aws/*}; do
+                install -D -m 644 "$file" "$root/usr/share/cybermesh/$file"
+            done
+            install deploy/kafka-rights.sh "$root/usr/share/cybermesh/deploy/"
+            python3 deploy/release/book.py "$root/usr/share/doc/cybermesh" >/dev/null
             install deploy/cybermesh-backup "$root/usr/bin/" ;;
         # The pages of `cybermesh agent` have the same names, so these have another section.
         cybermesh-agent) collect "$name" "$root/usr" man8 cybermesh-agent.service ;;

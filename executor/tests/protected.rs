@@ -158,7 +158,7 @@ fn text((bits, length): (u128, u8)) -> String {
     format!("{}/{length}", Ipv6Addr::from_bits(bits))
 }
 
-/// Returns the bits and length of the embedded IPv4 prefix, as `docs/reference/effects.md` defines it.
+/// Returns the bits and length of the embedded IPv4 prefix, as `docs/spec/effects.md` defines it.
 fn ipv4(bits: u128, length: u8) -> Option<(u32, u8)> {
     let embeddings = [(0xffff_u128 << 32, 96_u8), (0, 96), (0x64_ff9b << 96, 96), (0x2002 << 112, 16)];
     let embedding = embeddings

@@ -30,7 +30,7 @@ fn left(entry: &Entry, now_ms: u64) -> u64 {
     decayed(entry.weight, now_ms - entry.at_ms, HALF_LIFE_MS).into()
 }
 
-/// Follows the text of `docs/reference/effects.md`, section 4.
+/// Follows the text of `docs/spec/effects.md`, section 4.
 fn add_to_model(model: &mut BTreeMap<Kid, Entry>, finding: Entry, now_ms: u64) {
     let new = left(&finding, now_ms);
     if new == 0 || model.get(&finding.kid).is_some_and(|old| 16 * new < 17 * left(old, now_ms)) {

@@ -25,7 +25,9 @@
 //! `mempool.full` or `mempool.share`, and an event beyond a policy's quota gets `quota.exceeded`. A block with too many
 //! bytes or transactions, or with stale batches or batches of another epoch, gets `block.share`.
 //!
-//! **Limits** are declared beside the data that they bound. `docs/internals/mempool.md` lists them.
+//! **Limits** are declared beside the data that they bound. The pool holds 64 MiB of undecided items, of which one
+//! producer may take half and one tenant two thirds. A node does not know the undecided events of other nodes, so a
+//! producer can get one burst of a quota from each node. The chain counts them all, and the long-term rate holds.
 //!
 //! **After a crash** the machine reloads the stored batches, and tracks the items of its own batches
 //! again. Items that were in no stored batch, or only in an expired batch, are lost. Their submitters get no

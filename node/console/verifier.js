@@ -9,7 +9,7 @@
  *   answer_length(): number}} VerifierExports
  */
 
-/** The limit of a receipt in `docs/reference/wire.md`. */
+/** The limit of a receipt in `docs/spec/wire.md`. */
 export const RECEIPT_BYTES_MAX = 64 * 1024 * 1024;
 
 export class Verifier {

@@ -49,7 +49,6 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 pub fn run() -> ExitCode {
     cybermesh_keys::install_fast_hasher();
     exit_on_panic();
-    cybermesh_service::tls::choose_tls();
     program::run()
 }
 

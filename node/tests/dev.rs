@@ -1,5 +1,6 @@
 //! Tests commands against a real `cybermesh dev` cluster with its embedded broker.
 
+mod after_demo;
 mod agent_faults;
 mod agents;
 mod backups;
@@ -23,7 +24,6 @@ mod security_metrics;
 mod short_ids;
 mod source_states;
 mod tokens;
-mod walkthrough;
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;

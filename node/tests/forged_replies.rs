@@ -35,6 +35,9 @@ use forged_heights::{Pages, StreamForgery};
 /// A change to the bytes of a reply.
 type Forgery = Arc<dyn Fn(&mut Vec<u8>) + Send + Sync>;
 
+/// A forgery that leaves these bytes turns the reply into the refusal `api.rate`.
+const TOO_FAST: &[u8] = b"too fast";
+
 /// Forwards every read to the node, and applies the current forgery to the reply.
 #[derive(Clone)]
 struct ForgingProxy {
@@ -51,6 +54,9 @@ impl ForgingProxy {
         let mut bytes = answer.into_inner().encode_to_vec();
         if let Some(forgery) = &*self.forgery.lock().unwrap() {
             forgery(&mut bytes);
+        }
+        if bytes == TOO_FAST {
+            return Err(cybermesh_api::status::from_refusal(&Refusal::new(Code::ApiRate, "made up")));
         }
         M::decode(bytes.as_slice())
             .map(Response::new)
@@ -453,4 +459,20 @@ async fn node_that_lies_about_a_used_number_gets_only_one_signed_command() {
     let output = run(home.path(), &Vec::from_iter(line.split(' '))).await;
     assert!(String::from_utf8_lossy(&output.stderr).contains("event.seq_used"), "{output:?}");
     assert_eq!(proxied.withheld.lock().unwrap().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn read_above_the_rate_is_repeated_seven_times() {
+    let mut node = Node::new();
+    node.decide(Vec::new());
+    let mut proxied = ProxiedClient::new(&node).await;
+    let calls = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&calls);
+    proxied.forge(move |bytes| {
+        counted.fetch_add(1, Ordering::Relaxed);
+        *bytes = TOO_FAST.to_vec();
+    });
+
+    let error = proxied.client.subtree(&keys::subtree(Space::Rules, "acme"), 0).await.unwrap_err();
+    assert_eq!((error.refusal_code(), calls.load(Ordering::Relaxed)), (Some(Code::ApiRate), 8));
 }

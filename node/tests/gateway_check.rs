@@ -171,3 +171,9 @@ fn invalid_file_ends_with_the_code_that_systemd_does_not_restart() {
         Some(2)
     );
 }
+
+#[test]
+fn journal_without_piped_records_names_the_command_that_prints_them() {
+    let answer = check("--sshd journal", &[]);
+    assert!(answer["note"].as_str().unwrap().contains("journalctl -o json"), "{answer}");
+}

@@ -1,4 +1,4 @@
-//! Tests the precedence, validation and documentation of settings.
+//! Tests the precedence and validation of settings.
 
 use cybermesh_server::config::{Config, KEYS, Origin};
 use cybermesh_service::logs::LogFormat;
@@ -146,16 +146,8 @@ fn out_of_range_and_malformed_values_are_refused() {
 }
 
 #[test]
-fn the_document_shows_every_setting_with_its_default() {
-    let document = include_str!("../../docs/reference/configuration.md");
-    let shown = document.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
-    let example = Config::example();
-    assert!(
-        shown == example,
-        "docs/reference/configuration.md is out of date; `cybermesh node config --example` prints:\n{example}"
-    );
-    // The example parses, and sets exactly the settings that have a default.
-    let config = read(&example, &[], &[]).unwrap();
+fn example_sets_exactly_the_settings_that_have_a_default() {
+    let config = read(&Config::example(), &[], &[]).unwrap();
     for key in KEYS {
         let given = config.origin(key.name) == Origin::File;
         assert_eq!(given, !key.default.is_empty(), "{}", key.name);

@@ -137,6 +137,21 @@ fn every_other_change_can_be_proposed() {
 }
 
 #[test]
+fn review_covers_every_key_of_a_new_validator() {
+    let workspace = Workspace::new();
+    workspace.json(&["key", "create", "node-5.key", "--role", "validator", "--open-keys"]);
+    workspace.propose(&["gov", "validators", "--add", "node-5=node-5.key.pub"], "a.gov");
+    let shown = workspace.json(&["gov", "show", "a.gov"])["join"].to_string();
+
+    let public = fs::read(workspace.folder.path().join("node-5.key.pub")).unwrap();
+    let public: serde_json::Value = serde_json::from_slice(&public).unwrap();
+    assert_eq!(public["keys"][2]["use"], "network");
+    for value in [&public["kid"], &public["keys"][2]["key"]] {
+        assert!(shown.contains(value.as_str().unwrap()), "{shown}");
+    }
+}
+
+#[test]
 fn producer_key_is_refused_as_administrator() {
     let workspace = Workspace::new();
     workspace.json(&["key", "create", "det-9.key", "--open-keys"]);

@@ -48,6 +48,15 @@ fn port_in_use_is_reported_for_every_listener() {
 }
 
 #[test]
+fn missing_address_has_an_exit_code_that_allows_a_restart() {
+    let workspace = Workspace::new();
+    for listener in ["admin.listen", "network.listen"] {
+        let (exit, printed) = start(&workspace, &[&format!("{listener}=203.0.113.77:7000")]);
+        assert_eq!(exit, Some(3), "{listener}: {printed}");
+    }
+}
+
+#[test]
 fn store_loss_is_logged_but_not_on_first_start() {
     let workspace = Workspace::new();
     // The node opens its stores before it binds the peer port.

@@ -1,6 +1,6 @@
 //! Readers, the holders of keys that decrypt a tenant's payloads, and what binds a ciphertext to its event.
 //!
-//! Validators check only shapes, and never decrypt. See `docs/reference/wire.md`.
+//! Validators check only shapes, and never decrypt. See `docs/spec/wire.md`.
 
 use std::collections::BTreeSet;
 

@@ -17,7 +17,46 @@
 //! **Dependencies.** This crate uses `cybermesh-proto`, `cybermesh-verify` and the executor's types. No other crate links
 //! RocksDB.
 //!
-//! `docs/internals/storage.md` states the assumptions about the disk and lists every column family and key.
+//! **The disk** may lose, reorder or tear unsynced writes at 512-byte boundaries, but must keep synced ones. A failed
+//! sync is final, because a retry could succeed without the pages that the kernel has dropped. A full disk only delays a
+//! write. An interrupted pruning, import, rollback or migration leaves a store that opens.
+//!
+//! **Limits.** Rows and their proofs exist only for the newest heights; an older state is [`StateError::Pruned`]. No root
+//! covers `index`, `unindexed`, `runs` or `segments`, so a missing row there goes unnoticed. Damage to the newest record
+//! of a write-ahead log looks like a torn write.
+//!
+//! # Column families
+//!
+//! Every key starts with a layout byte, numbers are big-endian, and *h* is a height. Every value ends with a checksum
+//! over family, key and value.
+//!
+//! | state store | key | content |
+//! |---|---|---|
+//! | `marks` | name | owner, head, floors, consensus context, cursors |
+//! | `decisions`, `headers` | h | the block's decision and header |
+//! | `heads` | h | the newest sequence number of each outbound partition |
+//! | `rows` | subtree, hash of the state key | the current rows |
+//! | `keys` | state key | the order of all rows but scores |
+//! | `entries` | subtree | its root, row count and salt |
+//! | `undo` | h | the values that block h + 1 replaced |
+//! | `tiles` | log, level, first index | hashes of the audit and history logs |
+//! | `audit` | index | an audit leaf |
+//! | `items` | h | the block's batches and outcomes |
+//! | `index` | item or case, position | nothing but the key |
+//! | `unindexed` | h | the block's keys for `index` |
+//! | `segments` | part, table, tenant, last h | the columns that searches read |
+//! | `outbox` | h | the block's outbound leaves |
+//! | `runs` | topic, partition, first sequence number | the block that has these records |
+//!
+//! | payload store | key | content |
+//! |---|---|---|
+//! | `marks` | name | the owner |
+//! | `blocks` | h, ID | a block |
+//! | `batches` | h, serial number, ID, first transaction | about 16 KiB of a batch |
+//! | `heights` | kind, ID | the place of a block or batch |
+//! | `bodies` | kind, h, ID | nothing but the key |
+//! | `certificates` | h | a decision certificate |
+//! | `epoch_changes` | epoch | an epoch change |
 
 mod bytes;
 mod checksum;

@@ -87,9 +87,9 @@ class KafkaNodes(AnyNodes):
             self.wait_until_healthy(bridge, "--metrics", metrics)
 
 
-def read_metrics(cluster: AnyNodes) -> dict[str, str]:
-    """Returns the metrics of the first node."""
-    admin = cluster.endpoints["nodes"][0]["admin"]
+def read_metrics(cluster: AnyNodes, node: int = 0) -> dict[str, str]:
+    """Returns the metrics of a node."""
+    admin = cluster.endpoints["nodes"][node]["admin"]
     with open_url(f"http://{admin}/metrics") as answer:
         return dict(line.rsplit(" ", 1) for line in answer.read().decode().splitlines() if line)
 

@@ -49,7 +49,7 @@ class Nodes(Cluster):
                 "--dir",
                 home,
                 "--port",
-                free_port(40),
+                free_port(70),  # Ten ports for each of at most seven nodes.
                 "--tenant",
                 "acme",
                 "--operator",

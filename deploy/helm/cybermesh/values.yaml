@@ -18,7 +18,7 @@ validators:
   # No two validators share a value of this label. topology.kubernetes.io/zone spreads them over zones.
   topologyKey: kubernetes.io/hostname
   disk: 100Gi
-  # Settings of docs/reference/configuration.md. The stores should take at most three quarters of the disk.
+  # Settings of docs/reference/settings.md. The stores should take at most three quarters of the disk.
   settings: {storage.max_gib: 75}
   resources: {requests: {cpu: "1", memory: 4Gi}, limits: {memory: 4Gi}}
   nodeSelector: {}

@@ -5,7 +5,7 @@
 //
 // A [Reader] encrypts payloads, and [ReaderKeys] decrypt them.
 //
-// Invalid input yields a [*Refusal]. The files verification.md and wire.md in docs/reference specify all formats.
+// Invalid input yields a [*Refusal]. The files verification.md and wire.md in docs/spec specify all formats.
 package cybermesh
 
 import (

@@ -113,7 +113,7 @@ impl Trial {
     }
 
     fn failure(&self, error: &dyn std::error::Error) -> FileError {
-        let message = format!("the test cannot run: {error}; see docs/reference/event-files.md");
+        let message = format!("the test cannot run: {error}; see docs/reference/policies.md");
         FileError { message, ..self.place }
     }
 

@@ -123,7 +123,7 @@ fn schema_has_the_fields_and_words_of_the_parser() {
 
 #[test]
 fn policies_in_the_guide_for_partners_parse() {
-    let blocks = include_str!("../../../docs/guides/partners.md").split("```yaml\n").skip(1);
+    let blocks = include_str!("../../../docs/guides/policies.md").split("```yaml\n").skip(1);
     let policies =
         Vec::from_iter(blocks.map(|rest| parse(rest.split_once("```").unwrap().0).unwrap().policy));
     assert!(!policies[0].share_with.is_empty() && policies[1].clauses[0].counts_offers());

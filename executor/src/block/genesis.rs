@@ -2,7 +2,7 @@
 //!
 //! A chain that continues an older chain also begins at height 0. Its rows are the [`first_rows`] of its
 //! genesis, overlaid with the rows that [`carry_over`] takes from the state of the continued decision. The
-//! genesis hash therefore determines this state, too. See `docs/reference/state.md`.
+//! genesis hash therefore determines this state, too. See `docs/spec/state.md`.
 
 use cybermesh_model::chain::Chain;
 use cybermesh_model::parameters::Parameters;

@@ -1,7 +1,7 @@
 //! Executes one event: authorizes the producer, claims the sequence number and dispatches on the event type.
 //!
 //! The events of a bundle share one lookup of their key. Each has the outcome that it would have in a bundle of its own.
-//! The order of the checks determines the outcome code. See `docs/reference/effects.md`, sections 1 and 2.
+//! The order of the checks determines the outcome code. See `docs/spec/effects.md`, sections 1 and 2.
 
 use cybermesh_model::chain::Topic;
 use cybermesh_model::history::{self, Person};

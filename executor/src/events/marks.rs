@@ -2,7 +2,7 @@
 //!
 //! A mark is the first four bytes of an event id. A stream stores the marks of its highest 2,048 used groups,
 //! however far apart. Any event with an older used number counts as a duplicate, so that rereading a topic from its
-//! start does not flood the dead letters. See `docs/reference/effects.md`, section 3.
+//! start does not flood the dead letters. See `docs/spec/effects.md`, section 3.
 
 use cybermesh_model::rows::{GROUPS_KEPT, Marks, ProducerId, Stream, USERS_MAX, keys};
 use cybermesh_model::view::{Result, ViewError};

@@ -1,4 +1,4 @@
-//! Applies the policies of a tenant to one event. See `docs/reference/effects.md`, section 11.
+//! Applies the policies of a tenant to one event. See `docs/spec/effects.md`, section 11.
 
 use std::collections::BTreeSet;
 

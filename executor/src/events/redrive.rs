@@ -3,7 +3,7 @@
 //!
 //! Voters verified the operator's signature before the block was decided. This module verifies the proof and
 //! the embedded event, because no validator has checked the size or signatures of an event from a closed gap.
-//! See `docs/reference/governance.md`, section 6.
+//! See `docs/spec/governance.md`, section 6.
 
 use cybermesh_model::chain::Topic;
 use cybermesh_model::redrive::{ATTEMPTS_MAX, is_rejection, was_unused};

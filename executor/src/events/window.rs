@@ -3,7 +3,7 @@
 //! Events may arrive in any order, and jump any distance. A stream with holes has a bitmap for its lowest chunk, and for
 //! each higher chunk with a used number. Beyond `chunks_max`, a new bitmap closes the oldest holes if those are
 //! `gap_ms` old. Until then it is refused if more than `chunks_max` bitmaps are not full. The audit log records old holes
-//! and closed numbers. See `docs/reference/effects.md`, section 3.
+//! and closed numbers. See `docs/spec/effects.md`, section 3.
 
 use cybermesh_model::rows::{CHUNK_SEQS, Chunk, Conduct, ProducerId, STREAMS_MAX, Stream, keys};
 use cybermesh_model::view::Result;

@@ -2,7 +2,7 @@
 //!
 //! A transaction replaces whole rows, so it names the revisions that its signers have seen. A delayed transaction
 //! therefore cannot undo a later change or a revocation. A refused transaction writes no row. Inheritance never has a
-//! cycle, and names only existing roles. See `docs/reference/governance.md`, section 11.
+//! cycle, and names only existing roles. See `docs/spec/governance.md`, section 11.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
 //! Records the reports of validators about their own audit logs and protocol versions. See
-//! `docs/reference/governance.md`.
+//! `docs/spec/governance.md`.
 
 use cybermesh_model::rows::{Reported, Space, keys};
 use cybermesh_proto::Code;

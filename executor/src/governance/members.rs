@@ -1,6 +1,6 @@
 //! Changes the validators, the protocol version and the administrators, and quarantines validators that misbehave.
 //!
-//! See `docs/reference/governance.md`, sections 3 to 5.
+//! See `docs/spec/governance.md`, sections 3 to 5.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! Applies the transactions of administrators.
 //!
 //! A transaction takes effect at most once, and only if enough current administrators signed it. See
-//! `docs/reference/governance.md`.
+//! `docs/spec/governance.md`.
 
 pub(crate) mod access;
 pub(crate) mod log_report;

@@ -1,7 +1,7 @@
 //! Issues and withdraws tickets, enrols and removes agents, and applies their acknowledgements and the reports of sources.
 //!
 //! A refused event changes nothing and has no record. Admission therefore runs the same check, [`refusal`], and keeps
-//! such events out of blocks. See `docs/reference/effects.md`, section "Agents".
+//! such events out of blocks. See `docs/spec/effects.md`, section "Agents".
 
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{

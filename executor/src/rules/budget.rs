@@ -1,4 +1,4 @@
-//! Decides whether the rule for an offence is made, pending or left out. See `docs/reference/effects.md`, section 12.
+//! Decides whether the rule for an offence is made, pending or left out. See `docs/spec/effects.md`, section 12.
 //!
 //! Each policy and key has a budget for IPv4, for IPv6, for other kinds, and for each /48. A flood therefore holds back
 //! only rules like its own.

@@ -1,4 +1,4 @@
-//! Keeps the commands of a key in their signed order, and lets them expire. See `docs/reference/effects.md`, section 2.
+//! Keeps the commands of a key in their signed order, and lets them expire. See `docs/spec/effects.md`, section 2.
 //!
 //! A validator can delay and reorder events. It must not turn "deny, lift, deny" into "deny, deny, lift", nor release an
 //! `allow` months later.

@@ -1,4 +1,4 @@
-//! Offers a tenant's blocks to its partners, and withdraws them. See `docs/reference/effects.md`, section 13.
+//! Offers a tenant's blocks to its partners, and withdraws them. See `docs/spec/effects.md`, section 13.
 //!
 //! This module reads and writes no row of a receiver, so no outcome of the source's events depends on one. It only
 //! queues each receiver, for a later block.

@@ -1,4 +1,4 @@
-//! Stores the rules that wait for an approval. See `docs/reference/effects.md`, section 12.
+//! Stores the rules that wait for an approval. See `docs/spec/effects.md`, section 12.
 //!
 //! A pending rule lies in a space that agents cannot read, and has no record on `control.policy.v1`.
 

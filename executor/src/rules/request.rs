@@ -1,4 +1,4 @@
-//! Applies operators' requests to make, approve and lift rules, and to change lists. See `docs/reference/effects.md`, section 7.
+//! Applies operators' requests to make, approve and lift rules, and to change lists. See `docs/spec/effects.md`, section 7.
 
 use cybermesh_model::history::{self, ChangeKind, ChangedRule, Person};
 use cybermesh_model::protected::is_wider;

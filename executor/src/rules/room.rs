@@ -1,4 +1,4 @@
-//! Counts the rules of each tenant, path and key against their limits. See "Room" in `docs/reference/effects.md`.
+//! Counts the rules of each tenant, path and key against their limits. See "Room" in `docs/spec/effects.md`.
 //!
 //! In this module, `held` is present for a pending rule.
 

@@ -1,7 +1,7 @@
 //! Creates and lifts rules.
 //!
 //! Every change updates the rule's row and expiry, and produces an outbound record and an audit entry. See
-//! `docs/reference/effects.md`, section 7.
+//! `docs/spec/effects.md`, section 7.
 
 use std::collections::BTreeSet;
 

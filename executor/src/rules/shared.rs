@@ -1,4 +1,4 @@
-//! Makes and ends a tenant's shared rules, by the offers of its partners. See `docs/reference/effects.md`, section 13.
+//! Makes and ends a tenant's shared rules, by the offers of its partners. See `docs/spec/effects.md`, section 13.
 //!
 //! Only [`offered_at`] reads another tenant's rows, and it returns nothing but a time. The work runs apart from any event,
 //! so no history, record or trace joins a shared rule with an event or a person of the source.

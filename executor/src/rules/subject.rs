@@ -1,4 +1,4 @@
-//! Changes the rows of subjects, and publishes their scores. See `docs/reference/effects.md`, section 4.
+//! Changes the rows of subjects, and publishes their scores. See `docs/spec/effects.md`, section 4.
 //!
 //! Most events only read their subject's row. [`change`] is the only way to write one.
 

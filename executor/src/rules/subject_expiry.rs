@@ -3,7 +3,7 @@
 //! For each score that a block changes, the block looks at two of the oldest scores of the same tenant, so deletion
 //! outruns creation. The findings of one tenant never delete a score of another, because the deleted scores would tell
 //! the age of the others. The tree names the oldest scores, so a block reads only the rows that it deletes. See
-//! `docs/reference/effects.md`, section 4.
+//! `docs/spec/effects.md`, section 4.
 
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_model::score::{HALVINGS_MAX, SubjectRow};

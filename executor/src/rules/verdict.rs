@@ -1,4 +1,4 @@
-//! Applies analysts' verdicts to the rules and the entry that cite their event. See `docs/reference/effects.md`, section 6.
+//! Applies analysts' verdicts to the rules and the entry that cite their event. See `docs/spec/effects.md`, section 6.
 //!
 //! The state knows an event only while a row cites it. A second verdict therefore finds nothing, and changes nothing.
 

@@ -1,4 +1,4 @@
-//! The metrics of a bridge. `docs/reference/monitoring.md` explains them.
+//! The metrics of a bridge.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
@@ -33,7 +33,7 @@ cybermesh_metrics::metrics! {
         old_events: IntCounter = "old_events_total", "Events that are older than the marks.";
         dead_letters: IntCounterVec = "dead_letters_total" by ["topic", "code"], "Stored dead letters.";
         topic_problems: IntGaugeVec = "topic_problems" by ["direction"], "Missing or unsafe topics.";
-        writer: IntGauge = "writer", "1 while this bridge writes control.*.";
+        writer: IntGauge = "writer", "1 while this bridge writes `control.*`.";
     }
 }
 

@@ -12,6 +12,7 @@ use cybermesh_model::chain::Topic;
 use cybermesh_proto::event_type::is_type_pattern;
 use cybermesh_service::credentials::Access;
 use cybermesh_service::persons::PersonSettings;
+use cybermesh_service::tls::{KeyExchange, PqcMode};
 use cybermesh_service::toml_error;
 use serde::Deserialize;
 use serde_json::Value;
@@ -46,6 +47,8 @@ pub struct SinkSettings {
     pub reader: Option<String>,
     /// The store from which the sink restores names, and the folder at which its relative paths start.
     pub persons: Option<(PersonSettings, PathBuf)>,
+    /// The key exchange, which all sinks of a process share.
+    pub pqc: KeyExchange,
 }
 
 /// The starting point of a sink without a position.
@@ -75,44 +78,82 @@ pub enum EnvelopeSetting {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
+    /// The receivers. Each has exactly one of `redis`, `postgres`, `kafka`, `http` and `eventbridge`. A `postgres`
+    /// sink stores everything, so it takes no setting that selects or shapes records.
     #[serde(default)]
     sink: Vec<SinkTable>,
+    /// The steps between schema versions, for sinks with `schema`.
     #[serde(default)]
     transform: Transforms,
+    /// The post-quantum key exchange of all TLS connections.
+    #[serde(default)]
+    pqc: KeyExchange,
+    /// The gateway's store, for sinks with `persons`.
     persons: Option<PersonSettings>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct SinkTable {
+    /// The sink's name in logs, metrics and file names, made of `a-z`, `0-9`, `_` and `-`.
     name: String,
+    /// The URL of a Redis server, which begins with `redis://` or `rediss://`.
     redis: Option<String>,
+    /// The URL of the archive's database, which begins with `postgresql://`.
     postgres: Option<String>,
+    /// The brokers, such as `"kafka-1:9092,kafka-2:9092"`.
     kafka: Option<String>,
+    /// The URL that gets the requests. `"$NAME"` reads it from an environment variable.
     http: Option<String>,
+    /// The AWS region, such as `"eu-west-1"`.
     eventbridge: Option<String>,
+    /// The topics to send, such as `control.policy.v1`. Without a list, the sink sends all.
     topics: Option<Vec<String>>,
+    /// The event types to send, such as `Login.Fail.v1` or `Login.*`. The pattern `*` excludes rules and verdicts.
+    /// With a list, the sink skips all records without an event.
     types: Option<Vec<String>>,
+    /// The form of a message: `plain`, `cloudevents`, `ocsf`, `dsmil`, `qsl`, a template file that ends in `.json`,
+    /// or a template as a table.
     envelope: Option<Value>,
+    /// The body of an HTTP request. `ndjson` has one envelope on each line, and `json` has a single envelope.
     format: Option<BodyFormat>,
+    /// A limit on the messages of an HTTP sink. It needs `format = "json"`, and a sink without `to`.
     summary: Option<Summary>,
+    /// Whether each record carries its proof.
     #[serde(default)]
     proof: bool,
+    /// The condition that a record must meet.
     when: Option<Expression>,
+    /// The schema version to which the transforms bring each event.
     schema: Option<u32>,
+    /// The stream, topic, event bus or path; only HTTP can do without it. The sink skips a record for which the
+    /// template has no value.
     to: Option<Template>,
+    /// Where a sink without a position starts: at the oldest height that a node keeps, or at the heights after the
+    /// sink's first start.
     #[serde(default)]
     begin: Begin,
+    /// The CA certificates (PEM) of a Redis, PostgreSQL or HTTP server.
     ca: Option<PathBuf>,
+    /// The client certificate (PEM) for such a server.
     certificate: Option<PathBuf>,
+    /// The private key of the client certificate (PEM).
     key: Option<PathBuf>,
+    /// The file with the password for Redis or PostgreSQL on its first line.
     password_file: Option<PathBuf>,
+    /// The file with the value of the HTTP header `Authorization`, such as `Bearer TOKEN`.
     authorization_file: Option<PathBuf>,
+    /// The file with librdkafka's settings, such as TLS and SASL, with one `name=value` on each line.
     kafka_settings: Option<PathBuf>,
+    /// The URL that replaces that of EventBridge.
     endpoint: Option<String>,
+    /// The key file that signs the envelope `qsl`. The chain must list the key as a service key.
     signing_key: Option<PathBuf>,
+    /// The key file of a reader, with which the sink decrypts payloads.
     reader_key: Option<PathBuf>,
+    /// The `TENANT/NAME` of that reader. The events of other readers then pass encrypted.
     reader: Option<String>,
+    /// Whether the sink restores names from the store in `[persons]`.
     #[serde(default)]
     persons: bool,
 }
@@ -154,6 +195,13 @@ impl SinkTable {
     fn settings(&self, folder: &Path, file: &File) -> Result<SinkSettings, String> {
         let system = self.system(folder)?;
         self.check_keys(system.kind())?;
+        if self.eventbridge.is_some() && file.pqc.mode == PqcMode::Require {
+            return Err(
+                "pqc.enabled is `require`, but the AWS library cannot demand a hybrid key exchange; \
+                        give this sink a forwarder of its own"
+                    .into(),
+            );
+        }
         if self.persons && file.persons.is_none() {
             return Err("`persons` needs the table [persons] with the gateway's `store`".into());
         }
@@ -173,6 +221,7 @@ impl SinkTable {
             selection: self.selection(&system, &file.transform)?,
             envelope: self.envelope(folder)?,
             proof: self.proof,
+            pqc: file.pqc,
             reader_key: self.reader_key.as_ref().map(|path| folder.join(path)),
             reader: self.reader.clone(),
             persons: file.persons.clone().filter(|_| self.persons).map(|store| (store, folder.to_owned())),

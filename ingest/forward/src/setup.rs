@@ -13,7 +13,7 @@ use crate::{Decryptor, EnvelopeSetting, Format, Route, SinkFiles, SinkSettings, 
 
 /// Maximum size of the configuration file and of a template, enough for thousands of expressions.
 const CONFIG_BYTES_MAX: usize = 1024 * 1024;
-const REMEDY: &str = "correct the file of --config; docs/reference/forward.md lists its keys";
+const REMEDY: &str = "correct the file of --config; docs/reference/settings.md lists its keys";
 
 /// Opens key files, and may ask a person for their passphrases.
 pub trait OpenKeys {
@@ -23,11 +23,14 @@ pub trait OpenKeys {
     fn reading(&self, file: &Path) -> Result<ReaderKeys, Failure>;
 }
 
-/// Reads the configuration file.
+/// Reads the configuration file, and installs its key exchange for the process.
 pub fn settings(file: &Path) -> Result<Vec<SinkSettings>, Failure> {
     let text = files::read(file, CONFIG_BYTES_MAX)?;
-    parse_settings(&String::from_utf8_lossy(&text), file.parent().unwrap_or(Path::new(".")))
-        .map_err(|why| Failure::usage(format!("{} is invalid: {why}", file.display()), REMEDY))
+    let folder = file.parent().unwrap_or(Path::new("."));
+    let sinks = parse_settings(&String::from_utf8_lossy(&text), folder)
+        .map_err(|why| Failure::usage(format!("{} is invalid: {why}", file.display()), REMEDY))?;
+    sinks.iter().try_for_each(|sink| sink.pqc.install())?;
+    Ok(sinks)
 }
 
 /// Returns the sink with this name.
@@ -60,7 +63,7 @@ pub fn route(settings: &SinkSettings, open_keys: &dyn OpenKeys) -> Result<Option
                 let path = file.display();
                 let what = format!("sink {}: the `signing_key` {path} does not exist", settings.name);
                 let remedy =
-                    format!("run `cybermesh key create {path} --role forwarder`; see docs/guides/qsl.md");
+                    format!("run `cybermesh key create {path} --role forwarder`; see docs/guides/forward.md");
                 return Err(Failure::not_found(what).with_remedy(remedy));
             }
             Qsl::new(open_keys.signing(file)?).map(Format::Qsl)

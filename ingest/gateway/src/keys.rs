@@ -21,6 +21,12 @@ use crate::dead_letters::DeadLetters;
 use crate::delivery::{Delivery, ticker};
 use crate::encryption::{Encryptor, Shared};
 
+cybermesh_metrics::metrics! {
+    pub(crate) struct HttpMetrics("cybermesh_gateway_") {
+        denied: IntCounter = "denied_total", "Requests with a missing or wrong token or password.";
+    }
+}
+
 /// Sockets learn of a changed policy within 5 s. The other sources read the policies for each batch.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -95,6 +101,7 @@ pub(crate) struct Gateway<'a> {
     pub(crate) keys: BTreeMap<Option<PathBuf>, Arc<Key>>,
     /// The partitions of a source share its dead letters.
     pub(crate) dead_letters: Vec<DeadLetters>,
+    pub(crate) http_metrics: HttpMetrics,
     shared: Arc<Shared>,
 }
 
@@ -117,7 +124,7 @@ impl<'a> Gateway<'a> {
         };
         let shared = Arc::new(Shared::new(&settings.tenant, store, registry));
         let dead_letters = DeadLetters::all(settings, start.folder, start.key_file);
-        Ok(Self { settings, keys, dead_letters, shared })
+        Ok(Self { settings, keys, dead_letters, http_metrics: HttpMetrics::new(registry), shared })
     }
 
     /// Returns the encryptor of a source with this key, name and `encrypt_for`.

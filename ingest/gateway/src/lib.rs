@@ -14,7 +14,7 @@
 //!
 //! | files | topic |
 //! |---|---|
-//! | `settings`, `source`, `rules` | the configuration file, the kinds of sources, and the presets |
+//! | `settings`, `source_table`, `source`, `rules` | the configuration file, the kinds of sources, and the presets |
 //! | `serve`, `keys`, `sources/direct` | the start of all sources |
 //! | `sources/` | one module for each kind of input |
 //! | `document`, `mapping`, `times`, `person`, `encryption` | from a record to an event |
@@ -40,6 +40,7 @@ mod rules;
 mod serve;
 mod settings;
 mod source;
+mod source_table;
 mod sources;
 mod survey;
 mod tally;
@@ -63,7 +64,7 @@ pub use survey::{Skipped, Survey};
 pub use tally::{Counts, Tally};
 
 /// The remedy for an invalid file. The remedy of the code applies to a node's settings.
-pub const CONFIG_REMEDY: &str = "correct the file of --config; docs/reference/gateway.md lists its keys";
+pub const CONFIG_REMEDY: &str = "correct the file of --config; docs/reference/settings.md lists its keys";
 /// The configuration file has at most 1 MiB, enough for thousands of templates.
 const CONFIG_BYTES_MAX: usize = 1024 * 1024;
 

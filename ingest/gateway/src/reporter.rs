@@ -1,4 +1,4 @@
-//! Tells the chain and Prometheus that each source lives, and how far it is behind (ADR 0067).
+//! Tells the chain and Prometheus that each source lives, and how far it is behind (ADR 0048).
 //!
 //! A report does not queue behind the source's events, so it also leaves while they wait for a quota. A source that
 //! hangs, or has lost its input, stops reporting, so that the chain makes it stale.

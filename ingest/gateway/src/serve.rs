@@ -5,7 +5,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, sync_channel};
 use std::time::Duration;
 
 use cybermesh_kafka::Connection;
-use cybermesh_service::metrics::{readiness, start_alone};
+use cybermesh_service::metrics::start_alone;
 use cybermesh_service::process::{VERSION, runtime, shutdown_signal};
 use cybermesh_service::{Failure, traces};
 use futures::future::join_all;
@@ -28,6 +28,13 @@ const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// A source logs its counts every 10 s, if they have changed.
 const COUNTS_INTERVAL: Duration = Duration::from_secs(10);
 
+cybermesh_metrics::metrics! {
+    /// The gauge that `cybermesh node doctor --ready --metrics` reads.
+    struct Readiness("cybermesh_gateway_") {
+        ready: IntGauge = "ready", "1 while events can pass.";
+    }
+}
+
 /// Runs all sources until a shutdown signal arrives. `connection` is needed for the Kafka sources.
 pub fn serve(settings: &Settings, connection: Option<Connection>, start: &Start<'_>) -> Result<(), Failure> {
     let registry = Registry::new();
@@ -35,7 +42,7 @@ pub fn serve(settings: &Settings, connection: Option<Connection>, start: &Start<
     traces::start(&[("service.name", "cybermesh-gateway")], &registry)?;
     let runtime = runtime()?;
 
-    let ready = readiness(&registry, "gateway");
+    let ready = Readiness::new(&registry).ready;
     ready.set(connection.is_none().into());
     if let Some(address) = start.metrics {
         runtime.spawn(update_metrics(settings.reported.clone(), Metrics::new(&registry)));

@@ -5,27 +5,24 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use cybermesh_mapping::{Expression, Template, Transforms};
+use cybermesh_mapping::{Template, Transforms};
 use cybermesh_proto::event_type::is_type_pattern;
 use cybermesh_proto::limits::EVENT_BYTES_MAX;
-use cybermesh_proto::scope::is_short_name;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::credentials::Access;
+use cybermesh_service::tls::KeyExchange;
 use cybermesh_service::toml_error;
 use ipnet::IpNet;
 use serde::Deserialize;
 
 use crate::mapping::{Mapping, Site};
-use crate::person::{PersonSetting, PersonsTable};
+use crate::person::PersonsTable;
 use crate::rules::{Field, Preset, Rules};
-use crate::source::{
-    DirectSource, RedisUrl, Reported, STREAMS_MAX, SocketSource, Source, StartAt, Transport,
-};
+use crate::source::{DirectSource, RedisUrl, Reported, STREAMS_MAX, SocketSource, Source, Transport};
+use crate::source_table::SourceTable;
 use crate::tally::Tally;
 use crate::times::find_zone;
 
-/// The limit on source numbers, which keeps all stream numbers well within `u32`.
-const NUMBER_MAX: u32 = 1 << 20;
 /// The topics with signed events.
 const SIGNED_TOPICS: [&str; 3] = ["ai.anomalies.v1", "ai.evidence.v1", "ai.policy.v1"];
 /// The journal's entries from OpenSSH. Every local user can write under these names, but not as root.
@@ -56,6 +53,8 @@ pub struct Settings {
     pub listen: Option<SocketAddr>,
     /// The TLS files of that address.
     pub tls: Option<ServerTls>,
+    /// The key exchange, which the program installs before it uses TLS.
+    pub pqc: KeyExchange,
     /// The folder for dead letters, if they do not lie beside the key or state files.
     pub(crate) dead_letters: Option<PathBuf>,
     /// The readers that the sources name in `encrypt_for`.
@@ -93,144 +92,45 @@ pub struct ServerTls {
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
+    /// The consumer group in Kafka. The gateway's keys in Redis also contain this name.
     group: Option<String>,
+    /// The name of the chain's network.
     network: String,
+    /// The tenant of the signing keys.
     tenant: String,
+    /// Your own addresses and prefixes, which the presets never blame. Expressions read them through `home` and
+    /// `outside`.
     #[serde(default)]
     home_networks: Vec<String>,
+    /// The zone of times without an offset, such as `Europe/Berlin` or `+01:00`, instead of this machine's zone. Set
+    /// it if processes on several machines share a source.
     time_zone: Option<String>,
+    /// The size of the largest event. Lower it if the genesis has a lower limit.
     event_bytes: Option<usize>,
+    /// The URL of the server of all Redis sources, which begins with `redis://` or `rediss://`.
     redis: Option<RedisUrl>,
+    /// The credentials for the server of the Redis sources.
     #[serde(default)]
     redis_access: Access,
+    /// The listen address of all HTTP sources. An address other than loopback needs `tls`.
     listen: Option<SocketAddr>,
+    /// The PEM files of the HTTP listener.
     tls: Option<ServerTls>,
+    /// The reader of each source that names none.
     encrypt_for: Option<String>,
+    /// The store for sources with `person`. The table must name its `store`. Without the table, the store lies beside
+    /// the key file.
     persons: Option<PersonsTable>,
+    /// An existing folder for the files of dead letters, instead of the folder of the key or state file.
     dead_letters: Option<PathBuf>,
+    /// The inputs. Each has exactly one of `file`, `journal`, `topic`, `redis`, `http` and `socket`.
     source: Vec<SourceTable>,
+    /// The steps between schema versions, for sources with `schema`.
     #[serde(default)]
     transform: Transforms,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct SourceTable {
-    file: Option<String>,
-    journal: Option<Vec<String>>,
-    topic: Option<String>,
-    redis: Option<String>,
-    http: Option<String>,
-    socket: Option<String>,
-    number: u32,
-    key: Option<PathBuf>,
-    types: Option<Vec<String>>,
-    group_access: Option<bool>,
-    begin: Option<StartAt>,
-    counter: Option<PathBuf>,
-    state: Option<PathBuf>,
-    consumer_group: Option<String>,
-    token_file: Option<PathBuf>,
-    watcher: Option<bool>,
-    preset: Option<String>,
-    patterns: Option<Vec<String>>,
-    when: Option<Expression>,
-    each: Option<Expression>,
-    schema: Option<u32>,
-    payload: Option<bool>,
-    widen_ipv6: Option<bool>,
-    encrypt_for: Option<String>,
-    person: Option<PersonSetting>,
+    /// The post-quantum key exchange of all TLS connections.
     #[serde(default)]
-    event: BTreeMap<Field, Template>,
-    #[serde(default)]
-    labels: BTreeMap<String, Template>,
-}
-
-impl SourceTable {
-    fn name(&self) -> Result<String, String> {
-        // Later errors quote the name, and a URL may contain a password.
-        if self.redis.as_ref().is_some_and(|stream| stream.contains("://")) {
-            return Err("`redis` in a source names the stream; put the URL at the top of the file".into());
-        }
-        let journal = self.journal.as_ref().map(|matches| format!("journal {}", matches.join(" ")));
-        let places = [&self.file, &journal, &self.topic, &self.redis, &self.http, &self.socket];
-        match *places.into_iter().flatten().collect::<Vec<_>>() {
-            [name] => Ok(name.clone()),
-            _ => Err("each [[source]] needs exactly one of `file`, `journal`, `http`, `redis`, `topic` and `socket`".into()),
-        }
-    }
-
-    /// Returns the name in reports. The number makes it unique, and outlasts a change of the path.
-    fn report_name(&self) -> String {
-        match self.preset.as_deref().map(Preset::named) {
-            Some(Ok(preset)) if preset.number == self.number => preset.name.to_owned(),
-            _ => format!("{}-{}", self.preset.as_deref().unwrap_or("source"), self.number),
-        }
-    }
-
-    /// Refuses the keys that this kind of source would ignore.
-    fn check(&self) -> Result<(), String> {
-        if self.number >= NUMBER_MAX {
-            return Err("`number` must be below 2^20".into());
-        }
-
-        let is_http = self.http.is_some();
-        let is_socket = self.socket.is_some();
-        let listens = is_http || is_socket;
-        let is_log = self.file.is_some() || self.journal.is_some();
-        let selects = self.patterns.is_some() || self.when.is_some() || self.each.is_some();
-        let maps = selects
-            || self.preset.is_some()
-            || self.schema.is_some()
-            || self.payload.is_some()
-            || self.widen_ipv6.is_some()
-            || self.person.is_some()
-            || !self.event.is_empty()
-            || !self.labels.is_empty();
-
-        if self.encrypt_for.as_deref().is_some_and(|reader| !is_short_name(reader)) {
-            return Err("`encrypt_for` must be the name of a reader, such as soc".into());
-        }
-
-        let misplaced = [
-            (self.begin.is_some() && listens, "`begin` does not apply to an HTTP path or a socket"),
-            (self.counter.is_some() && !listens, "`counter` applies only to an HTTP path or a socket"),
-            (self.state.is_some() && !is_log, "`state` applies only to a file or the journal"),
-            (self.consumer_group.is_some() && self.redis.is_none(), "`consumer_group` applies only to Redis"),
-            (self.token_file.is_some() && !is_http, "`token_file` applies only to an HTTP path"),
-            (self.watcher.is_some() && !is_http, "`watcher` applies only to an HTTP path"),
-            (maps && is_socket, "a socket takes event files, so it has no mapping"),
-            (self.types.is_some() && !is_socket, "`types` applies only to a socket"),
-            (self.group_access.is_some() && !is_socket, "`group_access` applies only to a socket"),
-        ];
-        let first = misplaced.into_iter().find(|(is_misplaced, _)| *is_misplaced);
-        first.map_or(Ok(()), |(_, why)| Err(why.into()))
-    }
-
-    fn transport(self, name: &str, url: Option<&RedisUrl>) -> Result<Transport, String> {
-        let Self { consumer_group, counter, token_file, .. } = self;
-        if self.file.is_some() {
-            return Ok(Transport::File);
-        }
-        if let Some(matches) = self.journal {
-            return Ok(Transport::Journal(matches));
-        }
-
-        if self.redis.is_some() {
-            let url = url.ok_or("the top of the file needs `redis`, the server's URL")?;
-            if !url.0.starts_with("redis://") && !url.0.starts_with("rediss://") {
-                return Err("`redis` at the top of the file must begin with redis:// or rediss://".into());
-            }
-            return Ok(Transport::Redis { url: url.clone(), consumer_group });
-        }
-
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._".contains(&byte);
-        if !name.starts_with('/') || !name.bytes().all(is_plain) {
-            return Err("a path begins with / and has only letters, digits and / - . _".into());
-        }
-        Ok(Transport::Http { counter, token_file, watcher: self.watcher.unwrap_or(false) })
-    }
+    pqc: KeyExchange,
 }
 
 impl Settings {
@@ -306,6 +206,7 @@ impl Settings {
             redis_access: file.redis_access,
             listen: file.listen,
             tls: file.tls,
+            pqc: file.pqc,
             dead_letters: file.dead_letters,
             presets: file.source.iter().map(|table| (table.preset.clone(), table.key.clone())).collect(),
             has_persons: file.source.iter().any(|table| table.person.is_some()),
@@ -431,7 +332,11 @@ impl Settings {
         let admits_all = self.tls.as_ref().is_some_and(|tls| tls.client_ca.is_none());
         let mut has_http = false;
         for DirectSource { name, transport, .. } in &self.direct {
+            if let Transport::Redis { url, .. } = transport {
+                self.pqc.check_tls("Redis", url.0.starts_with("rediss://"))?;
+            }
             let Transport::Http { token_file, watcher, .. } = transport else { continue };
+            self.pqc.check_tls("`listen`", self.tls.is_some())?;
             has_http = true;
             if self.listen.is_none() {
                 return Err(format!("source {name} needs `listen = \"IP:PORT\"` at the top of the file"));

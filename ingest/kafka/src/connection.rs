@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use cybermesh_service::tls::{Kem, KeyExchange, PqcMode};
 use rdkafka::admin::{AdminClient, AdminOptions};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext};
@@ -36,6 +37,30 @@ pub struct Connection {
 }
 
 impl Connection {
+    /// Demands the hybrid group if `pqc` requires it, and fails if the connection or the system's OpenSSL cannot.
+    pub fn with_key_exchange(mut self, pqc: KeyExchange) -> Result<Self, String> {
+        if pqc.mode != PqcMode::Require {
+            return Ok(self);
+        }
+        let protocol = self.properties.get("security.protocol").map(|name| name.to_ascii_lowercase());
+        pqc.check_tls("Kafka", matches!(protocol.as_deref(), Some("ssl" | "sasl_ssl")))?;
+
+        let group = match pqc.kem {
+            Kem::MlKem768 => "X25519MLKEM768",
+            Kem::MlKem1024 => "SecP384r1MLKEM1024",
+        };
+        self.properties.insert("ssl.curves.list".into(), group.into());
+        // librdkafka cannot turn off TLS 1.2, whose RSA and DHE suites ignore the list of groups.
+        self.properties.insert("ssl.cipher.suites".into(), "ECDHE".into());
+
+        // A client without brokers only tries the group.
+        let mut probe = Self::default().client();
+        probe.set("security.protocol", "ssl").set("ssl.curves.list", group);
+        let created: Result<BaseConsumer, _> = probe.create();
+        created.map_err(|error| format!("pqc.enabled is `require`, so Kafka needs OpenSSL 3.5: {error}"))?;
+        Ok(self)
+    }
+
     pub(crate) fn client(&self) -> ClientConfig {
         // If librdkafka initialized OpenSSL, OpenSSL would clean up at process exit and crash threads that
         // are still connecting.

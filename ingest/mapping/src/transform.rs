@@ -19,11 +19,16 @@ pub struct Transforms(Vec<Transform>);
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct Transform {
+    /// The whole event type, which does not change.
     #[serde(rename = "type")]
     event_type: String,
+    /// The schema version before this step. Only one transform may start at a type and version.
     from: u32,
+    /// The higher schema version after this step.
     to: u32,
+    /// The new payload; a missing value is a failure. Without this setting, the payload stays.
     payload: Option<Expression>,
+    /// The labels that change. A missing value removes its label, and other labels stay.
     #[serde(default)]
     labels: BTreeMap<String, Template>,
 }

@@ -1,4 +1,4 @@
-//! The agent's folder. `docs/reference/agent.md` lists its files.
+//! The agent's folder. `docs/reference/agent.md` lists its main files.
 //!
 //! Every file is replaced atomically. Only the holder of the [`Lock`] writes, except for the pause.
 

@@ -6,7 +6,7 @@ cybermesh_metrics::metrics! {
     /// The metrics of the link, the rules and the acknowledgements.
     pub(crate) struct Metrics("cybermesh_agent_") {
         height: IntGauge = "height", "The height whose rules the agent enforces.";
-        proof_time: IntGauge = "proof_time_seconds", "The block time of that height, in Unix time.";
+        proof_time: IntGauge = "proof_time_seconds", "The Unix time of the enforced height.";
         rules: IntGauge = "rules", "The proven rules that bind the agent.";
         failures: IntGauge = "failures", "The subjects and outputs that are not enforced in full.";
         paused: IntGauge = "paused", "1 if the host has paused all blocks.";

@@ -131,7 +131,8 @@ impl KeyCache {
 
     pub(crate) fn insert(&self, kid: Kid, reg: Height, key: CachedKey) {
         let mut cached = write(&self.0);
-        if reg < cached.changed {
+        // A key that has ended at `reg` is still valid in a batch with a lower registry height.
+        if reg < cached.changed || key.end.is_some_and(|end| end <= reg) {
             return;
         }
 

@@ -100,4 +100,14 @@ mod tests {
         keys.insert(kid, newest, CachedKey::default());
         assert!(keys.get(&kid, newest).is_some());
     }
+
+    #[test]
+    fn key_read_after_its_overlap_does_not_count_as_ended_within_it() {
+        let node = TestNode::new();
+        let (keys, kid) = (KeyCache::new(&node.shared.state), node.producer.key_list().kid());
+        let [within, end] = [9, 10].map(Height::new);
+
+        keys.insert(kid, end, CachedKey { known: None, end: Some(end) });
+        assert!(keys.get(&kid, within).is_none(), "the lookup must miss the cache");
+    }
 }

@@ -338,4 +338,15 @@ mod tests {
         answer.send(vec![1]).unwrap();
         assert_eq!(in_turn(&lock, || vec![2]).await, [2]);
     }
+
+    /// libp2p fixes the order of the suites, and a listener takes the dialer's first one.
+    #[test]
+    fn dialer_prefers_chacha20_and_then_aes_256() {
+        use rustls::CipherSuite::{TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256};
+
+        let identity = libp2p::identity::Keypair::ed25519_from_bytes([1_u8; 32]).unwrap();
+        let config = libp2p::tls::make_client_config(&identity, None).unwrap();
+        let suites = [0, 1].map(|place: usize| config.crypto_provider().cipher_suites[place].suite());
+        assert_eq!(suites, [TLS13_CHACHA20_POLY1305_SHA256, TLS13_AES_256_GCM_SHA384]);
+    }
 }

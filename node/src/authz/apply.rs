@@ -21,7 +21,7 @@ pub(super) async fn run(file: &Path, signing: &Signing) -> Result<Answer, Failur
 fn from_yaml(bytes: &[u8]) -> Result<Wanted, Failure> {
     let file: RightsFile = serde_saphyr::from_slice(bytes).map_err(|error| {
         let what = format!("invalid file of rights: {}", error.without_snippet());
-        Failure::usage(what, "see the example in docs/operating/access.md")
+        Failure::usage(what, "see the example in docs/operating/governance.md")
     })?;
     Wanted::from_file(&file)
 }
@@ -35,7 +35,7 @@ mod tests {
 
     #[test]
     fn example_of_the_guide_is_read_with_all_limits() {
-        let guide = include_str!("../../../docs/operating/access.md");
+        let guide = include_str!("../../../docs/operating/governance.md");
         let example = guide.split("```yaml").nth(1).unwrap().split("```").next().unwrap();
         let wanted = from_yaml(example.as_bytes()).unwrap();
         assert_eq!(parents(&wanted.roles["hunter"]), ["watcher"]);
@@ -43,7 +43,7 @@ mod tests {
         assert_eq!(grants[..2], ["hunter of tenant acme, clearance 2", "watcher of tenant *, any clearance"]);
         assert!(
             grants[2]
-                .starts_with("viewer of tenant acme, clearance 0, layer 3, device cam-7, until 2027-01-31")
+                .starts_with("viewer of tenant acme, clearance 0, layer 3, device cam-7, until 2040-01-31")
         );
         assert_eq!(grants[3], "viewer of tenant acme, clearance 0, type Anomaly.Found.v1, type Login.*");
     }

@@ -225,6 +225,8 @@ fn with_cards(init: &Init, dir: &Path, mut plan: ClusterPlan) -> Result<Answer, 
     let secret = "the CA key in administrators/, and the certificate in client/, which has all rights";
     let rows = cards.into_iter().map(|card| vec![card.node.name, card.node.address, card.kid]).collect();
     let answer = finish(init, dir, &plan, &genesis)?.field("next", next).field("secret", secret);
+    let place = format!("the rule commands look for the private key in {}", dir.join(OPERATOR_KEY).display());
+    let answer = answer.optional("operator", chain.operator.is_some().then_some(place));
     Ok(answer.table("validators", &["name", "address", "kid"], rows))
 }
 

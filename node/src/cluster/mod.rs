@@ -48,7 +48,7 @@ enum Command {
     /// Continue a chain from a snapshot after the loss of a quorum.
     ///
     /// The first call writes the genesis of a new chain. A call with --install then moves each home to that
-    /// chain. docs/operating/recovery.md lists all steps.
+    /// chain. docs/operating/backup.md lists all steps.
     Recover(recover::Recover),
 }
 

@@ -125,7 +125,7 @@ impl<'a> LineSigner<'a> {
             .and_then(|draft| draft.complete(kid, reader))
             .map_err(|failure| failure.to_string())?;
         let unsigned = UnsignedEvent::new(event.clone(), kid, own.stream, own.next_seq)
-            .map_err(|refusal| format!("{} is invalid; see docs/reference/event-files.md", refusal.note))?;
+            .map_err(|refusal| format!("{} is invalid; see docs/reference/policies.md", refusal.note))?;
 
         if ["ipv4", "ipv6"].contains(&event.entity_kind.as_str()) {
             return Err("entity_kind: an address has the kind ip".into());

@@ -31,9 +31,11 @@ const PROGRESS_RECORDS: u64 = 1000;
 /// The table of skipped records shows 100 characters of a sample.
 const SAMPLE_CHARS_MAX: usize = 100;
 
+const INPUT_REMEDY: &str = "name a file, or pipe records in, such as those of `journalctl -o json`";
+
 #[derive(Args)]
 pub(super) struct Check {
-    /// Read this file instead of the source's own; `-` is stdin.
+    /// Read this file; `-` is stdin. The default is the source's file, or else stdin.
     log: Option<PathBuf>,
     #[command(flatten)]
     sources: SourceArgs,
@@ -100,6 +102,9 @@ pub(super) fn run(arguments: &Check) -> Result<Answer, Failure> {
     }
 
     let mut answer = counts(&survey).field("policies", names);
+    if survey.records == 0 {
+        answer = answer.field("note", INPUT_REMEDY);
+    }
     if rehearsal.events > 0 && rehearsal.rulings.is_empty() && !arguments.without_never_block {
         answer =
             answer.field("note", "policies spare private addresses; --without-never-block includes them");
@@ -133,8 +138,7 @@ fn open_logs<'a>(arguments: &Check, settings: &'a Settings) -> Result<Survey<'a>
         let input: Box<dyn Read> = if path != Path::new("-") {
             Box::new(File::open(&path).map_err(|error| Failure::file(&path, &error))?)
         } else if io::stdin().is_terminal() {
-            let remedy = "name a file, or pipe records in, such as those of `journalctl -o json`";
-            return Err(Failure::usage("the source has no log to read", remedy));
+            return Err(Failure::usage("the source has no log to read", INPUT_REMEDY));
         } else {
             Box::new(io::stdin())
         };

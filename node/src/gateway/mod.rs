@@ -100,6 +100,10 @@ pub(crate) fn run(arguments: Arguments, format: Format) -> Result<Answer, Failur
 fn serve(arguments: &Arguments) -> Result<Answer, Failure> {
     let config = arguments.sources.config.as_deref();
     let of_file = config.map(read_config).transpose()?;
+    if let Some(settings) = &of_file {
+        settings.pqc.install()?;
+    }
+
     arguments.log.start()?;
     let cluster = arguments.nodes.find()?;
     let has_topics = of_file.as_ref().is_some_and(|settings| !settings.sources.is_empty());

@@ -249,7 +249,7 @@ fn files(path: &Path) -> Vec<PathBuf> {
 #[test]
 fn documents_and_messages_name_only_commands_and_options_that_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let places = "README.md docs/start.md docs/concepts docs/guides docs/operating docs/reference \
+    let places = "README.md docs/start docs/concepts docs/guides docs/operating docs/reference docs/spec \
                   proto consensus executor mempool state ingest node deploy scripts";
     let program = built();
 

@@ -15,7 +15,7 @@ use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::{ChainId, Digest};
 use cybermesh_server::home::CLIENT_TOKEN;
 use cybermesh_service::time::{format_duration, now_ms, utc_from_ms};
-use cybermesh_service::tls::TlsSettings;
+use cybermesh_service::tls::{KeyExchange, PQC_REMEDY, TlsSettings};
 use cybermesh_service::{Failure, files};
 use cybermesh_terminal::Answer;
 use cybermesh_terminal::answer::note_dev;
@@ -168,7 +168,12 @@ impl NodeArgs {
             (None, None, Some(tls)) if has_token && !tls.certificate.exists() => {
                 Channels::trusting(&tls.authority)
             }
-            (None, None, listed) => Channels::new(listed.as_ref()),
+            (None, None, listed) => {
+                let checked =
+                    KeyExchange::of_process().check_tls("the connection to the nodes", listed.is_some());
+                checked.map_err(|what| Failure::usage(what, PQC_REMEDY))?;
+                Channels::new(listed.as_ref())
+            }
         };
         channels.map_err(|refusal| Failure::refused("the TLS files cannot be used", refusal))
     }
@@ -285,7 +290,10 @@ impl BrokerArgs {
             properties.insert(name.trim().to_owned(), value.trim().to_owned());
         }
 
-        Ok(Connection { bootstrap: brokers.join(","), properties, embedded: false })
+        let connection = Connection { bootstrap: brokers.join(","), properties, embedded: false };
+        connection
+            .with_key_exchange(KeyExchange::of_process())
+            .map_err(|what| Failure::usage(what, PQC_REMEDY))
     }
 
     /// Returns whether the command line names a broker.

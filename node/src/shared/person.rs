@@ -1,4 +1,4 @@
-//! The option `--persons`, which translates names into pseudonyms. See `docs/guides/erasure.md`.
+//! The option `--persons`, which translates names into pseudonyms. See `docs/guides/encryption.md`.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,7 +1,6 @@
 //! Every method, route and topic for every role, against a table that is written by hand.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use cybermesh_api::pb;
 use cybermesh_executor::context::outbound;
@@ -388,35 +387,29 @@ async fn call_without_an_entry_is_refused_even_to_an_administrator() {
     }
 }
 
-/// Renders the table with one row for all calls that have the same cells.
-fn markdown() -> String {
-    let header = format!("| calls | {} | no grant | no credential |", ROLES.join(" | "));
-    let mut lines = vec![header, "|---".repeat(ROLES.len() + 3) + "|"];
-    for rows in TABLE.chunk_by(|a, b| a.0 == b.0) {
-        let calls: Vec<_> = rows.iter().map(|(_, call)| format!("`{call}`")).collect();
-        let cells: Vec<_> = rows[0].0.split(' ').map(|cell| if cell == "x" { "yes" } else { "–" }).collect();
-        lines.push(format!("| {} | {} |", calls.join(", "), cells.join(" | ")));
-    }
-    lines.join("\n")
-}
+const INTRODUCTION: &str = "# Permissions
+
+This table shows which [role](../concepts/rights.md) may make each call, if its grant has no limits. A call returns only the data that the
+client [may read](api.md#rights). The column `agent` is a role for programs that read rules; an enrolled agent has no role.
+
+A test makes every call with every role, and `make bless` generates this page from that test.";
 
 #[test]
-fn page_shows_the_table() {
-    const BEGIN: &str = "<!-- table -->";
-    const END: &str = "<!-- end -->";
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/permissions.md");
-    let page = std::fs::read_to_string(&file).unwrap();
-    let (before, rest) = page.split_once(BEGIN).unwrap();
-    let (shown, after) = rest.split_once(END).unwrap();
-    if std::env::var_os("BLESS").is_some() {
-        std::fs::write(file, format!("{before}{BEGIN}\n\n{}\n\n{END}{after}", markdown())).unwrap();
-    } else {
-        assert_eq!(
-            shown.trim(),
-            markdown(),
-            "`make bless` writes the table into docs/reference/permissions.md"
-        );
+fn generated_page_of_permissions_is_current() {
+    let header = format!("| call | {} | no grant | no credential |", ROLES.join(" | "));
+    let mut page = format!("{INTRODUCTION}\n");
+    for (heading, is_route) in [("gRPC", false), ("HTTP", true)] {
+        let mut rows = Vec::from_iter(TABLE.iter().filter(|(_, call)| call.contains(' ') == is_route));
+        rows.sort_by_key(|(_, call)| *call);
+
+        page += &format!("\n## {heading}\n\n{header}\n|---{}|\n", "|:-:".repeat(ROLES.len() + 2));
+        for (cells, call) in rows {
+            let cells = cells.replace(' ', " | ").replace('x', "yes").replace('.', "–");
+            page += &format!("| `{call}` | {cells} |\n");
+        }
     }
+
+    cybermesh_support::assert_generated("docs/reference/permissions.md", page);
 }
 
 #[tokio::test(flavor = "multi_thread")]

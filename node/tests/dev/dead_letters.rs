@@ -148,6 +148,7 @@ fn dead_letters_are_migrated_retried_with_backoff_and_read_from_the_gateway() {
     refused_bundle_is_retried_whole_and_its_denied_event_alone(&mut scene);
     control_characters_of_a_forged_code_are_replaced(&scene);
     event_over_its_quota_is_watched_for_a_bounded_time(&mut scene);
+    packaged_unit_retries_a_full_window_but_no_quota_and_no_unknown_key(&mut scene);
     unreadable_line_of_a_log_is_listed_without_an_option_and_purged(&scene);
     records_of_a_topic_and_a_log_take_effect_once_after_their_mapping_is_corrected(&scene);
 }
@@ -306,6 +307,25 @@ fn event_over_its_quota_is_watched_for_a_bounded_time(scene: &mut Scene) {
     let second = scene.sign("Door.Knock.v1", "203.0.113.204", &json!({}));
     scene.refuse(TOPIC, &second, Code::QuotaExceeded);
     scene.dev.expect(&format!("{retry} 1"), "still_open", "1: ");
+}
+
+fn packaged_unit_retries_a_full_window_but_no_quota_and_no_unknown_key(scene: &mut Scene) {
+    let unit = include_str!("../../../deploy/cybermesh-dlq.service");
+    let last = unit.lines().rev().find_map(|line| line.strip_prefix("ExecStart=/usr/bin/cybermesh "));
+    let mut retry = last.unwrap().replace(" $OPTIONS", "");
+    for setting in unit.lines().filter_map(|line| line.strip_prefix("Environment=")) {
+        let (name, value) = setting.trim_matches('"').split_once('=').unwrap();
+        retry = retry.replace(&format!("${name}"), value);
+    }
+
+    let [event, ..] = [Code::EventWindowFull, Code::QuotaExceeded, Code::AuthnDenyUnknownKey].map(|code| {
+        let event = scene.sign("Door.Close.v1", "203.0.113.209", &json!({}));
+        scene.refuse(TOPIC, &event, code);
+        id(&event)
+    });
+    scene.dev.expect(&retry, "result", "records written again: 1");
+    scene.dev.until(&["event", "show", &event], |why| why["outcome"]["code"] == "event.applied");
+    scene.dev.expect(&retry, "result", "records written again: 0");
 }
 
 /// A running gateway, which ends with this value.

@@ -98,6 +98,12 @@ fn wide_entries_are_skipped_and_the_rest_is_synced(dev: &Dev) {
     assert_eq!(answer["skipped_as_too_wide"].as_array().unwrap().len(), 2, "{answer}");
     assert_eq!(counts(&answer), [0, 1, 1, 0]);
     assert_eq!(dev.entries_of("wide"), "192.0.2.1 192.0.2.2");
+
+    let file = "192.0.2.1 192.0.2.2 *.co.uk *.com.br *.example.co.uk *.example.de *.co.example";
+    assert_eq!(dev.sync(2, "wide", file)["skipped_as_too_wide"].as_array().unwrap().len(), 2);
+    assert!(!dev.entries_of("wide").contains("*.co.uk"));
+    dev.sync(0, "wide --yes", file);
+    assert!(dev.entries_of("wide").contains("*.co.uk"));
     dev.sync(0, "wide --yes", "");
 }
 

@@ -104,5 +104,10 @@ fn client_begins_without_rights(dev: &Dev) {
 
     change(dev, "auth revoke ci");
     assert!(ask(dev, 4, &verify).to_string().contains("key:ci is revoked"));
-    assert_eq!(row(&ask(dev, 0, "auth list")["principals"], "principal", "key:ci")["state"], "revoked");
+    let state = || row(&ask(dev, 0, "auth list")["principals"], "principal", "key:ci")["state"].clone();
+    assert_eq!(state(), "revoked or suspended");
+    for (command, expected) in [("auth resume ci", "active"), ("auth suspend ci", "revoked or suspended")] {
+        change(dev, command);
+        assert_eq!(state(), expected);
+    }
 }

@@ -39,7 +39,7 @@ cybermesh() {
     case "$*" in
         'dev --demo') terminal 'cybermesh event list --timeline' "$@" ;;
         dev*) terminal 'cybermesh bench' "$@" ;;
-        'gateway --'*) terminal 'gateway_following|gateway_listening' "$@" ;;
+        'gateway --'*) terminal 'gateway_following|gateway_listening|gateway_signing' "$@" ;;
         'agent --'*) terminal agent_enforces "$@" ;;
         'forward --'*) terminal forward_started "$@" ;;
         *) command cybermesh "$@" ;;

@@ -51,6 +51,8 @@ pub struct Reader {
     shell: Child,
     ends: BufReader<ChildStdout>,
     pub folder: TempDir,
+    /// The output of all commands so far.
+    pub transcript: String,
 }
 
 impl Reader {
@@ -77,7 +79,7 @@ impl Reader {
         command.arg("600").args(shell).arg("-e").current_dir(folder.path());
         command.env_clear().env("PATH", path).env("HOME", folder.path()).env("TMPDIR", folder.path());
         let mut shell = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        Self { ends: BufReader::new(shell.stdout.take().unwrap()), shell, folder }
+        Self { ends: BufReader::new(shell.stdout.take().unwrap()), shell, folder, transcript: String::new() }
     }
 
     /// Runs commands that must all succeed, and returns their output.
@@ -91,6 +93,7 @@ impl Reader {
         // The test runner shows this transcript after a failure.
         println!("{commands}\n{printed}");
         assert!(has_ended, "a command failed:\n{commands}\n{printed}");
+        self.transcript += &printed;
         printed
     }
 

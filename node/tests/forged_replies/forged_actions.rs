@@ -80,9 +80,13 @@ impl Desk {
 
     /// Denies a subject without the console.
     fn deny_directly(&mut self, seq: u64, subject: &str) {
+        self.request_directly("Rule.Deny.v1", seq, subject);
+    }
+
+    fn request_directly(&mut self, event_type: &str, seq: u64, subject: &str) {
         let request = RuleRequest { ttl_ms: seq * 3_600_000, reason: "scan".into(), ..Default::default() };
         let item = self.node.event_with(seq, |event| {
-            event.r#type = "Rule.Deny.v1".into();
+            event.r#type = event_type.into();
             event.created_at_ms = now_ms();
             event.entity_kind = "cidr".into();
             event.entity_value = subject.into();
@@ -400,4 +404,60 @@ async fn expired_command_stays_unknown_and_its_successor_gets_a_higher_number() 
     let numbers =
         BTreeSet::from_iter(desk.signed().iter().map(|it| it.bundle().unwrap().first().event().seq));
     assert_eq!(numbers, BTreeSet::from([1, 2]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kill_switch_overtakes_a_refused_action_which_then_signs_nothing_more() {
+    let mut desk = Desk::new().await;
+    desk.deny_directly(1, "44.1.2.0/24");
+    let two_steps = json!({ "action": "false_positive", "value": "44.1.2.0/24", "allow_ms": 60_000 });
+    let refused = desk.preview(two_steps.clone()).await;
+    assert_eq!(desk.confirm(&refused).await, OK);
+    desk.until(&refused, "unknown").await;
+    let withheld = desk.signed();
+
+    let switch = desk.preview(json!({ "action": "suspend", "ttl_ms": 60_000 })).await;
+    assert_eq!(desk.confirm(&switch).await, OK);
+    cybermesh_support::until("the second command", || desk.signed().len() == 2);
+    let later = Vec::from_iter(desk.signed().into_iter().filter(|item| !withheld.contains(item)));
+    desk.node.decide(later);
+    desk.until(&switch, "done").await;
+    assert_eq!(desk.preview(two_steps).await["id"], refused["id"]);
+
+    // The refusal was a lie.
+    desk.node.decide(withheld);
+    let steps = desk.until(&refused, "failed").await["steps"].take();
+    assert_eq!((&steps[0]["outcome"], &steps[1]["event"]), (&json!("event.applied"), &Value::Null));
+    assert_eq!(desk.signed().len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lift_of_a_wide_allow_warns_of_a_second_operator_only_if_the_allow_is_in_force() {
+    let mut desk = Desk::new().await;
+    for (seq, subject, approvals) in [(1, WIDE, 1), (2, "45.0.0.0/8", 2)] {
+        desk.request_directly("Rule.Allow.v1", seq, subject);
+        // The second parameter keeps the transaction from repeating an earlier one.
+        let values = [("approvals", approvals), ("redrives_max", seq)];
+        let parameters = values.map(|(name, value)| Parameter { name: name.into(), value }).into();
+        desk.node.govern(vec![Action::ChangeParameters(ChangeParameters { parameters })]);
+    }
+
+    for (subject, warns) in [("45.0.0.0/8", true), (WIDE, false)] {
+        let action = desk.preview(json!({ "action": "lift", "value": subject, "rule": "allow" })).await;
+        assert_eq!(action["state"], "previewed", "{action}");
+        assert_eq!(action["preview"]["warnings"].to_string().contains("second operator"), warns, "{action}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kill_switch_after_a_resume_is_no_repetition_of_an_earlier_one() {
+    let desk = Desk::new().await;
+    let suspend = json!({ "action": "suspend", "ttl_ms": 60_000 });
+    for request in [suspend.clone(), json!({ "action": "resume" }), suspend] {
+        let action = desk.preview(request.clone()).await;
+        assert_eq!(desk.confirm(&action).await, OK);
+        desk.until(&action, "unknown").await;
+        assert_eq!(desk.preview(request).await["id"], action["id"]);
+    }
+    assert_eq!(desk.signed().len(), 3);
 }

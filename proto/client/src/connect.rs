@@ -202,7 +202,7 @@ fn root_cause(error: &dyn std::error::Error) -> String {
 
 /// Begins the configuration of a client that speaks only TLS 1.3.
 fn tls_builder(roots: RootCertStore) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error> {
-    let builder = ClientConfig::builder_with_provider(tls::provider(KeyExchange::client_groups()));
+    let builder = ClientConfig::builder_with_provider(KeyExchange::of_process().client_provider());
     Ok(builder.with_protocol_versions(&[&rustls::version::TLS13])?.with_root_certificates(roots))
 }
 

@@ -5,7 +5,6 @@
 
 use cybermesh_answers::{Error, ProvenRows, Question, State};
 use cybermesh_api::pb;
-use cybermesh_api::pb::node_client::NodeClient;
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::wire::decode_canonical;
@@ -14,18 +13,15 @@ use cybermesh_service::Failure;
 use cybermesh_verify::SubtreeList;
 use cybermesh_verify::replies::check_row;
 use futures::future::join_all;
-use tonic::{Response, Status};
 
 use crate::error::Result;
 use crate::rpc::ProvenItem;
-use crate::{Backoff, Client, ClientError, NodeChannel};
+use crate::{Client, ClientError};
 
 /// A read begins at most 3 times, so that a node cannot keep a client busy for ever.
 const BEGINNINGS_MAX: u32 = 3;
 /// The client asks for 8 subtrees at once, so that a distant client reads many paths before the node drops the height.
 const REQUESTS_MAX: usize = 8;
-/// A request is sent at most 8 times, within about 4 s, because the node soon drops the height.
-const RATE_ATTEMPTS_MAX: u32 = 8;
 /// One request proves up to 16 neighbours in a block. So many events fit into a reply, whatever their size.
 const NEIGHBOURS_MAX: u32 = 16;
 
@@ -159,8 +155,8 @@ impl Client {
         }
 
         for key in missing.rows {
-            let request = &pb::RowRequest { key: key.clone(), height };
-            match self.patiently(|mut node| async move { node.row(request.clone()).await }).await {
+            let request = pb::RowRequest { key: key.clone(), height };
+            match self.reply_of(self.node.clone().row(request).await) {
                 Ok(reply) => self.check(
                     check_row(&reply.proof, &key, &rows.decision).and_then(|row| rows.add_row(&row)),
                 )?,
@@ -171,23 +167,8 @@ impl Client {
     }
 
     async fn subtree_page(&self, id: &[u8], height: u64, from: &[u8]) -> Result<pb::SubtreeReply> {
-        let request = &pb::SubtreeRequest { subtree: id.to_vec(), height, from: from.to_vec() };
-        self.patiently(|mut node| async move { node.subtree(request.clone()).await }).await
-    }
-
-    /// Makes a call, and repeats it while it exceeds the client's rate.
-    async fn patiently<T, F: Future<Output = Result<Response<T>, Status>>>(
-        &self,
-        call: impl Fn(NodeClient<NodeChannel>) -> F,
-    ) -> Result<T> {
-        let mut backoff = Backoff::default();
-        for _ in 1..RATE_ATTEMPTS_MAX {
-            match self.reply_of(call(self.node.clone()).await) {
-                Err(error) if error.refusal_code() == Some(Code::ApiRate) => backoff.wait().await,
-                result => return result,
-            }
-        }
-        self.reply_of(call(self.node.clone()).await)
+        let request = pb::SubtreeRequest { subtree: id.to_vec(), height, from: from.to_vec() };
+        self.reply_of(self.node.clone().subtree(request).await)
     }
 
     /// Runs `read`, which chooses a height and makes several calls at it. Begins again if the node drops that height.

@@ -1,4 +1,4 @@
-//! The compiled conditions of policies. See `docs/reference/effects.md`, section "Policies".
+//! The compiled conditions of policies. See `docs/spec/effects.md`, section "Policies".
 //!
 //! A condition is a tree, stored as a list of nodes in prefix order. Evaluation cannot fail, allocates nothing, and
 //! visits each node at most once. The crate `cybermesh-policy` compiles CEL to this tree and prints it again.

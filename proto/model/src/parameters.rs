@@ -1,5 +1,5 @@
 //! The execution parameters that administrators can change, with their defaults and bounds. See
-//! `docs/reference/effects.md`, section 9.
+//! `docs/spec/effects.md`, section 9.
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 

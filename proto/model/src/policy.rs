@@ -1,4 +1,4 @@
-//! A compiled policy, and its bounds. See `docs/reference/effects.md`, section "Policies".
+//! A compiled policy, and its bounds. See `docs/spec/effects.md`, section "Policies".
 //!
 //! The command line and the executor run the same checks. No event can make a policy fail that has passed them.
 

@@ -4,7 +4,7 @@
 //! - A producer has one entry, its strongest finding, so a thousand findings weigh as much as one.
 //! - No finding pushes a stronger entry out of the row.
 //!
-//! The caller passes the block time. See `docs/reference/effects.md`, section 4.
+//! The caller passes the block time. See `docs/spec/effects.md`, section 4.
 
 use cybermesh_proto::{Digest, ItemId, Kid};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};

@@ -1,4 +1,4 @@
-//! Decides which rule wins. See `docs/reference/effects.md`, section 7.
+//! Decides which rule wins. See `docs/spec/effects.md`, section 7.
 //!
 //! The executor stores all rules side by side, and every reader ranks them with [`ranked`].
 

@@ -4,7 +4,6 @@
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use cybermesh_proto::Digest;
 use cybermesh_proto::hash::sha256;
@@ -14,6 +13,7 @@ use rustls::{ClientConfig, RootCertStore};
 use subtle::ConstantTimeEq as _;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
+use crate::tls::KeyExchange;
 use crate::{Failure, files};
 
 /// The largest credential file. A system's whole list of authorities takes a quarter of this size.
@@ -34,11 +34,10 @@ pub fn client_config(ca: Option<&Path>, identity: Option<(&Path, &Path)>) -> Res
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     }
 
-    let builder =
-        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| format!("cannot configure TLS: {error}"))?
-            .with_root_certificates(roots);
+    let builder = ClientConfig::builder_with_provider(KeyExchange::of_process().client_provider())
+        .with_safe_default_protocol_versions()
+        .map_err(|error| format!("cannot configure TLS: {error}"))?
+        .with_root_certificates(roots);
     let Some((certificate, key)) = identity else { return Ok(builder.with_no_client_auth()) };
 
     // The parser's error is left out, because it may quote the key.
@@ -54,7 +53,7 @@ pub fn http_client(roots: Option<Vec<CertificateDer<'static>>>) -> ureq::Agent {
     let roots = roots.unwrap_or_else(|| rustls_native_certs::load_native_certs().certs);
     let tls = TlsConfig::builder()
         .root_certs(RootCerts::from(roots.iter().map(|root| Certificate::from_der(root).to_owned())))
-        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
+        .unversioned_rustls_crypto_provider(KeyExchange::of_process().client_provider());
     // A redirect or a proxy would get the tokens in the headers.
     ureq::Agent::config_builder().tls_config(tls.build()).max_redirects(0).proxy(None).build().into()
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use cybermesh_proto::{Code, Refusal};
 use tokio::net::{TcpListener, TcpSocket};
 
+use crate::Failure;
 use crate::tls::TlsSettings;
 
 /// The kernel buffers 256 KiB of unread data per connection, instead of its default of up to 4 MiB.
@@ -37,6 +38,20 @@ impl ApiSettings {
             "{setting} {listen} is not loopback, so it requires TLS and a CA for client certificates"
         );
         Err(Refusal::new(Code::ConfigUnsafe, note))
+    }
+}
+
+/// Fails if no interface has the address. The exit code lets a supervisor try again, because an address may appear
+/// late in a boot.
+pub fn check_exists(listen: SocketAddr) -> Result<(), Failure> {
+    let mut any_port = listen;
+    any_port.set_port(0);
+    match std::net::UdpSocket::bind(any_port) {
+        Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
+            let what = format!("cannot listen on {listen}: this machine has no such address");
+            Err(Failure::unhealthy(what, "wait for the network, or correct the address"))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -10,7 +10,7 @@ use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use prometheus::proto::MetricFamily;
-use prometheus::{IntGauge, Registry, TEXT_FORMAT, TextEncoder};
+use prometheus::{Registry, TEXT_FORMAT, TextEncoder};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
@@ -40,14 +40,10 @@ pub async fn serve_alone(listener: TcpListener, registry: Registry) {
     serve(listener, router, |_| true).await;
 }
 
-/// Registers the gauge that `cybermesh node doctor --ready --metrics` reads.
-pub fn readiness(registry: &Registry, service: &str) -> IntGauge {
-    let gauge = IntGauge::new(format!("cybermesh_{service}_ready"), "1 while events can pass");
-    cybermesh_metrics::register(registry, gauge)
-}
-
 /// Runs [`serve_alone`] in the background. Returns the bound address, which differs from `address` for port 0.
 pub fn start_alone(address: SocketAddr, runtime: &Runtime, registry: Registry) -> Result<String, Failure> {
+    crate::listen::check_exists(address)?;
+
     let taken = |error: std::io::Error| {
         Failure::usage(format!("cannot bind {address}: {error}"), "give --metrics a free port")
     };
@@ -73,5 +69,17 @@ fn encode(families: &[MetricFamily]) -> Response {
     match TextEncoder::new().encode_to_string(families) {
         Ok(text) => ([(header::CONTENT_TYPE, TEXT_FORMAT)], text).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_address_has_an_exit_code_that_allows_a_restart() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let failure = start_alone("203.0.113.77:0".parse().unwrap(), &runtime, Registry::new()).unwrap_err();
+        assert_eq!(failure.exit, crate::Exit::Unhealthy);
     }
 }

@@ -12,6 +12,7 @@ use ureq::http::{Request, Response, Uri};
 use ureq::{Agent, AsSendBody, Error};
 
 use crate::credentials::{certificates, http_client};
+use crate::tls::KeyExchange;
 
 /// A request may take 4 s, so a node's two requests for keys end before its next fetch may begin.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -31,6 +32,8 @@ impl Provider {
         if !is_protected(url) {
             return Err(Refusal::new(Code::ConfigUnsafe, format!("{url} is neither https nor on loopback")));
         }
+        let checked = KeyExchange::of_process().check_tls("the issuer", url.starts_with("https:"));
+        checked.map_err(|note| Refusal::new(Code::ConfigUnsafe, note))?;
 
         let roots = if url.starts_with("https:") { authorities.map(certificates) } else { Some(Ok(vec![])) };
         let roots = roots.transpose().map_err(|note| Refusal::new(Code::ConfigField, note))?;

@@ -12,6 +12,7 @@ use redis::{
 use crate::credentials::{Access, read_file};
 use crate::logs::shortened;
 use crate::process::blocking;
+use crate::tls::KeyExchange;
 
 /// The time for connecting, with the TLS handshake and the login.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,6 +37,7 @@ pub async fn connect(url: &str, access: &Access) -> Result<MultiplexedConnection
 pub fn client(url: &str, access: &Access) -> Result<Client, String> {
     let invalid = |error: redis::RedisError| format!("invalid Redis settings: {error}");
     let mut info = url.into_connection_info().map_err(|_| "`redis` needs a URL such as redis://HOST:6379")?;
+    KeyExchange::of_process().check_tls("Redis", !matches!(info.addr(), ConnectionAddr::Tcp(..)))?;
     info = info.set_tcp_settings(TcpSettings::default().set_nodelay(true));
     if let Some(password) = access.password()? {
         let settings = info.redis_settings().clone().set_password(password);

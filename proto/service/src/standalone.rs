@@ -63,14 +63,14 @@ impl StandaloneServer {
     /// Binds the address, and refuses an address beyond loopback without TLS. The function needs a runtime.
     pub fn bind(settings: &ApiSettings) -> Result<Self, Refusal> {
         settings.check("listen")?;
-        let server = |tls: &TlsSettings| tls.server(PROTOCOLS, true, KeyExchange::default());
+        let server = |tls: &TlsSettings| tls.server(PROTOCOLS, true, KeyExchange::of_process());
         Self::open(settings.listen, settings.tls.as_ref().map(server).transpose()?, WhenFull::Wait)
     }
 
     /// Binds the address with TLS, and asks for no client certificates. Each route must check a credential itself.
     pub fn bind_for_tokens(listen: SocketAddr, certificate: &Path, key: &Path) -> Result<Self, Refusal> {
         let clients = WebPkiClientVerifier::no_client_auth();
-        let tls = server_config(certificate, key, clients, PROTOCOLS, KeyExchange::default())?;
+        let tls = server_config(certificate, key, clients, PROTOCOLS, KeyExchange::of_process())?;
         Self::open(listen, Some(tls), WhenFull::Evict)
     }
 

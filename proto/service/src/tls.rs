@@ -1,8 +1,11 @@
-//! Mutual TLS for the API. The section `[pqc]` selects the key exchange.
+//! Mutual TLS for the API, and the key exchange that the section `[pqc]` selects.
+//!
+//! A node applies the section to its API. A gateway or forwarder installs it for the whole process, because the Redis
+//! client takes only the provider of the process.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use cybermesh_proto::{Code, Refusal};
 use rustls::crypto::aws_lc_rs::kx_group::{SECP256R1, SECP384R1, SECP384R1MLKEM1024, X25519, X25519MLKEM768};
@@ -12,8 +15,11 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
+use serde::Deserialize;
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
+
+use crate::Failure;
 
 /// The PEM files with the identity and the trusted CA of a server or client.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -158,34 +164,59 @@ fn host(name: &GeneralName<'_>) -> Option<String> {
 
 const CLASSICAL: [&dyn SupportedKxGroup; 3] = [SECP384R1, X25519, SECP256R1];
 
-/// Whether the API offers a post-quantum key exchange.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+/// The remedy for a connection that cannot meet `pqc.enabled = "require"`.
+pub const PQC_REMEDY: &str = "give the connection TLS with a hybrid key exchange, or set pqc.enabled to true";
+
+static OF_PROCESS: OnceLock<KeyExchange> = OnceLock::new();
+
+/// Whether TLS offers a post-quantum key exchange.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize)]
+#[serde(try_from = "toml::Value")]
 pub enum PqcMode {
-    /// The API offers only classical groups.
+    /// TLS offers only classical groups.
     Off,
-    /// The API offers the hybrid group and the classical groups.
+    /// TLS offers the hybrid group and the classical groups.
     #[default]
     On,
-    /// The API offers only the hybrid group.
+    /// TLS offers only the hybrid group.
     Require,
 }
 
+impl TryFrom<toml::Value> for PqcMode {
+    type Error = &'static str;
+
+    fn try_from(value: toml::Value) -> Result<Self, Self::Error> {
+        match value {
+            toml::Value::Boolean(false) => Ok(Self::Off),
+            toml::Value::Boolean(true) => Ok(Self::On),
+            toml::Value::String(text) if text == "require" => Ok(Self::Require),
+            _ => Err("pqc.enabled must be true, false or \"require\""),
+        }
+    }
+}
+
 /// The post-quantum half of the hybrid key exchange.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize)]
 pub enum Kem {
     /// ML-KEM-768 with X25519.
     #[default]
+    #[serde(rename = "ML-KEM-768")]
     MlKem768,
     /// ML-KEM-1024 with P-384.
+    #[serde(rename = "ML-KEM-1024")]
     MlKem1024,
 }
 
-/// The key exchange of a TLS server.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+/// The key exchange of TLS.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct KeyExchange {
-    /// Whether the hybrid group is offered or required.
+    /// With `true`, peers may choose the hybrid key exchange. `"require"` refuses peers without it, and
+    /// connections without TLS.
+    #[serde(rename = "enabled")]
     pub mode: PqcMode,
-    /// The hybrid group.
+    /// The hybrid key exchange: `ML-KEM-768` with X25519, or `ML-KEM-1024` with P-384.
+    #[serde(rename = "kem_algorithm")]
     pub kem: Kem,
 }
 
@@ -200,14 +231,46 @@ impl KeyExchange {
         hybrid.into_iter().chain(CLASSICAL.into_iter().filter(|_| self.mode != PqcMode::Require)).collect()
     }
 
-    /// Returns the groups that our clients offer. A server takes the first that it accepts, so the hybrid groups lead.
-    pub fn client_groups() -> Vec<&'static dyn SupportedKxGroup> {
-        [X25519MLKEM768, SECP384R1MLKEM1024].into_iter().chain(CLASSICAL).collect()
+    /// Returns the provider of a client. A server takes the first group that it accepts, so the hybrid groups lead.
+    pub fn client_provider(self) -> Arc<CryptoProvider> {
+        let mut groups = self.server_groups();
+        if self.mode == PqcMode::On {
+            groups.insert(1, if self.kem == Kem::MlKem768 { SECP384R1MLKEM1024 } else { X25519MLKEM768 });
+        }
+        provider(groups)
+    }
+
+    /// Refuses a connection without TLS if the hybrid group is required. A port on loopback may be a classical tunnel,
+    /// so it is no exception.
+    pub fn check_tls(self, peer: &str, has_tls: bool) -> Result<(), String> {
+        if self.mode == PqcMode::Require && !has_tls {
+            return Err(format!("pqc.enabled is `require`, but {peer} has no TLS"));
+        }
+        Ok(())
+    }
+
+    /// Makes this the key exchange of the process. The call fails if the process has already used another one.
+    pub fn install(self) -> Result<(), Failure> {
+        if self.first_choice() != self {
+            return Err(Failure::usage("TLS was used before [pqc] was read", "report this as a bug"));
+        }
+        Ok(())
+    }
+
+    /// Returns the installed key exchange, or else installs the default.
+    pub fn of_process() -> Self {
+        Self::default().first_choice()
+    }
+
+    fn first_choice(self) -> Self {
+        *OF_PROCESS.get_or_init(|| {
+            let installed = Arc::unwrap_or_clone(self.client_provider()).install_default();
+            if installed.is_ok() { self } else { Self::default() }
+        })
     }
 }
 
-/// Installs aws-lc-rs as the TLS provider of the process. Call this function before any use of TLS; further
-/// calls have no effect.
+/// Gives the process a TLS provider, unless it has one. The network of a node needs it.
 pub fn choose_tls() {
-    drop(rustls::crypto::aws_lc_rs::default_provider().install_default());
+    KeyExchange::of_process();
 }

@@ -1,6 +1,6 @@
 //! The items of a batch. Each item keeps the bytes in which it was received.
 //!
-//! The section "Batch items" of `docs/reference/wire.md` lists the signer, the identity, the replay rule and
+//! The section "Batch items" of `docs/spec/wire.md` lists the signer, the identity, the replay rule and
 //! the validation of each kind.
 
 use std::hash::{Hash, Hasher};

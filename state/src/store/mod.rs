@@ -13,7 +13,7 @@
 //! can read. The data of a height never changes. A read that races with pruning returns
 //! [`StateError::Pruned`].
 //!
-//! `docs/internals/storage.md` lists all column families and keys.
+//! The [crate's introduction](crate) lists the column families.
 
 mod cache;
 mod commit;

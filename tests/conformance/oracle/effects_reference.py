@@ -1,4 +1,4 @@
-"""Compares an executor trace with the rules of `docs/reference/effects.md`.
+"""Compares an executor trace with the rules of `docs/spec/effects.md`.
 
     python effects_reference.py TRACE.jsonl     (`-` reads from stdin)
 

@@ -1,12 +1,15 @@
-"""`run.py IMAGE` runs the pods of the rendered chart without Kubernetes, from the folder with the image's files.
+"""`run.py IMAGE` follows docs/operating/kubernetes.md against a real API server, and runs the pods that the server then has.
 
+The script takes the place of the controllers and the kubelet. IMAGE is the folder with the image's files.
 Each pod gets a network namespace, and each container the image as its read-only root, with the rendered user, capabilities, command,
 variables and mounts. The script must be root in its own namespaces for processes, mounts and the network. It enforces no network policy.
 """
 
+import base64
 import http.server
 import json
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -19,14 +22,17 @@ import yaml
 from support import until
 
 HERE, IMAGE = Path(__file__).resolve().parent, Path(sys.argv[1]).resolve()
+CLONE = HERE.parents[2]
+GUIDE = (CLONE / "docs/operating/kubernetes.md").read_text()
 VALIDATORS = [f"mesh-{index}" for index in range(4)]
 os.chdir(IMAGE.parent)
 os.environ |= {"PATH": f"{IMAGE}/usr/bin:{os.environ['PATH']}", "CYBERMESH_PASSPHRASE_FILE": "passphrase"}
+os.environ |= {"HOME": str(IMAGE.parent), "KUBECONFIG": str(IMAGE.parent / "kubeconfig")}
 addresses, running, received = {}, {}, []
 
 
 def sh(script: str) -> str:
-    return subprocess.run(["sh", "-ec", script], check=True, text=True, stdout=subprocess.PIPE).stdout
+    return subprocess.run(["bash", "-ec", script], check=True, text=True, stdout=subprocess.PIPE).stdout
 
 
 def wait(goal: str, script: str = "true", holds=lambda: True) -> None:
@@ -42,22 +48,32 @@ def wait(goal: str, script: str = "true", holds=lambda: True) -> None:
     print(goal, flush=True)
 
 
-def render(*values: str) -> dict[str, dict]:
-    """Writes the config maps, and returns each pod by its name."""
-    options = "".join(f" --set {value}" for value in (f"genesis={genesis}", *values))
+def start_api_server() -> None:
+    sh("""openssl genrsa -out accounts.pem; echo token,reader,1,system:masters >tokens.csv
+        kubectl config set-cluster test --server https://10.9.0.1:6443 --certificate-authority certificates/apiserver.crt
+        kubectl config set-credentials reader --token token
+        kubectl config set-context test --cluster test --user reader; kubectl config use-context test""")
+    # No controller makes the service accounts that the disabled plugin demands.
+    server = """kube-apiserver --etcd-servers http://127.0.0.1:2379 --bind-address 10.9.0.1 --cert-dir certificates
+        --token-auth-file tokens.csv --disable-admission-plugins ServiceAccount --service-account-issuer test
+        --service-account-key-file accounts.pem --service-account-signing-key-file accounts.pem"""
+    for words in (["etcd"], server.split()):
+        running[words[0]] = subprocess.Popen(words, stderr=open(f"{words[0]}.log", "a"))
+    wait("the API server is ready", "kubectl get --raw /readyz")
+
+
+def follow(block: str) -> dict[str, dict]:
+    """Runs a block of the guide, writes out the secrets and config maps, and returns each pod by its name."""
+    sh(block)
     pods = {}
-    for item in filter(
-        None,
-        yaml.safe_load_all(
-            sh(
-                f"helm template mesh {HERE}/../../../deploy/helm/cybermesh -n security -f {HERE}/values.yaml {options}"
-            )
-        ),
-    ):
+    listed = sh("kubectl get secrets,configmaps,statefulsets,deployments,daemonsets,pods -o json")
+    for item in json.loads(listed)["items"]:
         name, spec = item["metadata"]["name"], item.get("spec", {})
-        for file, text in item.get("data", {}).items():
-            Path("objects", name).mkdir(exist_ok=True)
-            Path("objects", name, file).write_text(text)
+        binary = item.get("data" if item["kind"] == "Secret" else "binaryData", {})
+        for file, text in (item.get("data", {}) | binary).items():
+            path = Path("objects", name, file)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(base64.b64decode(text) if file in binary else text.encode())
         if item["kind"] == "StatefulSet":
             pods |= {f"{name}-{index}": spec["template"]["spec"] for index in range(spec["replicas"])}
         elif item["kind"] in ("Deployment", "DaemonSet", "Pod"):
@@ -182,25 +198,33 @@ sh(f"""mount -t tmpfs run /run; ip link set lo up; ip link add lan up type bridg
 threading.Thread(
     target=http.server.ThreadingHTTPServer(("10.9.0.1", 8080), Sink).serve_forever, daemon=True
 ).start()
-sh("""for name in mesh-0 mesh-1 mesh-2 mesh-3; do
-        cybermesh cluster card $name --host $name.mesh.security.svc --home $name
-        install -D -t objects/$name $name/keys/validator.key $name/tls/tls.key passphrase
-    done
-    cybermesh key create admin.key --role administrator; cybermesh key create gateway.key
-    cybermesh cluster init mesh-?.card --dir chain --administrator admin.key.pub --threshold 1 --tenant acme --producer gateway:suricata=gateway.key.pub \
-        --bridge mesh-0-bridge --bridge mesh-1-bridge --bridge mesh-2-bridge --bridge mesh-3-bridge
-    cp -r chain/public objects/mesh-chain; for n in 0 1 2 3; do cp -r chain/mesh-$n-bridge/client objects/mesh-$n-bridge; done""")
-genesis = json.loads(Path("chain/endpoints.json").read_text())["genesis"]
-os.environ["CYBERMESH_HOME"] = "chain"
-start(render("validators.firstStart=true"), *VALIDATORS)
+start_api_server()
+# The one marked block needs a kubelet.
+make_keys, install, upgrade, add_bridges, roll_back = re.findall(
+    r"(?<!-->)\n```sh\n(.*?)```", GUIDE, re.DOTALL
+)
+sh(f"ln -s {CLONE}/deploy .; echo socket.keepalive.enable=true >kafka.properties")
+follow(make_keys)
 
-sh(f"""register() {{ cybermesh auth register "$@" --ca chain/administrators/ca.key --out clients/$1 --key admin.key; cp -r clients/$1/client objects/mesh-$1; }}
-    register gateway --role producer --tenant acme; register forward --role auditor --tenant '*' --clearance any
-    cp gateway.key passphrase objects/mesh-gateway/; mkdir objects/mesh-agent
-    cybermesh agent ticket --scope acme/cluster --count 1 --ttl 1h --out objects/mesh-agent/agent.ticket --key admin.key
-    cybermesh policy add {HERE}/../../../deploy/policies/suricata.yaml --key admin.key
-    for secret in objects/mesh-gateway objects/*-bridge; do echo socket.keepalive.enable=true >$secret/kafka.properties; done""")
-pods = render()
+values = yaml.safe_load((HERE / "values.yaml").read_text())
+values["genesis"] = json.loads(Path("chain/endpoints.json").read_text())["genesis"]
+first_values = {key: values[key] for key in ("image", "genesis", "storageClass", "validators")}
+Path("values.yaml").write_text(yaml.safe_dump(first_values))
+start(follow(install), *VALIDATORS)
+assert "--first-start" not in json.dumps(follow(upgrade))
+
+os.environ["CYBERMESH_HOME"] = "chain"
+follow(add_bridges)
+sh("""KEYS='--key ann.key --key bob.key' CA='--ca chain/administrators/ca.key'
+    cybermesh auth register gateway --role producer --tenant acme $CA $KEYS
+    cybermesh auth register forward --role auditor --tenant '*' --clearance any $CA $KEYS
+    cybermesh agent ticket --scope acme/cluster --count 1 --ttl 1h --out agent.ticket $KEYS
+    cybermesh policy add deploy/policies/suricata.yaml $KEYS
+    kubectl create secret generic mesh-gateway --from-file={gateway/client,gateway.key,passphrase,kafka.properties}
+    kubectl create secret generic mesh-forward --from-file=forward/client
+    kubectl create secret generic mesh-agent --from-file=agent.ticket""")
+Path("values.yaml").write_text(yaml.safe_dump(values))
+pods = follow(upgrade)
 start(pods, *(pod for pod in pods if pod not in VALIDATORS))
 alert = {
     "signature": "ET EXPLOIT Log4j attempt",
@@ -227,7 +251,7 @@ for pod in VALIDATORS:
 # One validator is rolled back, and later loses its disk.
 stop("mesh-3")
 connect("mesh-3-rollback")
-rollback = render("rollback=mesh-3")["mesh-3-rollback"]
+rollback = follow(roll_back)["mesh-3-rollback"]
 assert launch("mesh-3-rollback", rollback, rollback["containers"][0]).wait() == 0, Path(
     "mesh-3-rollback.log"
 ).read_text()

@@ -35,7 +35,7 @@ def archived_rows(
     postgres: Postgres, name: str, height: int, namespace: str, is_complete: bool = True
 ) -> dict:
     """Runs the query that the documentation gives for height 5000. An incomplete archive needs it without its last line."""
-    [query] = re.findall(r"```sql\n([^`]*5000[^`]*)```", (ROOT / "docs/reference/postgres.md").read_text())
+    [query] = re.findall(r"```sql\n([^`]*5000[^`]*)```", (ROOT / "docs/reference/forward.md").read_text())
     lines = query.replace("5000", str(height)).splitlines()
     rows = postgres.query(name, "\n".join(lines if is_complete else lines[:-1]))
     return {key: value for space, key, value in rows if space == namespace}
@@ -197,6 +197,40 @@ def tables(setup: Setup) -> str:
     ]
     assert_equal(sorted(postgres.query(name, query)), sorted(expected), "validators")
     return f"{len(events)} events, evidence, a repeat; {height} snapshots; {len(members)} validators, one deactivated"
+
+
+def partitions(setup: Setup) -> str:
+    """The documentation's SQL divides an archive in use by height, and a missing partition loses no block."""
+    cluster, postgres, name = setup.cluster, setup.postgres, "partitions"
+    [sql] = re.findall(
+        r"```sql\n([^`]*PARTITION BY[^`]*)```", (ROOT / "docs/reference/forward.md").read_text()
+    )
+    sql += (
+        sql.replace("transactions", "blocks")
+        .replace(", idx", "")
+        .replace("block_height", "height")
+        .replace("tx_id", "hash")
+    )
+    with Forwarder(setup, name, [postgres.sink(name)]) as forwarder:
+        forwarder.reach(cluster.load(3), name)
+        bound = _stop(forwarder, postgres, name) + 1
+        end = cluster.load(3) + 1
+        postgres.query(name, sql.replace("1000000", str(bound)).replace("2000000", str(end)))
+
+        height = cluster.load(3)
+        forwarder.start().until(
+            "the missing partition in the log", lambda: "no partition" in forwarder.log.read_text()
+        )
+        _stop(forwarder, postgres, name)
+        for table in ("transactions", "blocks"):
+            postgres.query(name, f"CREATE TABLE {table}_2 PARTITION OF {table} DEFAULT")
+        forwarder.start().reach(height, name)
+
+    assert_archived(cluster, postgres, name, height)
+    for table in ("transactions", "blocks"):
+        used = postgres.query(name, f"SELECT count(DISTINCT tableoid) FROM {table}")
+        assert_equal(used, [(3,)], f"the used partitions of {table}")
+    return f"three partitions, divided at heights {bound} and {end}"
 
 
 def changed_hash(setup: Setup) -> str:

@@ -6,6 +6,7 @@ import shutil
 import sys
 import time
 from base64 import b64decode
+from pathlib import Path
 from secrets import token_hex
 
 from cybermesh.key_file import open_key_file
@@ -13,10 +14,21 @@ from cybermesh.qsl import envelope
 from cybermesh.refusal import Refusal
 from cybermesh.outbox import check_in_outbox, record_from_bytes
 from forwarder import Forwarder, Logged, Setup, toml
-from support import KIT, ROOT, Process, assert_equal, assert_in, assert_same_list, run
+from support import (
+    KIT,
+    ROOT,
+    TIMEOUT_S,
+    Process,
+    assert_equal,
+    assert_in,
+    assert_same_list,
+    free_port,
+    open_url,
+    run,
+)
 from systems import REGION
 
-QUEUES = ("treasury", "compliance", "notification", "journal", "clientupdates")
+QUEUES = ("treasury", "compliance", "notification", "fee", "journal", "clientupdates")
 TEMPLATE = ROOT / "deploy/aws/qsl-eventbridge.template.json"
 
 
@@ -193,9 +205,9 @@ def cef(setup: Setup) -> str:
 
 
 def qsl(setup: Setup) -> str:
-    """A payment passes the template's bus into four queues. `inbox.py` accepts it, and refuses a changed copy.
+    """A payment passes the template's bus into five queues. Three consumers accept it.
 
-    The consumer also refuses a copy that is ten minutes old, and accepts the record after `forward resend`.
+    A consumer refuses a changed copy and one that is ten minutes old, and accepts the record after `forward resend`.
     """
     cluster, aws, key = setup.cluster, setup.aws, setup.root / "qsl.key"
     _register(setup, key)
@@ -214,17 +226,22 @@ def qsl(setup: Setup) -> str:
         "trace": {"correlation_id": "case-8"},
     }
     event = cluster.sign(data=core, entity_kind="user", entity_value="alice", confidence_bp=0, **payment)
-    height, record = cluster.apply([event]), cluster.record_of(event[0])
+    height, record = _apply_in_case(cluster, event, "case-8"), cluster.record_of(event[0])
     changes = {'signing_key = "qsl.key"': f'signing_key = "{key}"\nendpoint = "{aws.url}"'}
     with Forwarder(setup, "qsl", setup.example("qsl.toml", changes)) as forwarder:
         forwarder.reach(height, "qsl")
     messages = {name: json.loads(found[0]["Body"]) for name, url in urls.items() if (found := peek(url))}
-    assert_equal(list(messages), list(QUEUES[:4]), "queues with the payment")
+    assert_equal(list(messages), list(QUEUES[:5]), "queues with the payment")
     for message in messages.values():
         labels = [message[name] for name in ("source", "detail-type", "resources")]
         assert_equal(labels, ["qsl.payment", payment["type"], [payment["resource"]]], "the labels")
         detail = message["detail"]
         assert_equal((detail["detailCore"], detail["trace"]["correlationId"]), (core, "case-8"), "the detail")
+    for name in ("compliance", "notification"):
+        with _inbox(setup, f"qsl-{name}-inbox") as inbox:
+            (line,) = inbox.until("the result", inbox.lines)
+        assert_equal((line["result"], line["id"]), ("accepted", record), f"the consumer {name}")
+
     changed = messages["treasury"]
     changed["detail"]["detailCore"]["amount"] = 9125.5
     sqs.send_message(QueueUrl=urls["treasury"], MessageBody=json.dumps(changed))
@@ -251,6 +268,19 @@ def qsl(setup: Setup) -> str:
         assert_equal(results(3, 1), [("accepted", record, None)], "the result of `forward resend`")
     assert_equal(peek(urls["treasury"]), [], "messages left in the queue")
     return f"the payment is in {', '.join(messages)}; inbox.py accepted it and its resend, and refused a changed and an old copy"
+
+
+def _apply_in_case(cluster, event: tuple, case: str) -> int:
+    """Applies an event, which an open SSE stream and the timeline of its case must show. Returns its height."""
+    with open_url(f"{cluster.urls[0]}/events/stream?correlationId={case}", timeout=TIMEOUT_S) as stream:
+        cluster.load(1)
+        height, deadline = cluster.apply([event]), time.monotonic() + TIMEOUT_S
+        pushed = next(line for line in stream if line.startswith(b"data:") or time.monotonic() > deadline)
+    assert_in(event[0], pushed.decode(), "the first message of the stream")
+    assert_equal(
+        [item["id"] for item in cluster.get(f"/events/{case}")["events"]], [event[0]], "the timeline"
+    )
+    return height
 
 
 def fifo(setup: Setup) -> str:
@@ -289,15 +319,54 @@ def fifo(setup: Setup) -> str:
     return f"{len(urls)} queues, {len(alarms)} alarms; inbox.py moved an unsigned event to the FIFO dead-letter queue"
 
 
+def template(_setup: Setup) -> str:
+    """The template fits AWS's schemas, also with the alarms and the budget that moto does not create."""
+    text = TEMPLATE.read_text()
+    run(
+        [
+            Path(sys.prefix).with_name("venv-aws") / "bin/python",
+            "-c",
+            "from cfnlint.runner import main; main()",
+            TEMPLATE,
+        ]
+    )
+    for watched in (
+        "SUM(FailedInvocations)",
+        "MAX(ApproximateNumberOfMessagesNotVisible)",
+        "AWS::Budgets::Budget",
+    ):
+        assert_in(watched, text, "the template")
+    assert_equal(len(text) <= 51_200, True, "CloudFormation takes the template without an S3 bucket")
+    return f"cfn-lint accepts {len(text)} bytes"
+
+
+def inbox_options(setup: Setup) -> str:
+    """A consumer without a node takes only `--max-messages`, and hides them although the queue would not."""
+    sqs, name = setup.aws.client("sqs"), "qsl-fee-inbox"
+    url = sqs.get_queue_url(QueueName=name)["QueueUrl"]
+    sqs.set_queue_attributes(QueueUrl=url, Attributes={"VisibilityTimeout": "0"})
+    # The scenario `qsl` has left signed payments in this queue.
+    payment = sqs.receive_message(QueueUrl=url)["Messages"][0]["Body"]
+    for _ in range(3):
+        sqs.send_message(QueueUrl=url, MessageBody=payment)
+
+    options = f"--max-messages 2 --wait 1 --visibility-timeout 3600 --backoff 3600 --keys http://127.0.0.1:{free_port()}"
+    with _inbox(setup, name, REGION, *options.split()) as inbox:
+        inbox.until("the pause", lambda: "follows in 3600 s" in inbox.log.read_text())
+    counts = sqs.get_queue_attributes(QueueUrl=url, AttributeNames=["All"])["Attributes"]
+    assert_equal(counts["ApproximateNumberOfMessagesNotVisible"], "2", "messages in flight")
+    return "two messages are in flight"
+
+
 def _create_stack(aws, name: str, region: str = REGION, **parameters) -> None:
     values = [{"ParameterKey": key, "ParameterValue": value} for key, value in parameters.items()]
     stack = {"StackName": name, "TemplateBody": TEMPLATE.read_text(), "Parameters": values}
     aws.client("cloudformation", region).create_stack(**stack, Capabilities=["CAPABILITY_IAM"])
 
 
-def _inbox(setup: Setup, queue: str, region: str = REGION) -> Logged:
+def _inbox(setup: Setup, queue: str, region: str = REGION, *options: str) -> Logged:
     keys = f"{setup.cluster.urls[0]}/keys/jwks-pqc"
-    command = [sys.executable, "examples/inbox.py", "--queue", queue, "--keys", keys]
+    command = [sys.executable, "examples/inbox.py", "--queue", queue, "--keys", keys, *options]
     env = os.environ | {"AWS_ENDPOINT_URL": setup.aws.url, "AWS_DEFAULT_REGION": region}
     return Logged(setup.logs / f"{queue}.log", command, cwd=KIT, env=env)
 

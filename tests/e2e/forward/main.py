@@ -21,6 +21,7 @@ import archive_validators
 import chat
 import delivery
 import envelopes
+import examples
 import gateway_secrets
 import log_sources
 import persons
@@ -40,10 +41,14 @@ SUITES = {
         envelopes.dsmil,
         envelopes.ocsf,
         envelopes.cef,
+        examples.dsmil_gateway,
+        examples.workflow_names,
+        examples.evidence_policy,
     ),
     "archive": (
         archive.state,
         archive.tables,
+        archive.partitions,
         archive.changed_hash,
         archive_validators.equivocation,
         archive_validators.epochs,
@@ -77,7 +82,7 @@ SUITES = {
     "forged-flood": (sensors.forged_flood,),
     "traces": (traces.traces,),
     "journal": (log_sources.gateway_journal, log_sources.gateway_reboot, log_sources.gateway_journal_secrets),
-    "aws": (envelopes.qsl, envelopes.fifo, delivery.rejections),
+    "aws": (envelopes.qsl, envelopes.fifo, envelopes.template, envelopes.inbox_options, delivery.rejections),
     "pruned": (delivery.pruned,),
     "speed": (bench,),
     "traces-cost": (traces.traces_cost,),

@@ -64,17 +64,22 @@ def applied_numbers(setup: Setup, kind: str, first: int) -> list:
     )
 
 
+def post(url: str, body: str, **headers: str) -> tuple:
+    """Returns the status and the JSON of a gateway's answer."""
+    request = Request(url, body.encode(), {"content-type": "application/json"} | headers)
+    try:
+        with open_url(request, timeout=TIMEOUT_S) as answer:
+            return answer.status, json.load(answer)
+    except HTTPError as refusal:
+        return refusal.code, json.load(refusal)
+
+
 def gateway_http(setup: Setup) -> str:
     """A posted record gets the id and the outcome of its event, and a refused record gets 422."""
     cluster, address = setup.cluster, f"127.0.0.1:{free_port()}"
 
     def send_request(body: str) -> tuple:
-        request = Request(f"http://{address}/alerts", body.encode(), {"content-type": "application/json"})
-        try:
-            with open_url(request, timeout=TIMEOUT_S) as answer:
-                return answer.status, json.load(answer)
-        except HTTPError as refusal:
-            return refusal.code, json.load(refusal)
+        return post(f"http://{address}/alerts", body)
 
     record, answers = json.dumps({"ip": "11.2.0.1", "layer": 3, "clearance": 5}), []
     top, source = f'listen = "{address}"', 'http = "/alerts"'

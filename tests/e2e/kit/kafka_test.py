@@ -25,7 +25,7 @@ from cybermesh.kafka import SignedProducer, _reader, _up_to, follow, follow_reco
 from cybermesh.genesis import open_genesis
 from cybermesh.hashes import sha256
 from cybermesh.keyring import from_seeds
-from cybermesh.records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, CommitsRecord, RecordVerifier
+from cybermesh.records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, REPEATED, CommitsRecord, RecordVerifier
 from cybermesh.refusal import Refusal
 from cybermesh.announced import decode_value, encode_value
 from cybermesh.seqs import Seqs
@@ -75,6 +75,7 @@ def main() -> int:
         records_after_their_commits_record_are_no_gap,
         records_just_before_their_commits_record_are_applied,
         consumer_goes_on_after_an_upgrade,
+        consumer_forgets_only_needless_outboxes,
     )
     with tempfile.TemporaryDirectory() as folder:
         code = run_checks(checks, settings, Path(folder))
@@ -435,6 +436,21 @@ def consumer_goes_on_after_an_upgrade(_settings: dict, _folder: Path) -> None:
     found = next(follow(settings, *chain.trust, [EVENTS[0]]))
     assert_equal([(read.status, read.leaf.event) for read in found], [(NEXT, b"")] * 2 + [(NEXT, event)] * 2)
     inner.flush()
+
+
+def consumer_forgets_only_needless_outboxes(_settings: dict, _folder: Path) -> None:
+    """The rules arrive one by one after all proofs, and then once more."""
+    genesis, chain, kept = _four_heights()
+    rules = [record for record in kept if record[0] == POLICY]
+    records = RecordVerifier(open_genesis(genesis, chain), [EVENTS[0], POLICY[0]])
+
+    found = []
+    for offset, (partition_id, value) in enumerate([one for one in kept if one not in rules] + rules * 2):
+        records.outboxes_max = 0
+        records.push(partition_id, offset, value)
+        found += [read.status for read in records.poll() if read.partition_id == POLICY]
+    assert_equal(found, [NEXT] * 4 + [REPEATED] * 4)
+    assert_equal(list(records.outboxes), [])
 
 
 if __name__ == "__main__":

@@ -20,11 +20,15 @@ for name in "${packages[@]}"; do
     (. "/usr/share/bash-completion/completions/$name" && complete -p "$name")
 done
 
+: The book has its search, and each page that the program names is at hand.
+ls /usr/share/doc/cybermesh/book/{index.html,searchindex*.js} /usr/share/cybermesh/deploy/{kafka-rights.sh,prometheus/rules.yml}
+grep -aoE 'docs/(start|guides|concepts|operating|reference|spec)/[a-z-]+\.md' /usr/bin/cybermesh | sort -u | env -C /usr/share/doc/cybermesh xargs ls
+
 : systemd finds no fault, and rates each service as confined.
-findings=$(systemd-analyze verify cybermesh{,-agent,-backup,@gateway,@forward,@bridge,-list@drop}.service cybermesh-{backup,list@drop}.timer 2>&1 || echo failed)
+findings=$(systemd-analyze verify cybermesh{,-agent,-backup,-dlq,@gateway,@forward,@bridge,@audit,-list@drop}.service cybermesh-{backup,dlq,list@drop}.timer 2>&1 || echo failed)
 [ -z "$findings" ]
 for unit in /usr/lib/systemd/system/cybermesh*.service; do systemd-analyze security --offline=true --threshold=30 "$unit" | tail -n 1; done
-id cybermesh{,-backup,-gateway,-forward,-bridge,-list}
+id cybermesh{,-backup,-dlq,-gateway,-forward,-bridge,-audit,-list}
 
 : The user of the node can make and open a home.
 echo 'four words for nodes' | install -o cybermesh -m 600 /dev/stdin /etc/cybermesh/passphrase

@@ -137,7 +137,11 @@ impl TestCluster {
             false => plan.program.clone(),
         };
         let power = plan.power.then(|| Power::new(usize::from(plan.nodes), plan.seed));
-        let local = launch::nodes(program, &plan_of_cluster)?;
+        let mut local = launch::nodes(program, &plan_of_cluster)?;
+        // Nodes on machines have equal ports, but their bridges share this host.
+        for (bridge, offset) in local.bridges.iter_mut().take(plan.hosts.len()).zip(0..) {
+            bridge.metrics.set_port(bridge.metrics.port() + offset);
+        }
         let statements = Statements::new(local.chain);
         let random = Rng::chacha(plan.seed);
         let kills = vec![0; usize::from(plan.nodes)];

@@ -301,10 +301,6 @@ fn networks() -> Vec<Trial> {
             Ok(Vec::new())
         }));
     }
-    trials.push(scenario(&[Hosts, Timed], "install", async |plan| {
-        hosts::install::run(&plan, slack()).await?;
-        Ok(Vec::new())
-    }));
     trials
 }
 
@@ -338,6 +334,9 @@ fn agents() -> Vec<Trial> {
         }),
         scenario(&[Enforce, Release, Timed, Long], "fleet", async |plan| {
             fleet::run(&plan, size(50, 1000), slack()).await
+        }),
+        scenario(&[Enforce, Kafka, Release, Timed, Long], "long-day", async |plan| {
+            enforce::long_day::run(&plan, 60 * number_from("MINUTES", size(3, 60))).await
         }),
         scenario(&[Enforce, Release], "footprint", async |plan| {
             benchmarks::footprint(&plan, size(1000, 10_000)).await

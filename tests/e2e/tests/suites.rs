@@ -157,6 +157,7 @@ fn deploy() -> Vec<Trial> {
         suite(&[Deploy], "demo", demo),
         suite(&[Deploy, Root], "chart", "bash tests/e2e/chart/check.sh"),
         suite(&[Deploy, Root, Release], "packages", "bash tests/e2e/release/packages.sh"),
+        suite(&[Deploy, Root, Release, Timed], "install", "bash tests/e2e/release/install.sh"),
         suite(&[Deploy, Long], "reproducible", format!("bash tests/e2e/release/reproducible.sh {products}")),
     ]
 }

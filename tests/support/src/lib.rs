@@ -4,6 +4,7 @@
 use std::env;
 use std::fmt::Display;
 use std::net::{Ipv4Addr, TcpListener};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// The limit of every wait is generous, so that only a stall fails a test on a busy machine.
@@ -105,6 +106,18 @@ pub fn seed() -> u64 {
     let seed = env::var("SEED").map_or(7, |text| text.parse().expect("SEED must be a whole number"));
     println!("replay with SEED={seed}");
     seed
+}
+
+/// Fails unless a file of the repository holds the generated text. Under `BLESS=1`, the call writes the file.
+#[track_caller]
+pub fn assert_generated(path_from_root: &str, text: impl AsRef<str>) {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path_from_root);
+    if env::var_os("BLESS").is_some() {
+        std::fs::write(&file, text.as_ref()).expect("the generated file cannot be written");
+    }
+
+    let is_current = std::fs::read_to_string(file).is_ok_and(|stored| stored == text.as_ref());
+    assert!(is_current, "{path_from_root} is out of date: run `make bless`");
 }
 
 #[test]

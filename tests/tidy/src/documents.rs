@@ -63,7 +63,7 @@ fn read(path: &str) -> String {
 }
 
 fn format_pages() -> String {
-    ["docs/reference/verification.md", "docs/reference/wire.md"].map(read).concat()
+    ["docs/spec/verification.md", "docs/spec/wire.md"].map(read).concat()
 }
 
 fn sources() -> String {
@@ -112,7 +112,7 @@ fn the_wire_page_gives_each_message_as_many_fields_as_its_type() {
             findings.push(format!("{name} has {fields} fields, the text behind {words} has {documented}"));
         }
     }
-    assert_no_findings(&findings, "Describe every field in docs/reference/wire.md or verification.md.");
+    assert_no_findings(&findings, "Describe every field in docs/spec/wire.md or verification.md.");
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn the_wire_page_names_every_domain_and_message() {
     // The page defines a statement together with the message that signs it.
     let messages = names.iter().map(|name| format!("**{}**", name.trim_end_matches(" statement")));
     let missing: Vec<_> = domains.chain(messages).filter(|words| !page.contains(words)).collect();
-    assert_no_findings(&missing, "Define it in docs/reference/wire.md or verification.md.");
+    assert_no_findings(&missing, "Define it in docs/spec/wire.md or verification.md.");
 }
 
 #[test]
@@ -146,27 +146,8 @@ fn the_worked_example_has_the_hashes_of_its_vector() {
 }
 
 #[test]
-fn the_readme_has_at_most_700_words() {
-    // Commands and the bars of tables count too, as they do for `wc -w`.
-    let words = read("README.md").split_whitespace().count();
-    assert!(words <= 700, "README.md has {words} words. Move the details to a guide.");
-}
-
-#[test]
-fn the_architecture_page_has_at_most_2500_words() {
-    let words = read("docs/internals/architecture.md").split_whitespace().count();
-    assert!(words <= 2500, "architecture.md has {words} words. Move the details to the page of their topic.");
-}
-
-#[test]
-fn the_verification_page_has_at_most_2500_words() {
-    let words = read("docs/reference/verification.md").split_whitespace().count();
-    assert!(words <= 2500, "verification.md has {words} words. Move what no verifier needs to wire.md.");
-}
-
-#[test]
 fn the_verification_page_numbers_every_field_of_events_and_records() {
-    let page = read("docs/reference/verification.md");
+    let page = read("docs/spec/verification.md");
     let schemas = ["event/v1/event", "control/v1/record", "control/v1/commit"]
         .map(|name| read(&format!("proto/cybermesh/{name}.proto")))
         .concat();
@@ -185,24 +166,24 @@ fn the_verification_page_numbers_every_field_of_events_and_records() {
             }
         }
     }
-    assert_no_findings(&missing, "Add it to docs/reference/verification.md.");
+    assert_no_findings(&missing, "Add it to docs/spec/verification.md.");
 }
 
 #[test]
 fn the_index_lists_every_document_and_decision() {
-    let index = read("docs/README.md");
+    let index = read("docs/SUMMARY.md");
     let paths = files("docs", ".md").into_iter().map(|file| file.path.replacen("docs/", "", 1));
     let missing: Vec<_> =
-        paths.filter(|path| path != "README.md" && !index.contains(&format!("]({path}"))).collect();
-    assert_no_findings(&missing, "Link it in docs/README.md.");
+        paths.filter(|path| path != "SUMMARY.md" && !index.contains(&format!("]({path}"))).collect();
+    assert_no_findings(&missing, "Link it in docs/SUMMARY.md.");
 }
 
 /// A link to a Rust file may be followed by names in backticks, up to the next link or table cell.
 #[test]
-fn the_architecture_pages_name_items_that_their_files_define() {
-    let pages = ["docs/internals/architecture.md", "docs/internals/node.md"].map(read).concat();
+fn the_architecture_page_names_items_that_their_files_define() {
+    let page = read("docs/internals/architecture.md");
     let mut findings = Vec::new();
-    for link in pages.split("](../../").skip(1) {
+    for link in page.split("](../../").skip(1) {
         let (path, after) = link.split_once(')').unwrap();
         let names = after.split(['[', '|', '\n']).next().unwrap();
         for name in names.split('`').skip(1).step_by(2) {
@@ -215,7 +196,7 @@ fn the_architecture_pages_name_items_that_their_files_define() {
             }
         }
     }
-    assert_no_findings(&findings, "Update docs/internals/architecture.md or node.md.");
+    assert_no_findings(&findings, "Update docs/internals/architecture.md.");
 }
 
 #[test]

@@ -23,3 +23,4 @@ mod rules;
 mod shipped;
 mod targets;
 mod tree;
+mod words;

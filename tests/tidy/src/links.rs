@@ -92,6 +92,33 @@ fn a_dead_link_is_refused() {
     assert_no_findings(&findings, "Links are relative to the document that contains them.");
 }
 
+/// Returns each `docs/….md` and `docs/….md#heading` in a line.
+fn named_pages(line: &str) -> impl Iterator<Item = &str> {
+    let words = line.split(|c: char| !c.is_alphanumeric() && !"/#._-".contains(c));
+    let paths = words.filter_map(|word| Some(word[word.find("docs/")?..].trim_end_matches(['.', '#'])));
+    paths.filter(|path| path.contains(".md"))
+}
+
+#[test]
+fn messages_alerts_and_comments_name_only_existing_pages() {
+    let at_root = File { path: "README.md".to_owned(), text: String::new() };
+    let decisions = files("docs/internals/adr", ".md");
+    let mut findings = Vec::new();
+    for file in files("", "").iter().filter(|file| !file.path.starts_with("proto/vectors")) {
+        for (number, line) in file.lines() {
+            for fault in named_pages(line).filter_map(|page| fault(&at_root, page)) {
+                findings.push(format!("{}:{number}: {fault}", file.path));
+            }
+            for cited in line.split("ADR ").skip(1).filter_map(|rest| rest.get(..4)) {
+                if cited.starts_with('0') && !decisions.iter().any(|decision| decision.path.contains(cited)) {
+                    findings.push(format!("{}:{number}: no ADR {cited}", file.path));
+                }
+            }
+        }
+    }
+    assert_no_findings(&findings, "Name the page that has the topic now.");
+}
+
 #[test]
 fn links_in_code_are_none_and_headings_have_anchors() {
     let text = "# A `b` c: 1.2\n[x](y.md#z) `[no](no)`\n```\n[no](no)\n```\n[d]: e.md\n\

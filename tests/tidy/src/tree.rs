@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 /// The folders that contain only generated or third-party files.
 const SKIPPED: &[&str] = &[".git", ".venv", "__pycache__", "node_modules", "target"];
 
-/// The paths that `make up-local`, `make demo` and docs/operating/containers.md generate, and that git
+/// The paths that `make up-local`, `make demo` and docs/start/compose.md generate, and that git
 /// ignores.
 const GENERATED: &[&str] = &["deploy/net", ".cargo/rocksdb.toml", "ca.crt", "event.bin", "event.cmr"];
 

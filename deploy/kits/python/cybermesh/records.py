@@ -32,6 +32,8 @@ COMMITS, EPOCHS = ("control.commits.v1", 0), ("control.epochs.v1", 0)
 NEXT, REPEATED, GAP, REFUSED = "next", "repeated", "gap", "refused"
 WAITING_MAX = 1024
 WAITING_BYTES_MAX = 4096 * KIB
+# A verifier keeps 4,096 outboxes, or about 2 MB, before it drops the needless ones.
+OUTBOXES_MIN = 4096
 
 
 class TopicHeads(Record):
@@ -104,6 +106,8 @@ class _Stream:
     last: int | None
     waiting: deque
     size: int = 0
+    # No record after `last` is below this height.
+    height: int = 0
 
 
 class RecordVerifier:
@@ -123,6 +127,7 @@ class RecordVerifier:
         }
         # Each known height has its decision hash and its outbox.
         self.outboxes, self.heads = {}, {}
+        self.outboxes_max = OUTBOXES_MIN
         # The height of the newest commits record that was applied.
         self.newest = 0
 
@@ -157,6 +162,20 @@ class RecordVerifier:
                 if partition_id == COMMITS and read.status in (NEXT, REPEATED):
                     self.newest = max(self.newest, read.height)
                 yield read
+        if len(self.outboxes) > self.outboxes_max:
+            self._forget_outboxes(others)
+
+    def _forget_outboxes(self, partition_ids: list) -> None:
+        """Drops the heights that none of these partitions needs any more."""
+        needed = above = max(self.outboxes) + 1
+        behind = self.behind()
+        for partition_id in partition_ids:
+            stream = self.streams[partition_id]
+            if partition_id not in behind:
+                stream.height = max(stream.height, above)
+            needed = min(needed, stream.height)
+        self.outboxes = {height: known for height, known in self.outboxes.items() if height >= needed}
+        self.outboxes_max = max(OUTBOXES_MIN, 2 * len(self.outboxes))
 
     def _prove(self, partition_id: tuple, value: bytes):
         """Returns a record's number, height and leaf, or None while its proof may still arrive."""
@@ -172,7 +191,10 @@ class RecordVerifier:
         note = f"the record belongs to {leaf.topic}/{leaf.partition}"
         ensure((leaf.topic, leaf.partition) == partition_id, "record.partition", note)
         if record.height not in self.outboxes:
-            return None
+            # A repeat needs no proof, and its outbox may be forgotten.
+            stream = self.streams[partition_id]
+            is_repeat = record.height < stream.height and leaf.seq <= (stream.last or 0)
+            return (leaf.seq, record.height, None) if is_repeat else None
         check_in_outbox(record, self.outboxes[record.height][1])
         return leaf.seq, record.height, leaf
 
@@ -258,5 +280,5 @@ def _numbered(stream: _Stream, partition_id, offset: int, number: int, height: i
         return RecordResult(partition_id, offset, REPEATED, number, height)
     if last is not None and number > last + 1:
         return RecordResult(partition_id, offset, GAP, number, height, last, leaf=leaf)
-    stream.last = number
+    stream.last, stream.height = number, height
     return RecordResult(partition_id, offset, NEXT, number, height, leaf=leaf)

@@ -26,7 +26,7 @@ from cybermesh import qsl
 from cybermesh.refusal import Refusal, ensure
 from cybermesh.tokens import is_protected, token_headers
 
-# An unknown kid causes at most one request in this time. The same pause follows a failure of SQS.
+# An unknown kid causes at most one request in this time.
 PAUSE_S = 5
 # A revoked key is accepted for at most this time.
 KEYS_AGE_MAX_S = 60
@@ -104,10 +104,15 @@ class Inbox:
         self.dead_url = self.sqs.get_queue_url(QueueName=dead)["QueueUrl"]
         self.is_fifo = name.endswith(".fifo")
 
-    def poll(self) -> None:
-        """Waits up to 20 s for messages, and handles them."""
+    def poll(self, max_messages: int, wait_s: int, visibility_s: int | None) -> None:
+        """Waits for messages, and handles them in turn."""
+        visibility = {} if visibility_s is None else {"VisibilityTimeout": visibility_s}
         answer = self.sqs.receive_message(
-            QueueUrl=self.url, MaxNumberOfMessages=10, WaitTimeSeconds=20, AttributeNames=["SentTimestamp"]
+            QueueUrl=self.url,
+            MaxNumberOfMessages=max_messages,
+            WaitTimeSeconds=wait_s,
+            AttributeNames=["SentTimestamp"],
+            **visibility,
         )
         self.keys.batch_at = time.monotonic()
         for received in answer.get("Messages", []):
@@ -160,8 +165,19 @@ def labels(body: str) -> list:
     return [label[:256] if isinstance(label, str) else None for label in found]
 
 
-def main() -> None:
-    """Consumes the queue until a signal ends the program."""
+def between(lowest: int, highest: int):
+    """Returns the parser of an option with a whole number."""
+
+    def number(text: str) -> int:
+        if not lowest <= int(text) <= highest:
+            raise argparse.ArgumentTypeError(f"must be from {lowest} to {highest}")
+        return int(text)
+
+    return number
+
+
+def read_options() -> argparse.Namespace:
+    """Parses and checks the command line."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -174,9 +190,29 @@ def main() -> None:
     parser.add_argument(
         "--token-file", type=Path, help="file with an API key; the default is $CYBERMESH_TOKEN"
     )
+    for name, lowest, highest, default, meaning in (
+        ("--max-messages", 1, 10, 10, "messages of one request, and thus in flight (default: 10)"),
+        ("--wait", 1, 20, 20, "seconds that a request waits for messages (default: 20)"),
+        (
+            "--visibility-timeout",
+            1,
+            43200,
+            None,
+            "seconds until SQS delivers a message again (default: the queue's)",
+        ),
+        ("--backoff", 1, 3600, 5, "seconds to pause after a failure of SQS or of the node (default: 5)"),
+    ):
+        parser.add_argument(name, type=between(lowest, highest), default=default, metavar="N", help=meaning)
+
     options = parser.parse_args()
     if not is_protected(options.keys):
         parser.error("--keys needs https for another machine, because the list of keys has no proof")
+    return options
+
+
+def main() -> None:
+    """Consumes the queue until a signal ends the program."""
+    options = read_options()
     logging.basicConfig(level=logging.INFO, format="%(message)s")
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
@@ -194,10 +230,12 @@ def main() -> None:
     inbox = Inbox(options.queue, Keys(options.keys, options.kid, tls, token))
     while True:
         try:
-            inbox.poll()
+            inbox.poll(options.max_messages, options.wait, options.visibility_timeout)
         except (BotoCoreError, ClientError, KeysUnavailable) as error:
-            logging.warning("%s; the messages stay in the queue", error)
-            time.sleep(PAUSE_S)
+            logging.warning(
+                "%s; the messages stay in the queue; the next request follows in %d s", error, options.backoff
+            )
+            time.sleep(options.backoff)
 
 
 if __name__ == "__main__":

@@ -26,7 +26,7 @@ impl Migrator {
         let text = String::from_utf8_lossy(&files::read(file, FILE_BYTES_MAX)?).into_owned();
         toml::from_str(&text).map_err(|error| {
             let what = format!("{} has no valid transforms: {}", file.display(), toml_error(&text, &error));
-            Failure::usage(what, "docs/reference/gateway.md describes [[transform]]")
+            Failure::usage(what, "docs/reference/expressions.md describes [[transform]]")
         })
     }
 

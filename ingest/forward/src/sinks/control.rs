@@ -1,6 +1,6 @@
 //! The sink of a bridge, which writes the proven records to `control.*` and reads nothing back.
 //!
-//! A batch goes out in *rounds*. Each round waits until the broker has acknowledged the one before (ADR 0034):
+//! A batch goes out in *rounds*. Each round waits until the broker has acknowledged the one before (ADR 0063):
 //!
 //! - The commits records precede the records that they prove.
 //! - An epoch change follows all records of its epoch, and precedes all later records.

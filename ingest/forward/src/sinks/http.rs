@@ -15,6 +15,7 @@ use cybermesh_service::credentials::{Access, read_file};
 use cybermesh_service::logs::shortened;
 use cybermesh_service::process::blocking;
 use cybermesh_service::time::now_ms;
+use cybermesh_service::tls::KeyExchange;
 use cybermesh_service::traces::TRACEPARENT;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Bytes;
@@ -131,6 +132,7 @@ impl HttpSink {
         if scheme == "http" && (access.ca.is_some() || access.certificate.is_some() || access.key.is_some()) {
             return Err("ca, certificate and key need a URL that begins with https://".to_owned());
         }
+        KeyExchange::of_process().check_tls("the URL", scheme == "https")?;
 
         Endpoint::new(&access, authorization_file.as_deref())?;
         Ok(Self {

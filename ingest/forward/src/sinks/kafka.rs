@@ -10,6 +10,7 @@ use cybermesh_kafka::source::Record as KafkaRecord;
 use cybermesh_kafka::{Connection, KafkaError, Sender};
 use cybermesh_service::credentials::read_file;
 use cybermesh_service::process::blocking;
+use cybermesh_service::tls::KeyExchange;
 use cybermesh_service::traces::TRACEPARENT;
 
 use crate::position_file::PositionFile;
@@ -133,7 +134,8 @@ fn connection(brokers: &str, properties_file: Option<&Path>) -> Result<Connectio
             properties.insert(name.trim().to_owned(), value.trim().to_owned());
         }
     }
-    Ok(Connection { bootstrap: brokers.to_owned(), properties, embedded: false })
+    Connection { bootstrap: brokers.to_owned(), properties, embedded: false }
+        .with_key_exchange(KeyExchange::of_process())
 }
 
 fn topic_error(topic: &str) -> Option<&'static str> {

@@ -7,8 +7,9 @@
 use std::time::Duration;
 
 use cybermesh_service::credentials::Access;
+use cybermesh_service::tls::KeyExchange;
 use tokio_postgres::Config;
-use tokio_postgres::config::SslMode;
+use tokio_postgres::config::{Host, SslMode};
 
 use crate::archive::database::Database;
 use crate::archive::head::Head;
@@ -122,6 +123,11 @@ fn parse(url: &str, access: &Access) -> Result<Config, String> {
             return Err("`ca` and `certificate` need TLS; remove sslmode=disable from `postgres`".to_owned());
         }
         config.ssl_mode(SslMode::Require);
+    }
+
+    let has_tcp_host = config.get_hosts().iter().any(|host| matches!(host, Host::Tcp(_)));
+    if has_tcp_host || !config.get_hostaddrs().is_empty() {
+        KeyExchange::of_process().check_tls("PostgreSQL", config.get_ssl_mode() == SslMode::Require)?;
     }
 
     if config.get_connect_timeout().is_none() {

@@ -38,7 +38,7 @@ pub(crate) async fn run(
     let folder = start.folder;
     let stop = stop.shared();
     let server = bind(settings, folder)?;
-    let mut http = HttpSources::new(settings.tls.is_some());
+    let mut http = HttpSources::new(settings.tls.is_some(), gateway.http_metrics.clone());
     let mut sources = FuturesUnordered::from_iter(start_sources(gateway, start, &mut http)?);
 
     // The servers end by themselves after `stop`, once they have answered their requests and removed their sockets.

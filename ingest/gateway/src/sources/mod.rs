@@ -1,7 +1,7 @@
 //! The inputs of a gateway. Each source reads records, and keeps its position across a crash.
 
 pub(crate) mod direct;
-mod http;
+pub(crate) mod http;
 pub(crate) mod kafka;
 pub(crate) mod log;
 mod redis;

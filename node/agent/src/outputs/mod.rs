@@ -1,5 +1,5 @@
 //! The outputs, which enforce one effective set: nftables, files, lists by URL and CrowdSec's bouncers. See
-//! `docs/reference/agent-outputs.md`.
+//! `docs/reference/agent.md`.
 //!
 //! No output changes anything before the first [`Outputs::apply`], so the state of the last run stands until then. The
 //! failure of one output never stops another.

@@ -101,8 +101,10 @@ pub(super) async fn agent_state(client: Client, path: Segments<String>) -> Reply
 
 /// Streams the changes of an agent's rules and peers at once, and a fresh proof every 15 s.
 ///
-/// The events are `policy_updated`, `node_state_updated`, `peer_registered` and `peer_deregistered`. Each `id` is a
-/// height.
+/// - `node_state_updated` has the agent's `reachability`.
+/// - `peer_registered` and `peer_deregistered` each have a `PeerRecord`.
+/// - `policy_updated` has `height`, `decision` and `scopes`, as in `AgentState`. It ends a round unless `more` is true,
+///   and its `id` is then the height. With `peers_full`, the round has named all peers.
 #[utoipa::path(
     get, path = "/v1/nodes/{id}/events",
     params(("id" = String, Path, description = "The percent-encoded path of the agent."), SinceQuery),

@@ -64,6 +64,8 @@ struct Enrolment {
 }
 
 /// Enrols an agent with an `Agent.Enrol.v1` that a ticket has signed, and waits for the outcome.
+///
+/// The call needs no login. After `node.not_ready`, send the same bytes again to any node.
 #[utoipa::path(
     post, path = "/v1/domains/{tenant}/nodes",
     params(("tenant" = String, Path)),

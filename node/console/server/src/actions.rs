@@ -1,9 +1,12 @@
 //! Keeps the previewed actions, and signs those that a session confirms.
 //!
 //! **Guarantees.** A confirmation signs the previewed events once, and only if a second reading shows no further effect.
-//! One action is *open* at a time: from its confirmation until each signed command has a proven outcome or has expired.
+//! An action is *open* from its confirmation until each signed command has a proven outcome or has expired.
 //! Meanwhile an equal request returns that action. Its signature voids all previews, even those in flight, so a repeated
 //! click never acts twice.
+//!
+//! A refusal has no proof, so a refused action stays open as `unknown`. It must not block the kill switch, so another action
+//! may overtake it. It then only resends its command, whose lower number lets the chain keep the order for each rule.
 //!
 //! **Limits.** Nothing survives a restart. A command that was signed before it can take effect until it expires.
 
@@ -32,6 +35,8 @@ use crate::plan::{Plan, Preview, Request};
 
 /// The console keeps the newest 64 actions, enough for all dialogs of one analyst.
 const ACTIONS_MAX: usize = 64;
+/// At most 32 actions are open, because each has a thread and stays in the list.
+const OPEN_MAX: usize = ACTIONS_MAX / 2;
 /// A preview lasts 5 min, because a confirmation does not read its warnings again.
 const PREVIEW_LIFETIME: Duration = Duration::from_secs(300);
 /// A plan rests on states of the last 3 min. That leaves room for an idle chain and for a clock that is a little off.
@@ -97,6 +102,10 @@ struct Entry {
     made: Instant,
     /// The value of `next_seq` before the plan was read.
     seq: u64,
+    /// Only the action that was confirmed last sends new commands.
+    is_newest: bool,
+    /// A later action about the same subject may have undone this one, so an equal request is no repetition.
+    is_superseded: bool,
 }
 
 /// The actions of all sessions.
@@ -143,16 +152,17 @@ impl Actions {
         Ok(find(&mut lock(&self.entries), id)?.action.clone())
     }
 
-    /// Returns the open action, and those whose outcome has stayed unknown.
+    /// Returns the open actions, and those whose outcome has stayed unknown.
     pub(crate) fn unsettled(&self) -> Vec<Action> {
         let is_unsettled = |action: &&Action| action.open || action.state == State::Unknown;
         lock(&self.entries).iter().map(|entry| &entry.action).filter(is_unsettled).cloned().collect()
     }
 
-    /// Returns a new preview, or the open action if its request is the same.
+    /// Returns a new preview, or the open action with the same request.
     pub(crate) async fn preview(&self, request: Request) -> Result<Action, Failure> {
         let seq = self.next_seq.load(Ordering::Relaxed);
-        let is_repeated = |entry: &&Entry| entry.action.open && entry.request == request;
+        let is_repeated =
+            |entry: &&Entry| entry.action.open && !entry.is_superseded && entry.request == request;
         if let Some(open) = lock(&self.entries).iter().find(is_repeated) {
             return Ok(open.action.clone());
         }
@@ -170,7 +180,16 @@ impl Actions {
             let oldest_closed = entries.iter().take_while(|entry| entry.action.open).count();
             entries.remove(oldest_closed);
         }
-        entries.push_back(Entry { action: action.clone(), request, plan, made: Instant::now(), seq });
+        let made = Instant::now();
+        entries.push_back(Entry {
+            action: action.clone(),
+            request,
+            plan,
+            made,
+            seq,
+            is_newest: false,
+            is_superseded: false,
+        });
         Ok(action)
     }
 
@@ -217,12 +236,13 @@ impl Actions {
     /// Opens a previewed action, and carries it out on a thread that outlives the request.
     pub(crate) fn confirm(self: &Arc<Self>, id: &str, given: &Confirmation) -> Result<Action, Failure> {
         let mut entries = lock(&self.entries);
-        if entries.iter().any(|entry| entry.action.open) {
+        let is_full = entries.iter().filter(|entry| entry.action.open).count() >= OPEN_MAX;
+        if is_full || entries.iter().any(|entry| entry.action.state == State::Sending) {
             return Err(Failure::usage("an earlier confirmation has no outcome yet", "wait for it"));
         }
         let entry = find(&mut entries, id)?;
-        let is_overtaken = entry.seq != self.next_seq.load(Ordering::Relaxed);
-        if entry.action.state != State::Previewed || is_overtaken || entry.made.elapsed() > PREVIEW_LIFETIME {
+        let is_void = entry.seq != self.next_seq.load(Ordering::Relaxed);
+        if entry.action.state != State::Previewed || is_void || entry.made.elapsed() > PREVIEW_LIFETIME {
             return Err(outdated());
         }
         if let (Some(risk), None | Some(false)) = (&entry.plan.preview.risk, given.accept_risk) {
@@ -233,10 +253,18 @@ impl Actions {
 
         entry.action.state = State::Sending;
         entry.action.open = true;
-        let actions = Arc::clone(self);
+        let action = entry.action.clone();
         let confirmed = entry.clone();
-        std::thread::spawn(move || actions.close(&block_on(actions.carry_out(&confirmed, &events))));
-        Ok(entry.action.clone())
+        for entry in entries.iter_mut().filter(|entry| entry.action.open) {
+            entry.is_newest = entry.action.id == id;
+            entry.is_superseded |= !entry.is_newest && entry.plan.subject == confirmed.plan.subject;
+        }
+
+        let actions = Arc::clone(self);
+        std::thread::spawn(move || {
+            actions.close(&confirmed.action.id, &block_on(actions.carry_out(&confirmed, &events)));
+        });
+        Ok(action)
     }
 
     /// Signs each step after the outcome of the one before. An error means that no signed command lacks its outcome.
@@ -247,10 +275,12 @@ impl Actions {
         }
         session.seq = session.seq.max(entry.seq);
 
+        let id = entry.action.id.as_str();
+        let note_delay = |cause: &Failure| self.update(id, |action| action.set(State::Unknown, Some(cause)));
         let mut end = Ok(State::Done);
         for (step, event) in events.iter().enumerate() {
-            let settled = session.settle(event, |id, delay| self.note_attempt(step, id, delay)).await;
-            self.next_seq.store(session.seq, Ordering::Relaxed);
+            let settled =
+                session.settle(event, |item, seq| self.release(id, step, item, seq), note_delay).await;
             let Some(proven) = settled? else { return Ok(State::Unknown) };
 
             let outcome = proven.verified.outcome;
@@ -266,7 +296,7 @@ impl Actions {
                 };
             }
 
-            self.update_open(|action| {
+            self.update(id, |action| {
                 action.steps[step].height = Some(proven.verified.height.get());
                 action.steps[step].outcome = Some(outcome.to_string());
                 action.steps[step].result = Some(result.unwrap_or(outcome.meaning()).into());
@@ -275,21 +305,33 @@ impl Actions {
         end
     }
 
-    fn note_attempt(&self, step: usize, id: ItemId, delay: Option<&Failure>) {
-        self.update_open(|action| {
-            action.steps[step].event = Some(id.to_string());
-            action.set(if delay.is_some() { State::Unknown } else { State::Sending }, delay);
-        });
+    /// Lets a signed command leave the process, unless another action was confirmed meanwhile.
+    fn release(&self, id: &str, step: usize, event: ItemId, seq: u64) -> Result<(), Failure> {
+        let mut entries = lock(&self.entries);
+        let entry = find(&mut entries, id)?;
+        if !entry.is_newest {
+            return Err(Failure::usage(
+                "a later action has stopped the remaining steps",
+                "open a new preview",
+            ));
+        }
+
+        self.next_seq.store(seq.saturating_add(1), Ordering::Relaxed);
+        entry.action.steps[step].event = Some(event.to_string());
+        entry.action.set(State::Sending, None);
+        Ok(())
     }
 
-    fn update_open(&self, change: impl Fn(&mut Action)) {
-        lock(&self.entries).iter_mut().map(|entry| &mut entry.action).filter(|it| it.open).for_each(change);
+    fn update(&self, id: &str, change: impl FnOnce(&mut Action)) {
+        if let Ok(entry) = find(&mut lock(&self.entries), id) {
+            change(&mut entry.action);
+        }
     }
 
-    /// Ends the open action.
-    fn close(&self, end: &Result<State, Failure>) {
+    /// Ends an open action.
+    fn close(&self, id: &str, end: &Result<State, Failure>) {
         let unproven = Failure::usage("no node has proven the effect", "look at the subject's page");
-        self.update_open(|action| {
+        self.update(id, |action| {
             action.open = false;
             match end {
                 Ok(state) => action.set(*state, (*state == State::Unknown).then_some(&unproven)),

@@ -221,7 +221,7 @@ impl Plan {
 
     /// Adds the agents and the warnings.
     pub(crate) async fn add_hints(&mut self, session: &mut Session) {
-        if self.may_wait {
+        if self.may_wait && !self.only_rejects(session).await {
             self.warn("A change of this reach needs the approval of a second operator.");
         }
         if session.was_denied {
@@ -243,6 +243,13 @@ impl Plan {
         if !matches!(timeout(COMPARISON_TIMEOUT, self.compare(session)).await, Ok(Ok(()))) {
             self.warn("The other rules could not be read in time. One of them may still decide.");
         }
+    }
+
+    /// Returns whether a lift provably finds no rule in force. One operator suffices to end a pending rule.
+    async fn only_rejects(&self, session: &mut Session) -> bool {
+        let key = keys::rule(&self.subject, &session.scope, Origin::Requested, self.action.into());
+        self.preview.action == Verb::Lift
+            && matches!(hint(session.client.get::<RuleRow>(key)).await, Some(None))
     }
 
     /// Warns of an offer, of a rule that the plan replaces, and of a rule that decides in spite of the plan.

@@ -11,7 +11,7 @@
 //! **Secrets** are not part of the configuration. A key that ends in `_file` names the file that contains the
 //! secret.
 //!
-//! `docs/reference/configuration.md` lists every key, and a test compares the list with [`Config::example`].
+//! `docs/reference/settings.md` is generated from [`KEYS`].
 
 mod layers;
 mod nearest;

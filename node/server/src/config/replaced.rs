@@ -5,7 +5,7 @@ use cybermesh_proto::Code;
 use cybermesh_service::Failure;
 
 /// Variables that look like settings but have no direct counterpart, with their replacements. A final `*` stands
-/// for any ending. `docs/reference/configuration.md` has the same table.
+/// for any ending. `docs/reference/node.md` has the same table.
 const REPLACED: &[(&str, &str)] = &[
     ("P2P_LISTEN_PORT", "set `network.listen`"),
     ("P2P_TOPICS", "the protocol fixes the topics, and `chain.genesis` separates the chains"),
@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     fn every_replacement_is_a_setting_and_is_documented() {
-        let document = include_str!("../../../../docs/reference/configuration.md");
+        let document = include_str!("../../../../docs/reference/node.md");
         let exists = |name| KEYS.iter().any(|key| key.name == name);
         for (variable, replacement) in REPLACED {
             assert!(document.contains(&format!("| `{variable}` | {replacement} |")), "{variable}");

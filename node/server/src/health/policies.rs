@@ -26,9 +26,9 @@ cybermesh_metrics::metrics! {
         matches: IntGaugeVec = "cybermesh_policy_matches" by ["tenant", "policy", "clause"],
             "Events that matched in this revision";
         rules: IntGaugeVec = "cybermesh_policy_rules" by ["tenant", "policy", "result"],
-            "Automatic rules that were asked for";
+            "Automatic rules by result: made, late, too_wide or too_many";
         usage: IntGaugeVec = "cybermesh_quota_usage_percent" by ["tenant", "policy", "quota"],
-            "The highest usage of a quota";
+            "The usage of a quota by its busiest producer";
         usage_max: IntGauge = QUOTA_USED, "The highest usage of all quotas";
         doubted: IntGauge = DOUBTED_KEYS, "Keys with over a third of their recent rules refuted";
         held_back: IntCounter = HELD_BACK, "Automatic rules that a limit left pending";

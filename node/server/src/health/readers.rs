@@ -11,7 +11,7 @@ use crate::telemetry::{OTHER, TenantLabels};
 cybermesh_metrics::metrics! {
     pub(super) struct Gauges("") {
         periods: IntGaugeVec = "cybermesh_reader_periods_left" by ["tenant", "reader"],
-            "A reader's periods from now on";
+            "The current period of a reader, and those that follow it without a gap";
         seconds: IntGaugeVec = "cybermesh_reader_seconds_left" by ["tenant", "reader"],
             "The time until a reader has no key";
         ending: IntGauge = ENDING_READERS, "Readers with at most one period left";

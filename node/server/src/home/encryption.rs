@@ -23,7 +23,7 @@ pub(super) fn require(home: &Path, config: &Config) -> Result<(), Failure> {
         return Ok(());
     }
     check_encryption(home).map_err(|cause| {
-        let note = format!("{cause}; move the data to dm-crypt, as docs/operating/storage.md shows");
+        let note = format!("{cause}; move the data to dm-crypt, as docs/operating/node.md shows");
         bad_home("storage.require_encryption is set, but not met", note)
     })
 }

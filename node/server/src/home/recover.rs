@@ -1,4 +1,4 @@
-//! Continues a chain from a snapshot after the loss of a quorum. See `docs/operating/recovery.md`.
+//! Continues a chain from a snapshot after the loss of a quorum. See `docs/operating/backup.md`.
 //!
 //! [`continued_genesis`] runs once, and [`install_continued`] runs for each home. The installation deletes no
 //! data, and replaces the home's genesis last. After a crash the node therefore has not run on the new chain,

@@ -24,7 +24,7 @@ use cybermesh_node_api::http::AnsweringNode;
 use cybermesh_node_api::{AddressFilter, Listener, PeerList, ServeError, audit};
 use cybermesh_proto::Code;
 use cybermesh_proto::keys::Algorithm;
-use cybermesh_service::listen::ApiSettings;
+use cybermesh_service::listen::{ApiSettings, check_exists};
 use cybermesh_service::process::VERSION;
 use cybermesh_service::{Failure, traces};
 use futures::{FutureExt as _, TryFutureExt as _};
@@ -108,6 +108,7 @@ pub async fn start(
     check_can_wait(&home, &stores)?;
     let log = home.audit()?;
 
+    cybermesh_service::tls::choose_tls();
     let (network, events) = cybermesh_net::start(home.network_settings()?, &registry, home.members())
         .map_err(|error| Failure::setup(Code::ConfigField, "the network cannot start", error.to_string()))?;
     let engine = stores.and_then(|stores| start_engine(&home, stores, &network, &registry));
@@ -171,8 +172,13 @@ struct Listeners {
     http: Listener,
 }
 
-/// Binds the addresses of gRPC and HTTP.
+/// Checks that all listen addresses exist, and binds those of gRPC and HTTP.
 async fn bind_apis(home: &Home, recorder: &Recorder, registry: &Registry) -> Result<Listeners, Failure> {
+    let config = &home.config;
+    for address in [config.api.listen, config.http.listen, config.admin.listen, config.network.listen] {
+        check_exists(address)?;
+    }
+
     let refused = |what: &'static str| move |refusal| Failure::caused(what, refusal);
     let access = AccessSettings { node: node_name(home), ..home.config.access.settings(&home.folder) };
     let shared = cybermesh_node_api::Shared::new(access, recorder.clone());

@@ -1,10 +1,11 @@
 //! Describes a motion for an administrator to review.
 
 use cybermesh_client::motion::{checked_policy, headline, parameters};
+use cybermesh_proto::Refusal;
 use cybermesh_proto::access::{Grant, Permission, Permissions};
 use cybermesh_proto::consensus::Validator;
 use cybermesh_proto::genesis::Reach;
-use cybermesh_proto::keys::KeyList;
+use cybermesh_proto::keys::{Algorithm, KeyList};
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{
@@ -113,13 +114,17 @@ pub(crate) fn with_list(answer: Answer, name: &'static str, list: &[String]) -> 
 }
 
 fn validators(answer: Answer, change: &ChangeValidators) -> Answer {
-    let joins = |bytes: &Vec<u8>| match decode_canonical::<Validator>(bytes) {
-        Ok(validator) => format!("{} (Ed25519 {})", validator.name, validator.ed25519),
-        Err(refusal) => refusal.to_string(),
-    };
+    let joins = |bytes: &Vec<u8>| validator(bytes).unwrap_or_else(|refusal| refusal.to_string());
     let add: Vec<_> = change.add.iter().map(joins).collect();
     let answer = if add.is_empty() { answer } else { with_list(answer, "join", &add) };
     if change.remove.is_empty() { answer } else { with_list(answer, "leave", &change.remove) }
+}
+
+/// Covers all three keys, as the `.pub` file names them. The kid leaves out the key for the network.
+fn validator(bytes: &[u8]) -> Result<String, Refusal> {
+    let Validator { name, ed25519, ml_dsa_65, libp2p } = decode_canonical::<Validator>(bytes)?;
+    let keys = vec![(Algorithm::Ed25519, ed25519.0.to_vec()), (Algorithm::MlDsa65, ml_dsa_65.0.to_vec())];
+    Ok(format!("{name} (kid {}, network key {libp2p})", KeyList::new(keys)?.kid()))
 }
 
 /// Shows every field of every new row, because the signers approve whole rows.

@@ -1,7 +1,7 @@
 //! Decides what has become of a bundle, from proven rows and from the words of nodes of which f may lie.
 //!
 //! The state stores a *mark*, the start of the event's ID, for at least a stream's newest 65,536 numbers
-//! (docs/reference/effects.md, §3). One node can therefore prove that an event has used its number. Every other answer
+//! (docs/spec/effects.md, §3). One node can therefore prove that an event has used its number. Every other answer
 //! needs several nodes that agree.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -153,11 +153,13 @@ impl Session {
     /// Works like [`Self::decide`], but resends the same bytes until their outcome is proven and final. `None` means that
     /// the command has provably expired, and that its outcome is unknown. After an error, the command has had no effect.
     ///
-    /// `report` gets the id of each signed event, and then the cause of each delay.
+    /// `release` gets the id and the number of each signed event, and its error keeps that event from being sent. `report`
+    /// gets the cause of each delay.
     pub async fn settle(
         &mut self,
         event: &Event,
-        report: impl Fn(ItemId, Option<&Failure>),
+        release: impl Fn(ItemId, u64) -> Result<(), Failure>,
+        report: impl Fn(&Failure),
     ) -> Result<Option<ProvenItem>, Failure> {
         // The outcome `event.seq_used` may belong to the copy of an applied event.
         let is_settled = |proven: &ProvenItem| {
@@ -172,7 +174,7 @@ impl Session {
             let bundle = self.sign(std::slice::from_ref(event))?;
             let id = bundle.first().id();
             let expires_ms = self.now_ms().saturating_add(lifetime_ms);
-            report(id, None);
+            release(id, bundle.first().event().seq)?;
 
             loop {
                 let sent = self.deliver(&bundle).await;
@@ -182,7 +184,7 @@ impl Session {
                 if hint(self.has_lost_number(&bundle, &sent)).await == Some(true) {
                     break;
                 }
-                report(id, Some(sent.as_ref().err().unwrap_or(&undecided)));
+                report(sent.as_ref().err().unwrap_or(&undecided));
                 backoff.wait().await;
 
                 let proven_ms = hint(self.move_to_next_node()).await;

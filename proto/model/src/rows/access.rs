@@ -37,12 +37,12 @@ pub struct PrincipalRow {
 }
 
 impl PrincipalRow {
-    /// Names the state for people. The chain stores the revocation of API keys as a suspension with a time, so a
-    /// later suspension of the same principal also reads as a revocation. Both have the same effect.
+    /// Names the state for people. The chain stores the revocation of API keys as a suspension with a time, so the
+    /// row cannot tell a revocation from a later suspension. Both have the same effect.
     #[must_use]
     pub fn state(&self) -> &'static str {
         match self.suspended {
-            true if self.issued_after_ms != 0 && !self.api_keys.is_empty() => "revoked",
+            true if self.issued_after_ms != 0 && !self.api_keys.is_empty() => "revoked or suspended",
             true => "suspended",
             false => "active",
         }

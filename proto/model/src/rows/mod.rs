@@ -1,7 +1,7 @@
 //! The schema of the state: key spaces and row types.
 //!
 //! A key is `space ‖ scope ‖ 0 ‖ name`, and the scope is `*`, a tenant or a path. A value is the canonical encoding of its row type. Numbers in
-//! keys are big-endian, so rows sort numerically. `docs/reference/state.md` lists every space.
+//! keys are big-endian, so rows sort numerically. `docs/spec/state.md` lists every space.
 
 mod access;
 mod agent;

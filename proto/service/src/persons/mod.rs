@@ -49,9 +49,10 @@ pub struct PersonSettings {
     /// The time for which a secret outlasts its last event. By default, nodes keep an event as long.
     #[serde(deserialize_with = "duration")]
     pub keep: Duration,
-    /// The most secrets, because attackers invent names.
+    /// The limit on secrets, because attackers invent names. Beyond it, the events of new names have no payload.
     pub persons_max: u64,
-    /// The provider of Redis answers for its durability and its files, so the store neither checks nor rewrites them.
+    /// With `true`, the store neither checks the settings of Redis nor rewrites its files. Use it if your provider
+    /// forbids these commands.
     pub managed: bool,
     /// The CA certificates of Redis.
     pub ca: Option<PathBuf>,
@@ -135,7 +136,7 @@ impl PersonStore {
         let backend: Arc<dyn Backend> = match &path {
             Some(path) => Arc::new(Folder(path.clone())),
             None => redis(settings, folder).map_err(|why| {
-                Failure::usage(format!("invalid store of persons: {why}"), "see docs/guides/erasure.md")
+                Failure::usage(format!("invalid store of persons: {why}"), "see docs/guides/encryption.md")
             })?,
         };
         Ok(Self { backend, path, keep: settings.keep, persons_max: settings.persons_max, sweeper: None })

@@ -9,6 +9,7 @@ use ureq::Agent;
 use super::otlp::{self, KeyValue, Span};
 use super::settings::Settings;
 use crate::credentials::{certificates, http_client};
+use crate::tls::KeyExchange;
 
 /// The queue holds 8,192 spans in about 6 MiB. That is one interval of 50 tenants at their limit.
 pub(super) const QUEUE_SPANS_MAX: usize = 8192;
@@ -43,6 +44,7 @@ pub(super) struct Exporter {
 impl Exporter {
     /// Reads the authorities, and registers the metric.
     pub(super) fn new(settings: Settings, registry: &Registry) -> Result<Self, String> {
+        KeyExchange::of_process().check_tls("the collector", settings.url.scheme_str() == Some("https"))?;
         let roots = settings.certificate.as_deref().map(certificates).transpose()?;
         let Metrics { spans } = Metrics::new(registry);
         Ok(Self {

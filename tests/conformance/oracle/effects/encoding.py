@@ -1,4 +1,4 @@
-"""The keys and values of rows (`docs/reference/state.md`)."""
+"""The keys and values of rows (`docs/spec/state.md`)."""
 
 from cybermesh import cbor
 

@@ -1,4 +1,4 @@
-"""The exact rows about subjects, keys, rules, policies, agents and reports (`docs/reference/state.md`)."""
+"""The exact rows about subjects, keys, rules, policies, agents and reports (`docs/spec/state.md`)."""
 
 from collections import Counter
 from hashlib import sha256

@@ -1,4 +1,4 @@
-"""The readers of the tenants (`docs/reference/governance.md`). The reference knows only the number of their periods."""
+"""The readers of the tenants (`docs/spec/governance.md`). The reference knows only the number of their periods."""
 
 READERS_MAX, NAMES_MAX = 8, 256
 

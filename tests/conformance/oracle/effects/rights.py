@@ -1,4 +1,4 @@
-"""Roles and principals (`docs/reference/governance.md`, section 11). Each action returns its refusal, or None."""
+"""Roles and principals (`docs/spec/governance.md`, section 11). Each action returns its refusal, or None."""
 
 from dataclasses import dataclass, replace
 from graphlib import CycleError, TopologicalSorter

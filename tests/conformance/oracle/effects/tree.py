@@ -1,4 +1,4 @@
-"""The secret, the salts, the nonces of audit leaves and the state root (`docs/reference/state.md`).
+"""The secret, the salts, the nonces of audit leaves and the state root (`docs/spec/state.md`).
 
 The module takes the exact rows from a trace, and computes every tree anew from its definition.
 """

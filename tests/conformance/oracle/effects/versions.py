@@ -1,4 +1,4 @@
-"""The validators' reports of their protocol versions, and the action `Upgrade` (`docs/reference/governance.md`).
+"""The validators' reports of their protocol versions, and the action `Upgrade` (`docs/spec/governance.md`).
 
 The validators never change in a trace, and the reference knows only the effects of the first protocol version.
 """

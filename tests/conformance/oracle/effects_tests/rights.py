@@ -1,4 +1,4 @@
-"""Roles and principals (`docs/reference/governance.md`, section 11)."""
+"""Roles and principals (`docs/spec/governance.md`, section 11)."""
 
 from effects.rights import Grant, Principal, Rights, Role
 

@@ -1,4 +1,4 @@
-"""The parameters and the first roles match `docs/reference/effects.md` and `docs/reference/governance.md`."""
+"""The parameters and the first roles match `docs/spec/effects.md` and `docs/spec/governance.md`."""
 
 import re
 from pathlib import Path
@@ -8,7 +8,7 @@ from effects.parameters import PARAMETERS
 
 from .fixture import assert_equal
 
-PAGE = Path(__file__).resolve().parents[4] / "docs" / "reference" / "effects.md"
+PAGE = Path(__file__).resolve().parents[4] / "docs" / "spec" / "effects.md"
 # A table row is: | `name` (note) | default (note) | minimum | maximum |
 ROW = re.compile(r"\| `(\w+)`[^|]*\| ([0-9,]+)[^|]*\| ([0-9,]+) \| ([0-9,]+) \|")
 

@@ -1,5 +1,5 @@
 //! Saves a snapshot under load, later deletes the data of all nodes under load, and follows
-//! `docs/operating/recovery.md`. The old records stay on `control.*`, which is the harder case.
+//! `docs/operating/backup.md`. The old records stay on `control.*`, which is the harder case.
 //!
 //! **Checks**: each event in `ai.*` has its outcome either in the old chain up to the snapshot or in the new
 //! chain, and each applied event stands once in the state. No valid event becomes a dead letter. An emptied node
@@ -14,6 +14,7 @@ use cybermesh_model::score::SubjectRow;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, Height, ItemId};
+use tokio::process::Command;
 
 use crate::cluster::{CAPTURE_FILE, TENANT};
 use crate::control::ControlObserver;
@@ -23,6 +24,8 @@ use crate::operator::{path, run_cli};
 use crate::producers::{KafkaProducers, is_applied};
 use crate::statements::Statements;
 use crate::{Plan, TestCluster, TestError, bridges, broker};
+
+const GUIDE: &str = include_str!("../../../../docs/operating/backup.md");
 
 /// Sends `events` events, and returns the lines of the report.
 pub async fn run(plan: &Plan, events: u64) -> Result<Vec<(&'static str, String)>, TestError> {
@@ -47,7 +50,7 @@ async fn scenario(cluster: &mut TestCluster, share: u64) -> Result<Vec<(&'static
     producers.write(share)?;
 
     let started = Instant::now();
-    let height = recover(cluster, &snapshot).await?;
+    let height = recover(cluster).await?;
     let seconds = started.elapsed().as_secs();
     let mut new =
         ControlObserver::new(cluster.brokers.as_ref().ok_or_else(broker::missing)?, &cluster.local)?;
@@ -79,11 +82,10 @@ async fn scenario(cluster: &mut TestCluster, share: u64) -> Result<Vec<(&'static
 }
 
 /// Starts all nodes on a chain that continues the snapshot, and returns the snapshot's height.
-async fn recover(cluster: &mut TestCluster, snapshot: &str) -> Result<Height, TestError> {
+async fn recover(cluster: &mut TestCluster) -> Result<Height, TestError> {
     let file = path(cluster, "genesis.new.cbor");
     let old = cluster.local.chain.to_string();
-    let printed =
-        run_cli(cluster, &["cluster", "recover", snapshot, "--genesis", &old, "--out", &file]).await?;
+    let printed = follow(cluster, 0, &[("OLD_HASH", &old)]).await?;
     let genesis =
         decode_canonical(&std::fs::read(&file)?).and_then(|one| TrustedGenesis::from_local(one, &Fast));
     let genesis = genesis.map_err(|refusal| TestError::Violation(refusal.to_string()))?;
@@ -93,11 +95,7 @@ async fn recover(cluster: &mut TestCluster, snapshot: &str) -> Result<Height, Te
     })?;
     for node in &cluster.local.nodes {
         let home = node.home.display().to_string();
-        run_cli(
-            cluster,
-            &["cluster", "recover", snapshot, "--install", &file, "--genesis", &new, "--home", &home],
-        )
-        .await?;
+        follow(cluster, 1, &[("NEW_HASH", &new), ("NODE_HOME", &home)]).await?;
     }
     let height = genesis.genesis().continues.as_ref().map_or(Height::ZERO, |decision| decision.height);
     cluster.statements = Statements::new(genesis.chain());
@@ -107,6 +105,22 @@ async fn recover(cluster: &mut TestCluster, snapshot: &str) -> Result<Height, Te
     cluster.ready().await?;
     cluster.start_bridges()?;
     Ok(height)
+}
+
+/// Runs one of the guide's marked blocks beside the snapshot, and returns its output.
+async fn follow(cluster: &TestCluster, index: usize, values: &[(&str, &str)]) -> Result<String, TestError> {
+    let rest = GUIDE.split("<!-- runs in: drill -->\n```sh\n").nth(index + 1).unwrap_or_default();
+    let Some((commands, _)) = rest.split_once("```") else {
+        return Err(TestError::Violation(format!("the guide has no marked block {index}")));
+    };
+
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", &format!("cybermesh() {{ \"$0\" \"$@\" 2>&1; }}\n{commands}")]).arg(&cluster.program);
+    shell.envs(values.iter().copied()).current_dir(&cluster.local.folder);
+    let done = shell.kill_on_drop(true).output().await?;
+    let printed = String::from_utf8_lossy(&done.stdout).into_owned();
+    ensure(done.status.success(), || format!("`{commands}` ended with {}: {printed}", done.status))?;
+    Ok(printed)
 }
 
 /// Compares the entries in the proven state with the applied events, and returns their number. Each event has a

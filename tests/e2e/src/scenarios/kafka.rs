@@ -135,7 +135,7 @@ fn restart_bridge(cluster: &mut TestCluster, index: usize) -> Result<(), TestErr
     cluster.start_bridge(index)
 }
 
-fn restart_broker() -> Result<(), TestError> {
+pub(super) fn restart_broker() -> Result<(), TestError> {
     signal_process(broker::pid()?, Signal::KILL)?;
     // The script waits until the process has ended.
     broker::set_state("down")?;

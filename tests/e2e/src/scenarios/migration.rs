@@ -1,6 +1,7 @@
 //! A policy denies all events of schema version 1, and `dlq retry --migrate-to 2` redrives their dead letters.
 //!
-//! **Checks**: each event is denied, and then applied by a redrive. **Measures** the whole command: its start, reading the
+//! **Checks**: each event is denied, and then applied by a redrive. **Measures** the plain dead letters, from the first
+//! event's signature until a consumer has read them all. It also measures the whole command: its start, reading the
 //! dead letters, the transforms, the proofs, signing, and the proof of success.
 
 use std::collections::BTreeSet;
@@ -58,6 +59,7 @@ async fn scenario(
     let writer = Sender::new(&connection).map_err(std::io::Error::other)?;
     let mut producers = cluster.producers()?;
     let share = events.div_ceil(producers.len().max(1));
+    let started = Instant::now();
     let mut written = 0;
     for producer in &mut producers {
         let numbers = Vec::from_iter(written as u64..events.min(written + share) as u64);
@@ -73,19 +75,22 @@ async fn scenario(
     cluster
         .until("every dead letter is published", async |_: &TestCluster| published(&connection) == events)
         .await?;
+    let dead_letters = rate(events, started);
 
     let bootstrap = &connection.bootstrap;
     let retry =
         format!("dlq retry --all --key {key} --migrate-to 2 --transforms {transforms} --broker {bootstrap}");
     let started = Instant::now();
     let printed = run_cli(cluster, &Vec::from_iter(retry.split(' '))).await?;
-    let seconds = started.elapsed().as_secs_f64();
+    let migrated = rate(events, started);
     let applied = format!("redrive.applied {events} The event was migrated");
     ensure(Vec::from_iter(printed.split_whitespace()).join(" ").contains(&applied), || printed.clone())?;
-    Ok(vec![(
-        "migrated",
-        format!("{events} events in {seconds:.2} s, {:.0} a second", events as f64 / seconds),
-    )])
+    Ok(vec![("dead letters", dead_letters), ("migrated", migrated)])
+}
+
+fn rate(events: usize, started: Instant) -> String {
+    let seconds = started.elapsed().as_secs_f64();
+    format!("{events} events in {seconds:.2} s, {:.0} a second", events as f64 / seconds)
 }
 
 /// Counts the distinct dead letters, because a takeover by another bridge may repeat records.

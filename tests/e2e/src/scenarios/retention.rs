@@ -191,7 +191,7 @@ async fn watch(cluster: &mut TestCluster, time: Duration) -> Result<Vec<Sizes>, 
             cluster.check_alive()?;
             for (node, sizes) in cluster.local.nodes.iter().zip(&mut nodes) {
                 if let Some(samples) = sizes.get_mut(index) {
-                    samples.push(disk_usage(&node.home.join("data")) as f64 / MIB);
+                    samples.push(disk_usage(&node.home.join("data"), &[]) as f64 / MIB);
                 }
             }
         }
@@ -206,10 +206,15 @@ async fn watch(cluster: &mut TestCluster, time: Duration) -> Result<Vec<Sizes>, 
     Ok(nodes)
 }
 
-/// Returns the disk space of a file or folder in bytes. Files vanish during the walk, and then count as 0.
-fn disk_usage(path: &Path) -> u64 {
+/// Returns the disk space of a file or folder in bytes, without the names that begin with one of `skipped`. Files vanish
+/// during the walk, and then count as 0.
+pub(super) fn disk_usage(path: &Path, skipped: &[&str]) -> u64 {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    if skipped.iter().any(|start| name.starts_with(start)) {
+        return 0;
+    }
     match fs::read_dir(path) {
-        Ok(entries) => entries.flatten().map(|entry| disk_usage(&entry.path())).sum(),
+        Ok(entries) => entries.flatten().map(|entry| disk_usage(&entry.path(), skipped)).sum(),
         Err(_) => fs::metadata(path).map_or(0, |file| file.blocks() * 512),
     }
 }

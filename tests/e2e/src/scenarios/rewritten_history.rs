@@ -201,7 +201,7 @@ fn checkpoint(cluster: &TestCluster, log: &str) -> io::Result<String> {
     fs::read_to_string(cluster.local.folder.join(log).join("public/checkpoint"))
 }
 
-fn log_height(cluster: &TestCluster, log: &str) -> Result<u64, TestError> {
+pub(super) fn log_height(cluster: &TestCluster, log: &str) -> Result<u64, TestError> {
     let size = checkpoint(cluster, log)?.lines().nth(1).and_then(|line| line.parse::<u64>().ok());
     Ok(size.ok_or_else(|| io::Error::other("the checkpoint has no size"))? - 1)
 }

@@ -150,7 +150,7 @@ pub(crate) fn damage(cluster: &TestCluster, index: usize, families: &[Family]) -
     }
     drop(stores);
     for (store, family) in families {
-        // No later block overwrites the chosen rows, and none expires soon. docs/internals/storage.md explains the keys.
+        // No later block overwrites the chosen rows, and none expires soon. state/src/lib.rs explains the keys.
         let from = match *family {
             // This space lists the public keys that were ever used.
             "rows" | "keys" | "entries" => vec![1, Space::KeyParts as u8],

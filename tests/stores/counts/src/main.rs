@@ -1,7 +1,7 @@
 //! Measures what an event costs one replica, without a network, consensus or real signatures.
 //!
 //! The counts do not depend on the machine, so `tests/main.rs` holds them to limits. All times are CPU times.
-//! `docs/internals/benchmarks.md` explains the figures.
+//! `docs/internals/testing.md` explains the figures.
 #![allow(clippy::unwrap_used, reason = "a measuring tool may abort on failure")]
 
 mod meter;

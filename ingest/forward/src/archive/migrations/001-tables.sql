@@ -1,4 +1,4 @@
--- The tables of the archive. docs/reference/postgres.md explains each column.
+-- The tables of the archive. docs/reference/forward.md explains them.
 -- The forwarder runs each file of this folder once, in order and in one transaction. A change needs a new file.
 
 -- Each file adds its number first, so that of two processes only one runs the file.

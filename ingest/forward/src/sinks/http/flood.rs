@@ -20,6 +20,7 @@ pub struct Summary {
     after: u64,
     /// The length of a period.
     seconds: NonZeroU16,
+    /// The message at the end of a period. It reads the number of unsent records as `record.count`.
     envelope: Envelope,
 }
 

@@ -37,6 +37,7 @@ use tokio::time::timeout;
 use self::body::{Records, attributes, inflate, receive};
 use self::queue::{Report, Request};
 use self::rejection::Rejection;
+use crate::keys::HttpMetrics;
 
 /// A body has at most 16 MiB, before and after inflating. Vector fills a batch to an estimated 10 MB.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -103,11 +104,12 @@ struct Endpoint {
 pub(crate) struct HttpSources {
     paths: BTreeMap<String, Endpoint>,
     has_tls: bool,
+    metrics: HttpMetrics,
 }
 
 impl HttpSources {
-    pub(crate) const fn new(has_tls: bool) -> Self {
-        Self { paths: BTreeMap::new(), has_tls }
+    pub(crate) const fn new(has_tls: bool, metrics: HttpMetrics) -> Self {
+        Self { paths: BTreeMap::new(), has_tls, metrics }
     }
 
     /// Adds a path, and returns its queue. The queue ends when the router is dropped.
@@ -166,6 +168,7 @@ async fn answer(
     let uri = head.uri.clone();
     let (status, body) = sources.respond(head, body).await.inspect_err(|rejection| {
         if rejection.status == StatusCode::UNAUTHORIZED {
+            sources.metrics.denied.inc();
             tracing::warn!(event = "gateway_denied", from, path = uri.path());
         }
     })?;

@@ -59,11 +59,7 @@ fn rules_of_prometheus_are_current() {
     let found = std::fs::read_to_string(path).unwrap();
     let (written, _) = found.split_once(GENERATED).unwrap();
     let expected = format!("{written}{GENERATED}{}", ALERTS.iter().map(rule).collect::<String>());
-    if std::env::var_os("BLESS").is_some() {
-        std::fs::write(path, expected).unwrap();
-    } else {
-        assert_eq!(found, expected, "run `make bless`");
-    }
+    cybermesh_support::assert_generated("deploy/prometheus/rules.yml", expected);
 }
 
 /// Takes a sample every 10 s, and returns each time in seconds at which the check's state changes.

@@ -31,7 +31,7 @@ pub struct Goal {
     pub request: RuleRequest,
     /// Entries that expire until this time are renewed.
     pub renew_until_ms: u64,
-    /// Whether new entries may be wider than /12 (IPv6: /28).
+    /// Whether new entries may be wider than /12 (IPv6: /28), or wildcards such as `*.co.uk`.
     pub accepts_wide: bool,
 }
 

@@ -6,6 +6,10 @@ use cybermesh_model::protected::{ipv4_length, is_wider};
 use cybermesh_model::rows::{Held, PendingRule, RuleAction, RuleRow};
 use cybermesh_model::subject::Subject;
 
+/// Countries commonly register domains below these labels, as in `co.uk`. This is no full list of public suffixes.
+const REGISTRY_LABELS: &str = "ac ad biz co com ed edu gc gen go gob gouv gov govt gv in info ltd me mil ne net nhs \
+    nic nom or org plc sch web";
+
 /// An entry of a list.
 type Entry = (RuleAction, Subject);
 
@@ -47,7 +51,7 @@ impl Plan {
         let mut plan = Self::default();
         for entry in wanted {
             match expiries.remove(entry) {
-                None if !accepts_wide && is_wider(&entry.1, 12, 28) => plan.too_wide.push(entry.1.clone()),
+                None if !accepts_wide && is_too_wide(&entry.1) => plan.too_wide.push(entry.1.clone()),
                 None => plan.add.push(entry.clone()),
                 Some(expires_ms) if expires_ms <= renew_until_ms => plan.renew.push(entry.clone()),
                 Some(_) => plan.unchanged += 1,
@@ -82,6 +86,13 @@ impl Plan {
             doubts.push("the list's addresses would exceed a further /6 (IPv6: /20) in all".into());
         }
         doubts
+    }
+}
+
+fn is_too_wide(subject: &Subject) -> bool {
+    match Vec::from_iter(subject.value.as_str().split('.'))[..] {
+        ["*", label, country] => country.len() == 2 && REGISTRY_LABELS.split(' ').any(|known| known == label),
+        _ => is_wider(subject, 12, 28),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Shows that rules stop real packets, and measures the agent. `docs/internals/enforcement.md` lists the scenarios.
+//! Shows that rules stop real packets, and measures the agent. `docs/internals/testing.md` says how to run them.
 //!
 //! Each scenario runs under [`isolate`](crate::machines::isolate). The namespace of this process is the protected
 //! host, so agents and stock programs change no other firewall, and reach no other network.
@@ -13,6 +13,7 @@ pub mod fleet;
 pub mod isolation;
 pub mod list_sync;
 mod lists;
+pub mod long_day;
 mod network;
 pub mod packets;
 pub mod partners;

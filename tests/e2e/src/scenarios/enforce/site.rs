@@ -71,11 +71,7 @@ pub(super) async fn run<T>(
     let network = Network::new()?;
     let machines = if plan.brokers.is_none() { Some(Machines::new(&plan, 4)?) } else { None };
     let plan = machines.as_ref().map_or(&plan, |machines| &machines.plan);
-    TestCluster::run(plan, async |cluster| {
-        let programs = Programs::new(&cluster.local.folder);
-        scenario(&mut Site { cluster, network, programs, seq: 1, detector_seq: 1 }).await
-    })
-    .await
+    TestCluster::run(plan, async |cluster| scenario(&mut Site::new(cluster, network)).await).await
 }
 
 /// Returns the request for a rule about an address or a prefix. A `ttl_ms` of 0 lifts the rule.
@@ -103,7 +99,12 @@ pub(super) fn request(action: RuleAction, subject: impl Display, scope: &str, tt
     }
 }
 
-impl Site<'_> {
+impl<'a> Site<'a> {
+    pub(super) fn new(cluster: &'a mut TestCluster, network: Network) -> Self {
+        let programs = Programs::new(&cluster.local.folder);
+        Self { cluster, network, programs, seq: 1, detector_seq: 1 }
+    }
+
     /// Returns the path of a file in the cluster's folder, in which all programs run.
     pub(super) fn file(&self, name: &str) -> PathBuf {
         self.cluster.local.folder.join(name)

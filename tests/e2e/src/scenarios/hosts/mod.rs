@@ -4,7 +4,6 @@
 //! the nodes' histories, and each node's status with the fault. The checker prints each figure beside its limit.
 
 mod checker;
-pub mod install;
 mod timeline;
 
 use std::time::Duration;

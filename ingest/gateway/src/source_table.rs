@@ -1,0 +1,169 @@
+//! One `[[source]]` of the configuration file. The comments of its fields become `docs/reference/settings.md`.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use cybermesh_mapping::{Expression, Template};
+use cybermesh_proto::scope::is_short_name;
+use serde::Deserialize;
+
+use crate::person::PersonSetting;
+use crate::rules::{Field, Preset};
+use crate::source::{RedisUrl, StartAt, Transport};
+
+/// The limit on source numbers, which keeps all stream numbers well within `u32`.
+const NUMBER_MAX: u32 = 1 << 20;
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SourceTable {
+    /// The path of a log. Each line is one record.
+    pub(crate) file: Option<String>,
+    /// The matches and options for `journalctl`, such as `["SYSLOG_IDENTIFIER=sshd"]`.
+    pub(crate) journal: Option<Vec<String>>,
+    /// The Kafka topic to read. It must not be compacted.
+    pub(crate) topic: Option<String>,
+    /// The Redis stream to read.
+    pub(crate) redis: Option<String>,
+    /// The path at which the source takes requests, such as `/falco`.
+    pub(crate) http: Option<String>,
+    /// The path of a Unix socket on which programs get their events signed. Such a source has no mapping.
+    pub(crate) socket: Option<String>,
+    /// A number that no other source has. It selects the producer stream, so never change it.
+    pub(crate) number: u32,
+    /// The source's own key file, instead of `--key`. Findings reinforce each other only across producers, so give
+    /// each independent detector a key with its own owner.
+    pub(crate) key: Option<PathBuf>,
+    /// The event types that a socket signs, such as `Anomaly.Detected.v1` or `Rule.*`. The pattern `*` excludes rules
+    /// and verdicts.
+    pub(crate) types: Option<Vec<String>>,
+    /// Whether a socket has mode 0660 instead of 0600.
+    pub(crate) group_access: Option<bool>,
+    /// Where a file, journal, topic or Redis stream is read from, if the source has no position yet.
+    pub(crate) begin: Option<StartAt>,
+    /// The file with the next sequence number of an HTTP source or a socket, instead of `KEY.STREAM.seq` beside the
+    /// key.
+    pub(crate) counter: Option<PathBuf>,
+    /// The file with the position in a log or the journal, instead of `KEY.STREAM.state` beside the key.
+    pub(crate) state: Option<PathBuf>,
+    /// The Redis consumer group through which several gateways divide a stream.
+    pub(crate) consumer_group: Option<String>,
+    /// The file with the bearer token of an HTTP source, which the gateway reads at its start. For a `watcher`, it is
+    /// CrowdSec's credentials file.
+    pub(crate) token_file: Option<PathBuf>,
+    /// Whether an HTTP source takes the place of CrowdSec's Local API.
+    pub(crate) watcher: Option<bool>,
+    /// A ready mapping, such as `suricata`. Each key, field and label of the source replaces that of the preset.
+    pub(crate) preset: Option<String>,
+    /// Regular expressions for lines of text. The first that matches gives `record` its named groups. Without
+    /// patterns, a record is JSON.
+    pub(crate) patterns: Option<Vec<String>>,
+    /// The condition that a record must meet.
+    pub(crate) when: Option<Expression>,
+    /// A list whose elements give one event each. The templates read the element as `item`.
+    pub(crate) each: Option<Expression>,
+    /// The schema version to which the transforms bring payload and labels before the gateway signs.
+    pub(crate) schema: Option<u32>,
+    /// With `false`, the event has no payload. Otherwise the payload is the record.
+    pub(crate) payload: Option<bool>,
+    /// With `true`, the subject is the /64 of an IPv6 address, unless that overlaps `home_networks`. Each preset but
+    /// `cloudevents` turns this on.
+    pub(crate) widen_ipv6: Option<bool>,
+    /// The reader for which the source encrypts each payload.
+    pub(crate) encrypt_for: Option<String>,
+    /// The path of the name that becomes a pseudonym, such as `"${record.user}"`. `true` takes the paths of the
+    /// preset. The setting needs `encrypt_for`.
+    pub(crate) person: Option<PersonSetting>,
+    /// The fields of the event.
+    #[serde(default)]
+    pub(crate) event: BTreeMap<Field, Template>,
+    /// The labels of the event. A label without a value, or with `""`, is left out.
+    #[serde(default)]
+    pub(crate) labels: BTreeMap<String, Template>,
+}
+
+impl SourceTable {
+    pub(crate) fn name(&self) -> Result<String, String> {
+        // Later errors quote the name, and a URL may contain a password.
+        if self.redis.as_ref().is_some_and(|stream| stream.contains("://")) {
+            return Err("`redis` in a source names the stream; put the URL at the top of the file".into());
+        }
+        let journal = self.journal.as_ref().map(|matches| format!("journal {}", matches.join(" ")));
+        let places = [&self.file, &journal, &self.topic, &self.redis, &self.http, &self.socket];
+        match *places.into_iter().flatten().collect::<Vec<_>>() {
+            [name] => Ok(name.clone()),
+            _ => Err("each [[source]] needs exactly one of `file`, `journal`, `http`, `redis`, `topic` and `socket`".into()),
+        }
+    }
+
+    /// Returns the name in reports. The number makes it unique, and outlasts a change of the path.
+    pub(crate) fn report_name(&self) -> String {
+        match self.preset.as_deref().map(Preset::named) {
+            Some(Ok(preset)) if preset.number == self.number => preset.name.to_owned(),
+            _ => format!("{}-{}", self.preset.as_deref().unwrap_or("source"), self.number),
+        }
+    }
+
+    /// Refuses the keys that this kind of source would ignore.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        if self.number >= NUMBER_MAX {
+            return Err("`number` must be below 2^20".into());
+        }
+
+        let is_http = self.http.is_some();
+        let is_socket = self.socket.is_some();
+        let listens = is_http || is_socket;
+        let is_log = self.file.is_some() || self.journal.is_some();
+        let selects = self.patterns.is_some() || self.when.is_some() || self.each.is_some();
+        let maps = selects
+            || self.preset.is_some()
+            || self.schema.is_some()
+            || self.payload.is_some()
+            || self.widen_ipv6.is_some()
+            || self.person.is_some()
+            || !self.event.is_empty()
+            || !self.labels.is_empty();
+
+        if self.encrypt_for.as_deref().is_some_and(|reader| !is_short_name(reader)) {
+            return Err("`encrypt_for` must be the name of a reader, such as soc".into());
+        }
+
+        let misplaced = [
+            (self.begin.is_some() && listens, "`begin` does not apply to an HTTP path or a socket"),
+            (self.counter.is_some() && !listens, "`counter` applies only to an HTTP path or a socket"),
+            (self.state.is_some() && !is_log, "`state` applies only to a file or the journal"),
+            (self.consumer_group.is_some() && self.redis.is_none(), "`consumer_group` applies only to Redis"),
+            (self.token_file.is_some() && !is_http, "`token_file` applies only to an HTTP path"),
+            (self.watcher.is_some() && !is_http, "`watcher` applies only to an HTTP path"),
+            (maps && is_socket, "a socket takes event files, so it has no mapping"),
+            (self.types.is_some() && !is_socket, "`types` applies only to a socket"),
+            (self.group_access.is_some() && !is_socket, "`group_access` applies only to a socket"),
+        ];
+        let first = misplaced.into_iter().find(|(is_misplaced, _)| *is_misplaced);
+        first.map_or(Ok(()), |(_, why)| Err(why.into()))
+    }
+
+    pub(crate) fn transport(self, name: &str, url: Option<&RedisUrl>) -> Result<Transport, String> {
+        let Self { consumer_group, counter, token_file, .. } = self;
+        if self.file.is_some() {
+            return Ok(Transport::File);
+        }
+        if let Some(matches) = self.journal {
+            return Ok(Transport::Journal(matches));
+        }
+
+        if self.redis.is_some() {
+            let url = url.ok_or("the top of the file needs `redis`, the server's URL")?;
+            if !url.0.starts_with("redis://") && !url.0.starts_with("rediss://") {
+                return Err("`redis` at the top of the file must begin with redis:// or rediss://".into());
+            }
+            return Ok(Transport::Redis { url: url.clone(), consumer_group });
+        }
+
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-._".contains(&byte);
+        if !name.starts_with('/') || !name.bytes().all(is_plain) {
+            return Err("a path begins with / and has only letters, digits and / - . _".into());
+        }
+        Ok(Transport::Http { counter, token_file, watcher: self.watcher.unwrap_or(false) })
+    }
+}

@@ -1,0 +1,164 @@
+//! Follows the README, the tutorials and the guides. These tests need namespaces with nftables, so the gate runs them.
+
+mod operating;
+
+use super::reader::{Block, Reader, blocks};
+use super::{Mark, ROOT, blocks_with, follow, follow_part, read};
+
+/// The README's commands before this heading use compose, and those after it use `cybermesh dev`.
+const SURICATA: &str = "\n## Block what Suricata sees\n";
+
+/// Returns a reader for whom `make` only looks its target up.
+///
+/// `make test` starts the tests, and holds the lock of the build that `make demo` needs too, so no test can run
+/// either. The test `deploy::demo` runs the demo's program.
+fn reader_of_the_readme() -> Reader {
+    let mut reader = Reader::on_own_machine();
+    reader.run(&format!(r#"make() {{ command make --dry-run -C '{ROOT}' "$@"; }}"#));
+    reader
+}
+
+/// Writes the alert of the start page, and waits until `rule explain` shows the line.
+fn expect_block_after_alert(reader: &mut Reader, line: &str) {
+    let start = read("docs/start/block.md");
+    reader.follow(blocks(&start).iter().find(|block| block.commands.contains(">>eve.json")).unwrap());
+    reader.follow(&Block { commands: "cybermesh rule explain 203.0.113.66", shown: Some(line) });
+}
+
+#[test]
+fn compose_serves_the_three_main_uses_to_stock_tools() {
+    let mut reader = reader_of_the_readme();
+    let [cache, python] = ["CYBERMESH_CACHE", "PY"].map(|name| std::env::var(name).unwrap());
+    reader.run(&format!("export PY='{python}' ROOT='{ROOT}' CYBERMESH_CACHE='{cache}'"));
+    reader.run(r#"ln -s "$ROOT"/{compose.yaml,deploy,proto} .; docker() { "$PY" "$ROOT/tests/e2e/compose/docker.py" "$@"; }"#);
+    follow_part(&mut reader, "README.md", read("README.md").split_once(SURICATA).unwrap().0);
+    reader.run(r#"PYTHONPATH=$ROOT/tests/support "$PY" -B "$ROOT/tests/e2e/compose/clients.py""#);
+
+    // The last of those checks has killed three nodes.
+    reader.run("docker compose up --wait");
+    let this_test = Mark::RunsIn("compose_serves_the_three_main_uses_to_stock_tools");
+    for block in blocks_with(&read("docs/start/block.md"), Some(this_test)) {
+        reader.follow(&block);
+    }
+    expect_block_after_alert(&mut reader, "ip 203.0.113.66 is blocked");
+    reader.follow(&Block { commands: "ping -c 1 -W 1 203.0.113.66", shown: Some("… 0 received, …") });
+    reader.run(r#"kill "${terminals[@]}"; unset CYBERMESH_HOME"#);
+
+    follow_part(&mut reader, "docs/start/compose.md", &read("docs/start/compose.md"));
+}
+
+#[test]
+fn readme_gets_the_attacker_dropped_and_spares_its_neighbour() {
+    let mut reader = reader_of_the_readme();
+    follow_part(&mut reader, "README.md", read("README.md").split_once(SURICATA).unwrap().1);
+    reader.run("cd /var/log/suricata");
+    expect_block_after_alert(&mut reader, "agents acme/dev (enforcing)");
+    reader.run("ping -c 1 203.0.113.67\nif ping -c 1 -W 1 203.0.113.66; then false; fi");
+}
+
+#[test]
+fn start_page_blocks_and_lifts() {
+    follow("docs/start/block.md");
+}
+
+#[test]
+fn guide_connects_a_detector() {
+    follow("docs/guides/gateway.md");
+}
+
+#[test]
+fn guide_writes_a_policy() {
+    follow("docs/guides/policies.md");
+}
+
+#[test]
+fn guide_enforces_rules() {
+    follow("docs/guides/agent.md");
+}
+
+#[test]
+fn guide_imports_a_list() {
+    follow("docs/guides/lists.md");
+}
+
+#[test]
+fn guide_protects_a_web_and_a_mail_server() {
+    // The scenario `fail2ban` runs the page's jails, with real servers.
+    let (page, mut reader) = ("docs/guides/web-and-mail.md", Reader::on_own_machine());
+    reader.run(
+        r#"cybermesh dev --dir cluster --bus none
+        KEYS='--key cluster/administrators/admin-1.key --key cluster/administrators/admin-2.key'
+        found() { date "+%F %T,000 fail2ban.filter [7]: INFO    [$1] Found 203.0.113.66 - %F %T" >>/var/log/fail2ban.log; }
+        found nginx-login"#,
+    );
+    let text = read(page);
+    let (policies, result) = text.split_once("\nOPTIONS=").unwrap();
+    follow_part(&mut reader, page, policies);
+
+    reader.run("cybermesh gateway --fail2ban /var/log/fail2ban.log --home-network 192.168.0.0/16");
+    reader.run("for attempt in 1 2 3; do found nginx-login; found postfix-sasl; done");
+    follow_part(&mut reader, page, result);
+}
+
+#[test]
+fn guide_feeds_a_siem_and_a_chat() {
+    let (page, mut reader) = ("docs/guides/forward.md", Reader::on_own_machine());
+    // The page's SIEM also takes the messages for the chat.
+    reader.run(&format!(
+        "cp '{ROOT}/deploy/forward/chat.toml' .; echo http://127.0.0.1:8088/hook >webhook.url"
+    ));
+    follow_part(&mut reader, page, &read(page));
+
+    reader.follow(&Block {
+        commands: "cybermesh rule deny 198.51.100.8 --reason 'port scan'; jq -r .text siem.json",
+        shown: Some("Rule: deny ip `198.51.100.8` for `acme` until …: `port scan`"),
+    });
+}
+
+#[test]
+fn guide_investigates() {
+    follow("docs/guides/on-call.md");
+}
+
+#[test]
+fn guide_encrypts_payloads_and_erases_a_person() {
+    let (page, mut reader) = ("docs/guides/encryption.md", Reader::on_own_machine());
+    let text = read(page);
+    let (encryption, erasure) = text.split_once("\n### Erase\n").unwrap();
+    follow_part(&mut reader, page, encryption);
+
+    reader.run("ID=$(cybermesh event list --subject 203.0.113.8 --output jsonl | jq -r .event.id)");
+    let decrypt = "cybermesh event show $ID --reader-key soc.key || true";
+    assert!(reader.run(decrypt).contains("Failed password for alice"));
+
+    follow_part(&mut reader, page, erasure);
+    assert!(!reader.run(decrypt).contains("alice"));
+}
+
+/// Starts the witness whose database the page has filled, and writes a policy that demands it.
+const WITNESS: &str = r#"
+    eval "$(ssh-agent -s -a agent.sock)"
+    ssh-keygen -q -t ed25519 -N '' -f witness.key
+    ssh-add witness.key
+    litewitness -name insurer -db litewitness.db -listen 127.0.0.1:7380 -ssh-agent agent.sock \
+        -key "$(ssh-keygen -lf witness.key | cut -d ' ' -f 2)" >witness.log 2>&1 &
+    until curl -s 127.0.0.1:7380; do kill -0 $!; sleep 0.1; done
+    printf 'log %s\nwitness insurer %s http://127.0.0.1:7380\nquorum insurer\n' \
+        "$VERIFIER_KEY" "$(grep -m 1 -oP 'vkey=\K\S+' witness.log)" >witnesses.txt"#;
+
+#[test]
+fn guide_audits_with_witnesses() {
+    let (page, mut reader) = ("docs/guides/audit.md", Reader::on_own_machine());
+    let text = read(page);
+    let (audit, witnesses) = text.split_once("\n## Let outside witnesses").unwrap();
+    let (enrolment, cosigning) = witnesses.split_once("\n### Collect cosignatures\n").unwrap();
+    follow_part(&mut reader, page, audit);
+
+    let key = reader.transcript.split_once("verifier key").unwrap().1.split_whitespace().next().unwrap();
+    let variables = format!("VERIFIER_KEY='{key}' ORIGIN='{}'", key.split_once('+').unwrap().0);
+    reader.run(&variables);
+    follow_part(&mut reader, page, enrolment);
+
+    reader.run(WITNESS);
+    follow_part(&mut reader, page, cosigning);
+}

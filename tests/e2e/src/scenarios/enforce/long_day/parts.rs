@@ -1,0 +1,215 @@
+//! Configures and starts the programs around the cluster, and changes the lists.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::process::Command;
+use std::time::Duration;
+
+use cybermesh_kafka::{Connection, TopicSpec, review_topics};
+use cybermesh_proto::event::Demand;
+use cybermesh_server::home::ProducerPlan;
+use cybermesh_support::TIMEOUT;
+use rustix::process::Signal;
+use serde_json::Value;
+
+use super::inputs::{POLICY, Role, TENANTS, source};
+use super::{Day, NODES};
+use crate::TestError;
+use crate::machines::Machines;
+use crate::operator::{administer, path};
+use crate::scenarios::enforce::site::Site;
+use crate::scenarios::enforce::violation;
+use crate::scenarios::gateway_kills::await_random_moment;
+
+/// The forwarder's sink and its topic.
+pub(super) const SINK: &str = "siem";
+/// The address of the forwarder's metrics. The scenario has a network of its own, so the port is free.
+pub(super) const FORWARDER_METRICS: &str = "127.0.0.1:7490";
+/// The auditor's folder.
+pub(super) const HISTORY: &str = "history";
+/// A list has 100 entries, and each edition replaces 10.
+const LIST_ENTRIES: u64 = 100;
+const LIST_CHANGES: u64 = 10;
+/// A sync takes longer than this delay of its kill.
+const SYNC_KILL_DELAY_MAX: Duration = Duration::from_millis(150);
+/// The keys that both sources of a gateway share.
+const MAPPING: &str = r#"
+begin = "oldest"
+when = "record.wanted"
+event.type = "${record.kind}"
+event.title = "${record.number}"
+event.created_at = "${record.time}"
+event.entity_kind = "ip"
+event.entity_value = "${record.address}"
+event.severity_id = 1
+event.confidence_bp = 1000
+"#;
+/// The forwarder sends only the fields that identify a record, which saves the broker gigabytes.
+const ENVELOPE: &str =
+    r#"{ record_id = "${record.record_id}", topic = "${record.topic}", id = "${record.id}" }"#;
+
+/// A daemon beside the nodes and bridges. The number is the index of a tenant.
+#[derive(Clone, Copy)]
+pub(super) enum Part {
+    Gateway(usize),
+    Agent(usize),
+    Forwarder,
+    Auditor,
+}
+
+impl Part {
+    /// Returns the shared parts, and those of the first `tenants` tenants.
+    pub(super) fn all(tenants: usize) -> impl Iterator<Item = Self> {
+        (0..tenants)
+            .map(Self::Gateway)
+            .chain((0..tenants).map(Self::Agent))
+            .chain([Self::Forwarder, Self::Auditor])
+    }
+
+    pub(super) fn name(self) -> String {
+        match self {
+            Self::Gateway(tenant) => format!("gateway-{}", TENANTS[tenant]),
+            Self::Agent(tenant) => format!("agent-{}", TENANTS[tenant]),
+            Self::Forwarder => "forwarder".into(),
+            Self::Auditor => "auditor".into(),
+        }
+    }
+
+    pub(super) fn start(
+        self,
+        site: &mut Site<'_>,
+        machines: &Machines,
+        connection: &Connection,
+    ) -> Result<(), TestError> {
+        let name = self.name();
+        let line = match self {
+            Self::Gateway(_) => {
+                format!(
+                    "gateway --config {name}.toml --key producers/{name}.key --broker {}",
+                    connection.bootstrap
+                )
+            }
+            Self::Forwarder => {
+                format!("forward --config {name}.toml --data {name} --metrics {FORWARDER_METRICS}")
+            }
+            Self::Auditor => format!("audit follow {HISTORY} --records --every 5s"),
+            Self::Agent(tenant) => {
+                let mut command = on_host_of(machines, tenant)?;
+                command.arg(&site.cluster.program).arg("agent");
+                return site.start_agent_as(command, &format!("{}/{name}", TENANTS[tenant]), &["--nftables"]);
+            }
+        };
+        spawn(site, &name, &line)
+    }
+}
+
+fn spawn(site: &mut Site<'_>, name: &str, line: &str) -> Result<(), TestError> {
+    let mut command = Command::new(&site.cluster.program);
+    command.args(line.split(' ')).env("CYBERMESH_HOME", &site.cluster.local.folder);
+    site.programs.spawn(name, &command, Signal::KILL)
+}
+
+/// Returns a command that runs its arguments on the machine that a tenant's agent protects.
+fn on_host_of(machines: &Machines, tenant: usize) -> Result<Command, TestError> {
+    let mut command = Command::new("nsenter");
+    command.args(["-n", "-t", &machines.namespace(NODES + 1 + tenant as u8)?.to_string()]);
+    Ok(command)
+}
+
+/// Returns the keys of the genesis. The operator comes first, as [`Site::operate`] expects.
+pub(super) fn keys() -> Vec<ProducerPlan> {
+    let mut keys = vec![ProducerPlan::operator(TENANTS[0])];
+    for (index, tenant) in TENANTS.into_iter().enumerate() {
+        let detector = ProducerPlan::detector(&format!("detector-{tenant}"), tenant);
+        keys.push(ProducerPlan { demand: Demand::Ed25519, ..detector });
+        keys.push(ProducerPlan::detector(&Part::Gateway(index).name(), tenant));
+    }
+    keys
+}
+
+/// Creates the topics, the policy, the tickets and the files, and starts every part.
+pub(super) async fn start_all(
+    site: &mut Site<'_>,
+    machines: &Machines,
+    connection: &Connection,
+) -> Result<(), TestError> {
+    let names = TENANTS.into_iter().map(source).chain([SINK.to_owned()]);
+    let topics =
+        names.map(|name| TopicSpec { name, partitions: 1, exact_partitions: true, retain_forever: false });
+    review_topics(connection, &Vec::from_iter(topics), &mut Default::default()).await.map_err(violation)?;
+
+    site.write("day.yaml", POLICY)?;
+    administer(site.cluster, &["policy", "add", &path(site.cluster, "day.yaml")]).await?;
+    // Agents and gateways report as often in an hour as they would in a day.
+    site.set_periods(25_000).await?;
+
+    for tenant in TENANTS {
+        let source = source(tenant);
+        let settings = format!(
+            "network = 'cybermesh'\ntenant = '{tenant}'\ngroup = 'gateway-{tenant}'
+             [[source]]\nnumber = 0\ntopic = '{source}'{MAPPING}
+             [[source]]\nnumber = 1\nfile = '{source}.json'{MAPPING}"
+        );
+        site.write(&format!("gateway-{tenant}.toml"), &settings)?;
+        site.write(&format!("{source}.json"), "")?;
+        site.ticket(tenant, 1, &[]).await?;
+    }
+    let broker = &connection.bootstrap;
+    let sink = format!("[[sink]]\nname = '{SINK}'\nkafka = '{broker}'\nto = '{SINK}'\nenvelope = {ENVELOPE}");
+    site.write("forwarder.toml", &sink)?;
+
+    Part::all(TENANTS.len()).try_for_each(|part| part.start(site, machines, connection))
+}
+
+impl Day<'_> {
+    /// Returns the numbers of the addresses that are listed now.
+    pub(super) const fn listed(&self) -> Range<u64> {
+        let first = self.edition * LIST_CHANGES;
+        first..first + LIST_ENTRIES
+    }
+
+    /// Writes a tenant's list, which also names a spared address, and returns the command that syncs it.
+    fn write_list(&self, tenant: usize) -> Result<String, TestError> {
+        let entries = self.listed().map(|number| Role::Listed.address(tenant, number));
+        let entries = Vec::from_iter(entries.chain([Role::Spared.address(tenant, self.edition)]));
+        self.site.write("feed.txt", &entries.join("\n"))?;
+        let file = path(self.site.cluster, "feed.txt");
+        Ok(format!("rule sync feed {file} --scope {} --within {}", TENANTS[tenant], TIMEOUT.as_secs()))
+    }
+
+    pub(super) async fn sync_lists(&self) -> Result<(), TestError> {
+        for tenant in 0..TENANTS.len() {
+            self.site.operate(&self.write_list(tenant)?).await?;
+        }
+        Ok(())
+    }
+
+    /// Kills a sync at a random moment, and runs it again at once.
+    pub(super) async fn interrupt_sync(&mut self, tenant: usize) -> Result<(), TestError> {
+        self.edition += 1;
+        let sync = self.write_list(tenant)?;
+        spawn(&mut self.site, "sync", &format!("{sync} --key producers/operator.key"))?;
+        await_random_moment(self.site.cluster, SYNC_KILL_DELAY_MAX).await;
+        self.site.programs.kill("sync");
+        self.site.operate(&sync).await
+    }
+
+    /// Returns the elements of all sets in the kernel of a tenant's machine. An element that blocks anything but one IPv4
+    /// address begins with the name of its set.
+    pub(super) fn kernel_set(&self, tenant: usize) -> Result<BTreeSet<String>, TestError> {
+        let listed =
+            on_host_of(self.machines, tenant)?.args(["nft", "--json", "list", "ruleset"]).output()?;
+        let ruleset: Value = serde_json::from_slice(&listed.stdout).map_err(violation)?;
+
+        let mut elements = BTreeSet::new();
+        for set in ruleset["nftables"].as_array().into_iter().flatten().map(|object| &object["set"]) {
+            for element in set["elem"].as_array().into_iter().flatten() {
+                elements.insert(match element["elem"]["val"].as_str() {
+                    Some(address) if set["name"] == "block4_32" => address.to_owned(),
+                    _ => format!("{} {element}", set["name"]),
+                });
+            }
+        }
+        Ok(elements)
+    }
+}
