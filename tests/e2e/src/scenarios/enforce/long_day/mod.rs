@@ -25,7 +25,6 @@ use std::time::{Duration, Instant};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_kafka::Connection;
 use cybermesh_support::{Wait, size};
-use tokio::time::interval;
 
 use self::faults::{Fault, Victims};
 use self::growth::Usage;
@@ -36,11 +35,11 @@ use super::site::Site;
 use crate::control::ControlObserver;
 use crate::machines::Machines;
 use crate::operator::{certified, metric};
-use crate::{Plan, TestCluster, TestError, broker, figures};
+use crate::{Plan, TestCluster, TestError, bridges, broker, figures};
 
 /// The nodes have the first machines, and the agents the others.
 const NODES: u8 = 4;
-/// The bounded sets of a node take about half an hour to fill, so a shorter run says nothing about growth.
+/// Most bounded sets of a node take about half an hour to fill, so a shorter run says nothing about growth.
 const HOUR: Duration = Duration::from_secs(3600);
 /// The time between two of the later faults.
 const CALM: Duration = Duration::from_secs(45);
@@ -180,12 +179,15 @@ impl<'a> Day<'a> {
         what: &str,
         mut condition: impl AsyncFnMut(&Self) -> Result<bool, TestError>,
     ) -> Result<(), TestError> {
-        let mut looks = interval(LOOK);
         while !condition(self).await? {
-            looks.tick().await;
+            let next_look = Instant::now() + LOOK;
             self.site.cluster.check_alive()?;
             self.site.programs.pause(&wait, what).await?;
+            // A poll can end after a single fetch, so one poll for each look would fall behind.
             self.control.poll()?;
+            while Instant::now() < next_look {
+                self.control.poll()?;
+            }
             self.usage.sample(&self.site, self.started.elapsed())?;
             self.report_progress().await;
         }
@@ -197,15 +199,25 @@ impl<'a> Day<'a> {
         if minutes > self.reported_minutes {
             self.reported_minutes = minutes;
             println!(
-                "minute {minutes}: {} inputs, {} events, heights {} to {}, {} faults; {}",
+                "minute {minutes}: {} inputs, {} events, heights {} to {}, written {}, {} faults; {}",
                 self.feeder.inputs(),
                 self.control.events.len(),
                 self.oldest_height().await,
                 certified(self.site.cluster).await,
+                self.written_height().await,
                 self.faults.values().sum::<u64>(),
                 self.usage.newest(),
             );
         }
+    }
+
+    /// Returns the newest height that a running bridge has written to `control.*`.
+    async fn written_height(&self) -> u64 {
+        let mut heights = Vec::new();
+        for index in bridges::running(self.site.cluster) {
+            heights.extend(bridges::series(self.site.cluster, index, "cybermesh_forward_height{").await);
+        }
+        heights.into_iter().max().unwrap_or_default()
     }
 
     /// Returns the oldest height whose events a running node keeps, or 0 if such a node gives no answer.
