@@ -17,7 +17,7 @@ from speed import BUNDLE, OPTIONS, PROBE_SECONDS, AnyNodes, KafkaNodes, bench, r
 from support import run
 
 SUBJECTS = "zipf:1000000"
-# A curve ends with the first of these rates that the cluster does not keep.
+# A curve ends with the first of these rates that the cluster does not keep in bundles.
 RATES = [10, 100, 300, 1000, 2000, 3000, 5000, 7000, 10_000, 15_000, 20_000]
 SIZING_RATES = [10, 1000, 10_000]
 # Below this rate, each event has its own signatures, because a bundle would take too long to fill.
@@ -54,11 +54,11 @@ def curve(program: str, seconds: int, **kind) -> list[tuple]:
     points = []
     with new_cluster(program, **kind) as cluster:
         # The first round warms up the connections and the broker's JVM.
-        offer(cluster, 200, 2 * PROBE_SECONDS)
+        offer(cluster, 200, 4 * PROBE_SECONDS if kind.get("with_kafka") else PROBE_SECONDS)
         for rate in RATES:
             result = offer(cluster, rate, seconds)
             points.append((rate, float(result["certified_p50_ms"]), float(result["certified_p99"])))
-            if not result["kept"]:
+            if not result["kept"] and rate >= BUNDLED_FROM:
                 break
     return points
 
@@ -147,7 +147,8 @@ def main():
 
     sizes = {}
     for nodes, rate in [*((4, rate) for rate in SIZING_RATES), (7, BUNDLED_FROM)]:
-        highest_kept = max((point[0] for point in grpc[nodes][:-1]), default=RATES[0])
+        # Single events cost several times more, so they say nothing about a rate in bundles.
+        highest_kept = max(BUNDLED_FROM, *(point[0] for point in grpc[nodes][:-1]))
         offered = min(rate, highest_kept)
         name = f"one of {nodes}, {rate:,}/s" + (f", calculated from {offered:,}/s" if offered < rate else "")
         figures = needs(program, nodes, rate, offered, seconds)
