@@ -136,7 +136,7 @@ start() {
     read -r port controller < <(ports)
     [ -z "${KAFKA_SECURE:-}" ] || protocol=SASL_SSL
     # Transactions time out after a minute, because an open one delays readers. Auto-creation is off, because it would give topics the wrong
-    # partition count.
+    # partition count. After a kill, the broker checks each open segment, so small segments keep late restarts short.
     cat >"$folder/broker.properties" <<PROPERTIES
 process.roles=broker,controller
 node.id=1
@@ -147,6 +147,7 @@ inter.broker.listener.name=$protocol
 controller.listener.names=CONTROLLER
 listener.security.protocol.map=$protocol:$protocol,CONTROLLER:PLAINTEXT
 log.dirs=$folder/data
+log.segment.bytes=33554432
 auto.create.topics.enable=false
 offsets.topic.replication.factor=1
 offsets.topic.num.partitions=1

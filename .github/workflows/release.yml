@@ -21,6 +21,10 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      # Debian 12 has Node.js 18, and the check of the format needs 20.
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
       - name: Check that the tag names the version, and that the changelog has it
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
