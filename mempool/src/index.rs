@@ -275,12 +275,13 @@ impl<T: Ord + Copy> RecentIds<T> {
         if !self.names.insert(name) {
             return;
         }
-        self.order.push_back(name);
-        if self.order.len() > self.max
+        // One ID beyond the limit would double the queue's memory.
+        if self.order.len() >= self.max
             && let Some(oldest) = self.order.pop_front()
         {
             self.names.remove(&oldest);
         }
+        self.order.push_back(name);
     }
 
     pub(crate) fn contains(&self, name: &T) -> bool {

@@ -26,7 +26,9 @@ pub(crate) fn fits(
     before: Option<&RuleRow>,
     held: Option<Held>,
 ) -> Result<bool> {
-    if row.action == RuleAction::Suspend || before.is_some_and(|before| is_same(before, row)) {
+    // A full tenant or list must still be able to shrink.
+    let is_remedy = row.action == RuleAction::Suspend || held == Some(Held::Lift);
+    if is_remedy || before.is_some_and(|before| is_same(before, row)) {
         return Ok(true);
     }
 
@@ -34,8 +36,7 @@ pub(crate) fn fits(
     let most = ctx.parameters.rules_max;
     let mut counts: RuleCounts = ctx.state.get_or_default(&keys::subtree(Space::RuleCounts, tenant))?;
     if let Some(pool) = pool(&mut counts, row, held) {
-        // A full list must still be able to shrink.
-        return Ok(held == Some(Held::Lift) || fits_pool(pool, row, most));
+        return Ok(fits_pool(pool, row, most));
     }
     let Some(kid) = row.payer() else { return Ok(counts.requested < most) };
 

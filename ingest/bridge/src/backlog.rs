@@ -96,7 +96,7 @@ impl<T> Backlog<T> {
         Some(record)
     }
 
-    /// Frees a record's room in the window. A late record has gone to a second node, so late answers shrink the window.
+    /// Frees a record's room in the window. Late answers shrink the window, because the nodes have more than they can decide.
     pub(crate) fn answered(&mut self, weight: usize, is_late: bool) {
         if is_late {
             self.window = self.window.saturating_sub(weight.div_ceil(2)).max(WINDOW_MIN);

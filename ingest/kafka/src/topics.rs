@@ -1,7 +1,7 @@
 //! Creates missing topics, and checks existing topics for settings that can lose records.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use cybermesh_model::chain::SOURCES;
 use rdkafka::admin::{AdminOptions, ConfigResource, NewTopic, ResourceSpecifier, TopicReplication};
@@ -12,6 +12,10 @@ use crate::{Connection, KafkaError, REQUEST_TIMEOUT, text};
 
 /// The value -1 selects the broker's default replication factor.
 const REPLICATION: TopicReplication<'_> = TopicReplication::Fixed(-1);
+/// A busy broker that creates all topics of a new chain may need 30 s to serve them.
+const CREATION_TIME: Duration = Duration::from_secs(30);
+/// The pause between two looks for new topics. All bridges look at once, and must leave the broker time to create them.
+const CREATION_PAUSE: Duration = Duration::from_millis(200);
 
 /// The requirements for one topic.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -57,13 +61,7 @@ pub async fn review_topics(
         return Ok(problems);
     }
 
-    let mut found = partitions(&admin)?;
-    // The broker confirms the creation before the topic is available.
-    let started = Instant::now();
-    while started.elapsed() < REQUEST_TIMEOUT && !specs.iter().all(|spec| found.contains_key(&spec.name)) {
-        found = partitions(&admin)?;
-    }
-
+    let found = await_topics(&admin, specs)?;
     for spec in specs {
         match found.get(&spec.name).map(|served| served.partitions) {
             None => problems.push(format!("topic {} is not available yet", spec.name)),
@@ -76,6 +74,20 @@ pub async fn review_topics(
     }
     problems.extend(unsafe_settings(&admin, specs, &found, &options, warned).await?);
     Ok(problems)
+}
+
+/// Lists the topics once all of `specs` are among them, or the time is over. The broker confirms a creation before the
+/// topic is available.
+#[allow(clippy::disallowed_methods, reason = "the broker announces no new topic")]
+fn await_topics(admin: &Admin, specs: &[TopicSpec]) -> Result<BTreeMap<String, TopicLayout>, KafkaError> {
+    let started = Instant::now();
+    loop {
+        let found = partitions(admin)?;
+        if specs.iter().all(|spec| found.contains_key(&spec.name)) || started.elapsed() >= CREATION_TIME {
+            return Ok(found);
+        }
+        std::thread::sleep(CREATION_PAUSE);
+    }
 }
 
 fn new_topic(spec: &TopicSpec) -> NewTopic<'_> {

@@ -57,7 +57,8 @@ pub(super) fn show(arguments: &Show) -> Result<Answer, Failure> {
             let known = queues.outcomes(entry.ids());
             let rows = events.iter().map(|event| {
                 let fields = event.event();
-                let now = known.as_ref().map_or("unknown: no node answers".into(), |all| outcome(event, all));
+                let now =
+                    known.as_ref().map_or("unknown: too few nodes answer".into(), |all| outcome(event, all));
                 let id = event.id().to_string();
                 vec![fields.seq.to_string(), fields.r#type.clone(), subject(event), now, id]
             });

@@ -1,17 +1,19 @@
 //! The first nodes of a client drop its bundle and lie about it. Their proofs of rows stay true.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_api::pb;
-use cybermesh_client::{Channels, Cluster, Delivery, Nodes, Number};
+use cybermesh_client::{Channels, Cluster, Delivery, Endpoint, Nodes, Number};
 use cybermesh_fixtures::cluster::producer;
-use cybermesh_proto::Code;
 use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::{Code, Outcome};
 use cybermesh_service::time::{now_ms, now_us};
 use cybermesh_support::TIMEOUT;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
+use prost::Message as _;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
@@ -43,6 +45,16 @@ fn current_node() -> Node {
     node
 }
 
+fn cluster_of(node: &Node, nodes: Vec<Endpoint>) -> Cluster {
+    Cluster {
+        chain: node.chain_id(),
+        folder: ".".into(),
+        nodes,
+        brokers: Vec::new(),
+        channels: Channels::default(),
+    }
+}
+
 /// Delivers an event to four nodes, of which the first `droppers` give `reply`. Also returns whether the chain has it.
 async fn deliver(node: Node, droppers: usize, reply: pb::LoadReply) -> (Delivery, bool) {
     let mut proxied = ProxiedClient::new(&node).await;
@@ -50,13 +62,7 @@ async fn deliver(node: Node, droppers: usize, reply: pb::LoadReply) -> (Delivery
     let (honest, _stop) = serve_grpc(node.engine.clone()).await;
     let mut nodes = vec![endpoint_at(&proxied.address); droppers];
     nodes.resize(4, honest);
-    let cluster = Cluster {
-        chain: node.chain_id(),
-        folder: ".".into(),
-        nodes,
-        brokers: Vec::new(),
-        channels: Channels::default(),
-    };
+    let cluster = cluster_of(&node, nodes);
 
     let item = node.event_with(1, |event| event.created_at_ms = now_ms());
     let bundle = Arc::new(item.bundle().unwrap().clone());
@@ -78,6 +84,32 @@ async fn false_outcome_does_not_end_a_delivery() {
     let outcomes = vec![Code::EventApplied.number().into()];
     let applied = vec![pb::Applied { height: 1, numbers: vec![0], positions: vec![0], outcomes }];
     expect_decided(1, pb::LoadReply { applied, certified: 1, ..Default::default() }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn false_outcome_of_one_node_does_not_settle_a_dead_letter() {
+    let mut node = Node::new();
+    node.decide(vec![node.event(1)]);
+    let [applied, open] = [1, 2].map(|seq| node.event(seq).identity().unwrap());
+    let outcome = Outcome(Code::EventApplied.number());
+
+    let liar = ProxiedClient::new(&node).await;
+    liar.forge(move |bytes| {
+        if let Ok(mut reply) = pb::ItemReply::decode(bytes.as_slice()) {
+            reply.decided = Some(pb::ItemOutcome { outcome: outcome.0.into(), ..Default::default() });
+            *bytes = reply.encode_to_vec();
+        }
+    });
+    let (honest, _stop) = serve_grpc(node.engine.clone()).await;
+    let [liar, down] = [liar.address.as_str(), "127.0.0.1:1"].map(endpoint_at);
+    let ids = BTreeSet::from([applied, open]);
+    let outcomes = async |nodes: &[&Endpoint]| {
+        cluster_of(&node, nodes.iter().copied().cloned().collect()).outcomes(&ids).await.ok()
+    };
+
+    assert_eq!(outcomes(&[&liar]).await, Some(BTreeMap::from([(applied, outcome), (open, outcome)])));
+    assert_eq!(outcomes(&[&liar, &down, &honest, &honest]).await, Some([(applied, outcome)].into()));
+    assert_eq!(outcomes(&[&liar, &down, &down, &down]).await, None);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,13 +1,15 @@
 //! The nodes of a cluster, and the failover between them for a single query.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use cybermesh_answers::{Error, Question, State};
 use cybermesh_proto::consensus::ItemKind;
-use cybermesh_proto::{ChainId, Code, Refusal};
+use cybermesh_proto::{ChainId, Code, ItemId, Outcome, Refusal};
 use cybermesh_service::Failure;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 
 use crate::race::{Order, Race};
 use crate::rpc::first_id;
@@ -15,6 +17,25 @@ use crate::{Channels, Client, ClientError, Endpoint, Sent, send};
 
 /// A delivery lasts at most one year, so that its deadline cannot overflow the clock.
 const WITHIN_S_MAX: u64 = 365 * 86_400;
+
+/// The numbers of nodes whose word counts.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Quorums {
+    /// So many nodes include an honest one.
+    pub(crate) honest: usize,
+    /// So many nodes include an honest one that has executed every certified block.
+    pub(crate) current: usize,
+}
+
+impl Quorums {
+    /// A client that lists too few nodes has chosen to trust them.
+    pub(crate) fn new(listed: usize, faults: usize) -> Self {
+        // A liar may show an early epoch with few validators, so the number of listed nodes counts too.
+        let spare = listed.saturating_sub(1) / 3;
+        let honest = (faults.max(spare) + 1).min(listed);
+        Self { honest, current: (listed - spare).min(2 * honest).max(honest) }
+    }
+}
 
 /// The addresses and connection settings of a cluster.
 #[derive(Clone)]
@@ -73,6 +94,40 @@ impl Cluster {
 
         let within = Duration::from_secs(within_s.min(WITHIN_S_MAX));
         Ok(Box::pin(send(&self.channels, &self.nodes, self.chain, &item, within)).await?)
+    }
+
+    /// Returns the outcomes that so many nodes report that one of them is honest. The other items are omitted.
+    pub async fn outcomes(&self, ids: &BTreeSet<ItemId>) -> Result<BTreeMap<ItemId, Outcome>, ClientError> {
+        let Quorums { honest, current } = Quorums::new(self.nodes.len(), 0);
+        let ask = async |node| {
+            let client = self.connect(node).await?;
+            Ok::<_, ClientError>(client.outcomes(ids.iter().copied(), Duration::ZERO).await)
+        };
+        let mut replies = FuturesUnordered::from_iter((0..self.nodes.len()).map(ask));
+
+        let mut answers = Vec::new();
+        let mut failure = None;
+        while answers.len() < current
+            && let Some(reply) = replies.next().await
+        {
+            match reply {
+                Ok(answer) => answers.push(answer),
+                Err(error) => failure = Some(error),
+            }
+        }
+        if let Some(error) = failure
+            && answers.len() < honest
+        {
+            return Err(error);
+        }
+
+        let agreed = |id: &ItemId| {
+            let words = Vec::from_iter(answers.iter().filter_map(|answer| answer.get(id)?.as_ref().ok()));
+            let outcome =
+                words.iter().find(|word| words.iter().filter(|other| other == word).count() >= honest)?;
+            Some((*id, **outcome))
+        };
+        Ok(ids.iter().filter_map(agreed).collect())
     }
 
     /// Runs `query` on the first reachable node that has neither halted nor pruned the data.

@@ -3,8 +3,11 @@
 //! A [`Race`] begins at the first node of the client's [`Order`]. It asks the next node when the caller wants another
 //! answer, or after a second without one, and keeps waiting for the nodes that it has asked. A late or failing node moves
 //! to the end of the order, even if it answers first after all: it may only report what the next node has achieved.
+//!
+//! A race can wait longer before it asks the next node, if the previous request was slow. A node that needs more than a
+//! second still loses its place, so it cannot teach the client to wait.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -19,8 +22,8 @@ use crate::error::ClientError;
 
 /// A node has 1 s before the next one is asked, which is several times the way to a decision.
 pub const PATIENCE: Duration = Duration::from_secs(1);
-/// The time doubles with each late node, up to 4 s, so that a slow cluster does not get each request from all sides.
-const PATIENCE_MAX: Duration = Duration::from_secs(4);
+/// The time doubles with each late node, up to 8 s, so that a slow cluster does not get each request from all sides.
+const PATIENCE_MAX: Duration = Duration::from_secs(8);
 
 /// The indexes of a client's nodes, the preferred one first. All races of the client share the list.
 pub(crate) struct Order(Mutex<Vec<usize>>);
@@ -48,8 +51,8 @@ pub(crate) struct Race<'a, T> {
     order: &'a Order,
     attempt: Box<dyn Fn(usize) -> BoxFuture<'a, Answer<T>> + Send + 'a>,
     running: FuturesUnordered<BoxFuture<'a, Answer<T>>>,
-    /// The nodes that have not answered yet.
-    open: BTreeSet<usize>,
+    /// The nodes that have not answered yet, each with the time of its request.
+    open: BTreeMap<usize, Instant>,
     /// The nodes of this round.
     asked: BTreeSet<usize>,
     /// The node whose time runs.
@@ -69,13 +72,18 @@ impl<'a, T> Race<'a, T> {
             order,
             attempt: Box::new(move |node| attempt(node).map(move |result| (node, result)).boxed()),
             running: FuturesUnordered::new(),
-            open: BTreeSet::new(),
+            open: BTreeMap::new(),
             asked: BTreeSet::new(),
             awaited: None,
             due: Instant::now(),
             patience: PATIENCE,
             backoff: Backoff::default(),
         }
+    }
+
+    /// Gives the first node twice the time that the previous request took.
+    pub(crate) fn after_request_of(self, previous: Duration) -> Self {
+        Self { patience: previous.saturating_mul(2).clamp(PATIENCE, PATIENCE_MAX), ..self }
     }
 
     /// Returns the next answer. After a round over all nodes, the race pauses and begins another round.
@@ -88,8 +96,8 @@ impl<'a, T> Race<'a, T> {
             let mut answers = (&mut self.running).chain(futures::stream::pending());
             let Ok(Some((node, result))) = timeout_at(self.due, answers.next()).await else { continue };
 
-            self.open.remove(&node);
-            if result.is_err() {
+            let is_late = self.open.remove(&node).is_some_and(|asked_at| asked_at.elapsed() > PATIENCE);
+            if is_late || result.is_err() {
                 self.order.demote(node);
             }
             if self.awaited == Some(node) {
@@ -108,13 +116,13 @@ impl<'a, T> Race<'a, T> {
 
         self.awaited = self.order.lock().iter().copied().find(|node| !self.asked.contains(node));
         let Some(node) = self.awaited else {
-            self.asked.clone_from(&self.open);
+            self.asked = self.open.keys().copied().collect();
             self.due = Instant::now() + self.backoff.next_pause(None);
             return;
         };
 
         self.asked.insert(node);
-        self.open.insert(node);
+        self.open.insert(node, Instant::now());
         self.running.push((self.attempt)(node));
         self.due = Instant::now() + self.patience;
     }
@@ -158,6 +166,27 @@ mod tests {
 
         assert_eq!(race.next().await.0, 0);
         assert_eq!(*order.lock(), [1, 2, 0]);
+    }
+
+    #[tokio::test]
+    async fn slow_request_lengthens_the_next_wait_up_to_a_limit() {
+        let order = Order::new(3);
+        let patience = |previous_ms| {
+            let race = Race::new(&order, |_| ready(Ok(())));
+            race.after_request_of(Duration::from_millis(previous_ms)).patience.as_millis()
+        };
+        assert_eq!([0, 300, 1500, 60_000].map(patience), [1000, 1000, 3000, 8000]);
+    }
+
+    #[tokio::test]
+    async fn node_that_uses_a_longer_wait_loses_its_place_and_no_other_node_is_asked() {
+        let order = Order::new(3);
+        let mut race = Race::new(&order, |_| ready(Ok(()))).after_request_of(PATIENCE_MAX);
+        race.ask_next_node();
+        race.open.insert(0, Instant::now() - 2 * PATIENCE);
+
+        assert_eq!(race.next().await.0, 0);
+        assert_eq!((order.lock().clone(), race.asked), (vec![1, 2, 0], [0].into()));
     }
 
     #[tokio::test]

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use cybermesh_client::Cluster;
 use cybermesh_client::prefix::Prefix;
@@ -14,7 +13,7 @@ use cybermesh_service::Failure;
 use cybermesh_service::dead_file::DeadFile;
 use cybermesh_service::process::block_on;
 
-/// The outcomes that a node reports, by event.
+/// The outcomes that the nodes report, by event.
 pub type Outcomes = BTreeMap<ItemId, Outcome>;
 
 /// The selected topics and files with dead letters.
@@ -145,16 +144,15 @@ impl Queues {
         Ok(count)
     }
 
-    /// Asks a node for the outcomes of `events`, without proofs.
+    /// Asks the nodes for the outcomes of `events`. One node could hide a dead letter by calling its event applied.
     pub fn outcomes(&self, events: impl Iterator<Item = ItemId>) -> Result<Outcomes, Failure> {
-        let mut events = events.peekable();
-        if events.peek().is_none() {
+        let events = BTreeSet::from_iter(events);
+        if events.is_empty() {
             return Ok(BTreeMap::new());
         }
 
         let cluster = self.cluster()?;
-        let found = block_on(async { Ok(cluster.client().await?.outcomes(events, Duration::ZERO).await) })?;
-        Ok(found.into_iter().filter_map(|(id, found)| Some((id, found.ok()?))).collect())
+        block_on(async { Ok(cluster.outcomes(&events).await?) })
     }
 }
 

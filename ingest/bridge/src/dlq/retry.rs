@@ -50,8 +50,7 @@ const NO_KEY: Reason = (
 const DECIDED: Reason = ("already decided", "a block has applied or rejected the event");
 
 /// Returns the names of the newest dead letter of each distinct refused record, unless all its events have outcomes.
-/// The node's reply needs no proof, because a duplicate event is harmless. Each distinct rejected event, and each
-/// dead letter of a file, goes to `take`, so that it is read only once.
+/// Each distinct rejected event, and each dead letter of a file, goes to `take`, so that it is read only once.
 fn open_dead_letters(queues: &Queues, mut take: impl FnMut(DlqEntry)) -> Result<BTreeSet<String>, Failure> {
     let mut rejected = BTreeSet::new();
     let mut by_attempts: BTreeMap<_, BTreeMap<u32, (String, Vec<ItemId>)>> = BTreeMap::new();

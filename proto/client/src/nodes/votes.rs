@@ -12,6 +12,7 @@ use cybermesh_proto::{Code, Outcome, Refusal};
 
 use super::link::{Rows, Word};
 use crate::ClientError;
+use crate::cluster::Quorums;
 
 /// The state of one event's sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -79,25 +80,6 @@ impl Delivery {
             (Self::Used(_), Self::Used(_)) | (Self::Busy, Self::Busy) => true,
             _ => false,
         }
-    }
-}
-
-/// The numbers of nodes whose word counts.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Quorums {
-    /// So many nodes include an honest one.
-    pub(super) honest: usize,
-    /// So many nodes include an honest one that has executed every certified block.
-    pub(super) current: usize,
-}
-
-impl Quorums {
-    /// A client that lists too few nodes has chosen to trust them.
-    pub(super) fn new(listed: usize, faults: usize) -> Self {
-        // A liar may show an early epoch with few validators, so the number of listed nodes counts too.
-        let spare = listed.saturating_sub(1) / 3;
-        let honest = (faults.max(spare) + 1).min(listed);
-        Self { honest, current: (listed - spare).min(2 * honest).max(honest) }
     }
 }
 

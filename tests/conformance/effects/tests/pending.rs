@@ -261,6 +261,17 @@ fn lift_of_an_allow_for_all_tenants_needs_four_eyes() {
 }
 
 #[test]
+fn full_tenant_can_lift_an_allow_that_needs_four_eyes() {
+    let mut site = Site::new();
+    site.make("bob", "Allow", "*", EVE);
+    site.set("approvals", 2);
+    site.set("rules_max", 1);
+    assert_eq!(site.lift("ann", Allow, "*", EVE), Code::EventApplied);
+    assert_eq!(site.approve("bob", &site.pending_rule()), Code::EventApplied);
+    assert_eq!((site.rules(), site.pending_rules()), (vec![], vec![]));
+}
+
+#[test]
 fn lift_ends_the_rules_and_pending_rules_of_every_origin_for_its_action() {
     let mut site = Site::with(&at_once("block"));
     site.enable("acme/propose", &at_once("propose"));

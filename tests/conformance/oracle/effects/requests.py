@@ -159,8 +159,7 @@ def _put(state, target, rule: Rule, has_room: bool = False):
 
 def _propose(state, target, rule: Rule, held: int, now: int):
     key = pending_key(target, rule)
-    is_removal = held == HELD_LIFT and is_entry(key)
-    if not is_removal and state.rules.is_full(key, state.parameters["rules_max"]):
+    if held != HELD_LIFT and state.rules.is_full(key, state.parameters["rules_max"]):
         return "rule.full"
     return state.rules.propose(key, rule, held, now)
 
