@@ -109,7 +109,24 @@ async fn false_outcome_of_one_node_does_not_settle_a_dead_letter() {
 
     assert_eq!(outcomes(&[&liar]).await, Some(BTreeMap::from([(applied, outcome), (open, outcome)])));
     assert_eq!(outcomes(&[&liar, &down, &honest, &honest]).await, Some([(applied, outcome)].into()));
+    assert_eq!(outcomes(&[&liar, &honest]).await, Some([(applied, outcome)].into()));
     assert_eq!(outcomes(&[&liar, &down, &down, &down]).await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn outcome_counts_if_only_the_two_slowest_nodes_keep_it() {
+    let mut node = Node::new();
+    node.decide(vec![node.event(1)]);
+    let id = node.event(1).identity().unwrap();
+    let proxied = ProxiedClient::new(&node).await;
+    let slow = endpoint_at(&proxied.address);
+    let mut empty = Node::new();
+    empty.decide(Vec::new());
+    let (quick, _stop) = serve_grpc(empty.engine.clone()).await;
+    assert_eq!(empty.chain_id(), node.chain_id());
+
+    let cluster = cluster_of(&node, vec![quick.clone(), quick, slow.clone(), slow]);
+    assert!(cluster.outcomes(&[id].into()).await.unwrap().contains_key(&id));
 }
 
 #[tokio::test(flavor = "multi_thread")]

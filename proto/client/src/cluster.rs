@@ -10,8 +10,9 @@ use cybermesh_proto::{ChainId, Code, ItemId, Outcome, Refusal};
 use cybermesh_service::Failure;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, timeout_at};
 
-use crate::race::{Order, Race};
+use crate::race::{Order, PATIENCE, Race};
 use crate::rpc::first_id;
 use crate::{Channels, Client, ClientError, Endpoint, Sent, send};
 
@@ -98,23 +99,33 @@ impl Cluster {
 
     /// Returns the outcomes that so many nodes report that one of them is honest. The other items are omitted.
     pub async fn outcomes(&self, ids: &BTreeSet<ItemId>) -> Result<BTreeMap<ItemId, Outcome>, ClientError> {
-        let Quorums { honest, current } = Quorums::new(self.nodes.len(), 0);
         let ask = async |node| {
             let client = self.connect(node).await?;
-            Ok::<_, ClientError>(client.outcomes(ids.iter().copied(), Duration::ZERO).await)
+            let faults = client.light_client().committee().set.f();
+            Ok::<_, ClientError>((faults, client.outcomes(ids.iter().copied(), Duration::ZERO).await))
         };
         let mut replies = FuturesUnordered::from_iter((0..self.nodes.len()).map(ask));
 
+        let began = Instant::now();
+        let mut deadline = began + Duration::from_secs(WITHIN_S_MAX);
+        let mut quorums = Quorums::new(self.nodes.len(), 0);
         let mut answers = Vec::new();
         let mut failure = None;
-        while answers.len() < current
-            && let Some(reply) = replies.next().await
-        {
+        while let Ok(Some(reply)) = timeout_at(deadline, replies.next()).await {
             match reply {
-                Ok(answer) => answers.push(answer),
+                Ok((faults, answer)) => {
+                    quorums = Quorums::new(self.nodes.len(), faults);
+                    answers.push(answer);
+                }
                 Err(error) => failure = Some(error),
             }
+            // The last nodes may be the only ones that keep old outcomes, so they get as much time again.
+            if answers.len() >= quorums.current {
+                deadline = deadline.min(Instant::now() + began.elapsed().max(PATIENCE));
+            }
         }
+
+        let honest = quorums.honest;
         if let Some(error) = failure
             && answers.len() < honest
         {

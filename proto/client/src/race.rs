@@ -4,8 +4,8 @@
 //! answer, or after a second without one, and keeps waiting for the nodes that it has asked. A late or failing node moves
 //! to the end of the order, even if it answers first after all: it may only report what the next node has achieved.
 //!
-//! A race can wait longer before it asks the next node, if the previous request was slow. A node that needs more than a
-//! second still loses its place, so it cannot teach the client to wait.
+//! Right after a slow answer, a race can wait up to 8 s before it asks the next node. Its first node still loses its place
+//! after a second, so later races begin elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
@@ -46,6 +46,13 @@ impl Order {
 /// The answer of one node, with the node's index.
 type Answer<T> = (usize, Result<T, ClientError>);
 
+/// The times at which a node was asked, and at which it answered.
+#[derive(Clone, Copy)]
+pub(crate) struct RoundTrip {
+    asked_at: Instant,
+    answered_at: Instant,
+}
+
 /// The attempts of one request. Dropping the race cancels them.
 pub(crate) struct Race<'a, T> {
     order: &'a Order,
@@ -57,10 +64,14 @@ pub(crate) struct Race<'a, T> {
     asked: BTreeSet<usize>,
     /// The node whose time runs.
     awaited: Option<usize>,
+    /// The time at which that node loses its place.
+    late_at: Option<Instant>,
     /// The time at which the next node is asked.
     due: Instant,
     patience: Duration,
     backoff: Backoff,
+    /// The times of the newest answer.
+    pub(crate) round_trip: Option<RoundTrip>,
 }
 
 impl<'a, T> Race<'a, T> {
@@ -75,42 +86,57 @@ impl<'a, T> Race<'a, T> {
             open: BTreeMap::new(),
             asked: BTreeSet::new(),
             awaited: None,
+            late_at: None,
             due: Instant::now(),
             patience: PATIENCE,
             backoff: Backoff::default(),
+            round_trip: None,
         }
     }
 
-    /// Gives the first node twice the time that the previous request took.
-    pub(crate) fn after_request_of(self, previous: Duration) -> Self {
-        Self { patience: previous.saturating_mul(2).clamp(PATIENCE, PATIENCE_MAX), ..self }
+    /// Gives the first node twice the time of an earlier answer, unless that answer is old.
+    pub(crate) fn after(mut self, earlier: Option<RoundTrip>) -> Self {
+        if let Some(RoundTrip { asked_at, answered_at }) = earlier
+            && answered_at.elapsed() < PATIENCE_MAX
+        {
+            self.patience = (2 * (answered_at - asked_at)).clamp(PATIENCE, PATIENCE_MAX);
+        }
+        self
     }
 
     /// Returns the next answer. After a round over all nodes, the race pauses and begins another round.
     pub(crate) async fn next(&mut self) -> Answer<T> {
         loop {
-            if Instant::now() >= self.due {
+            let now = Instant::now();
+            if self.late_at.take_if(|late_at| now >= *late_at).is_some()
+                && let Some(late) = self.awaited
+            {
+                self.order.demote(late);
+            }
+            if now >= self.due {
                 self.ask_next_node();
             }
 
             let mut answers = (&mut self.running).chain(futures::stream::pending());
-            let Ok(Some((node, result))) = timeout_at(self.due, answers.next()).await else { continue };
+            let wake_at = self.late_at.unwrap_or(self.due);
+            let Ok(Some((node, result))) = timeout_at(wake_at, answers.next()).await else { continue };
 
-            let is_late = self.open.remove(&node).is_some_and(|asked_at| asked_at.elapsed() > PATIENCE);
-            if is_late || result.is_err() {
+            let answered_at = Instant::now();
+            self.round_trip = self.open.remove(&node).map(|asked_at| RoundTrip { asked_at, answered_at });
+            if result.is_err() {
                 self.order.demote(node);
             }
             if self.awaited == Some(node) {
                 self.awaited = None;
-                self.due = Instant::now();
+                self.late_at = None;
+                self.due = answered_at;
             }
             return (node, result);
         }
     }
 
     fn ask_next_node(&mut self) {
-        if let Some(late) = self.awaited {
-            self.order.demote(late);
+        if self.awaited.is_some() {
             self.patience = PATIENCE_MAX.min(self.patience * 2);
         }
 
@@ -121,10 +147,12 @@ impl<'a, T> Race<'a, T> {
             return;
         };
 
+        let now = Instant::now();
         self.asked.insert(node);
-        self.open.insert(node, Instant::now());
+        self.open.insert(node, now);
         self.running.push((self.attempt)(node));
-        self.due = Instant::now() + self.patience;
+        self.late_at = Some(now + PATIENCE);
+        self.due = now + self.patience;
     }
 }
 
@@ -168,25 +196,37 @@ mod tests {
         assert_eq!(*order.lock(), [1, 2, 0]);
     }
 
-    #[tokio::test]
-    async fn slow_request_lengthens_the_next_wait_up_to_a_limit() {
-        let order = Order::new(3);
-        let patience = |previous_ms| {
-            let race = Race::new(&order, |_| ready(Ok(())));
-            race.after_request_of(Duration::from_millis(previous_ms)).patience.as_millis()
-        };
-        assert_eq!([0, 300, 1500, 60_000].map(patience), [1000, 1000, 3000, 8000]);
+    fn round_trip(length_ms: u64, age_ms: u64) -> Option<RoundTrip> {
+        let answered_at = Instant::now() - Duration::from_millis(age_ms);
+        Some(RoundTrip { asked_at: answered_at - Duration::from_millis(length_ms), answered_at })
     }
 
     #[tokio::test]
-    async fn node_that_uses_a_longer_wait_loses_its_place_and_no_other_node_is_asked() {
+    async fn recent_slow_answer_lengthens_the_wait_up_to_a_limit() {
         let order = Order::new(3);
-        let mut race = Race::new(&order, |_| ready(Ok(()))).after_request_of(PATIENCE_MAX);
-        race.ask_next_node();
-        race.open.insert(0, Instant::now() - 2 * PATIENCE);
+        let patience = |earlier| Race::new(&order, |_| ready(Ok(()))).after(earlier).patience.as_millis();
+        let answers =
+            [None, round_trip(300, 0), round_trip(1500, 0), round_trip(9000, 0), round_trip(1500, 9000)];
+        assert_eq!(answers.map(patience), [1000, 1000, 3000, 8000, 1000]);
+    }
 
-        assert_eq!(race.next().await.0, 0);
+    #[tokio::test]
+    async fn silent_node_loses_its_place_before_a_longer_wait_ends() {
+        let order = Order::new(3);
+        let mut race = Race::<()>::new(&order, |_| pending()).after(round_trip(9000, 0));
+        assert!(race.next().now_or_never().is_none());
+        race.late_at = Some(Instant::now());
+        assert!(race.next().now_or_never().is_none());
+
         assert_eq!((order.lock().clone(), race.asked), (vec![1, 2, 0], [0].into()));
+    }
+
+    #[tokio::test]
+    async fn round_trip_does_not_contain_the_wait_for_an_earlier_node() {
+        let order = Order::new(2);
+        let mut race = Race::new(&order, async |node| if node == 0 { pending().await } else { Ok(()) });
+        assert_eq!(race.next().await.0, 1);
+        assert!(race.round_trip.unwrap().asked_at > race.open[&0]);
     }
 
     #[tokio::test]

@@ -1,7 +1,7 @@
 //! The lasting connections of a bridge or a gateway to all nodes.
 //!
 //! Each request is a [`Race`], and goes on until it has an answer that f lying nodes cannot have made up. A node can
-//! therefore delay a bundle by a second, or by twice the time of the previous delivery, but can neither drop it nor get it
+//! therefore delay a bundle by a second, or by up to 8 s right after a slow delivery, but can neither drop it nor get it
 //! refused. The caller bounds the number of its requests, and cancels one by dropping it.
 
 mod link;
@@ -22,7 +22,7 @@ pub use self::votes::{Delivery, Number};
 use self::votes::{StreamRows, Votes};
 use crate::cluster::Quorums;
 use crate::error::Result;
-use crate::race::{Order, Race};
+use crate::race::{Order, Race, RoundTrip};
 use crate::readers::check_recent;
 use crate::{Client, ClientError, Cluster};
 
@@ -44,8 +44,8 @@ struct Known {
     /// The highest proven height, and the number of faulty validators that its epoch tolerates.
     height: Height,
     faults: usize,
-    /// The time that the newest delivery took.
-    delivery_time: Duration,
+    /// The times of the newest bundle that a block has decided. Refusals are quick even under overload.
+    decided: Option<RoundTrip>,
 }
 
 impl Nodes {
@@ -69,15 +69,16 @@ impl Nodes {
     /// Submits a bundle until its events have used their numbers, or the nodes agree that they do not take it.
     pub async fn deliver(&self, bundle: &Arc<Bundle>) -> Delivery {
         // Each node orders its own copy of a bundle, so a fixed wait would multiply the load of an overloaded cluster.
-        let previous = lock(&self.known).delivery_time;
-        let began = Instant::now();
-        let mut race = Race::new(&self.order, |node| self.vote(node, bundle)).after_request_of(previous);
+        let earlier = lock(&self.known).decided;
+        let mut race = Race::new(&self.order, |node| self.vote(node, bundle)).after(earlier);
         let mut votes = Votes::default();
         loop {
             let (node, vote) = self.next_answer(&mut race).await;
             if let Some(delivery) = votes.add(node, vote, self.quorums()) {
                 votes.against(&delivery).for_each(|wrong| self.order.demote(wrong));
-                lock(&self.known).delivery_time = began.elapsed();
+                if matches!(delivery, Delivery::Used(_)) {
+                    lock(&self.known).decided = race.round_trip;
+                }
                 return delivery;
             }
         }
