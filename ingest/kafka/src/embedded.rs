@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use nix::sys::signal::{SigSet, SigmaskHow};
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 
@@ -21,7 +22,12 @@ pub struct EmbeddedBroker(MockCluster<'static, DefaultProducerContext>);
 impl EmbeddedBroker {
     /// Starts a broker on a free port.
     pub fn start() -> Result<Self, KafkaError> {
-        Ok(Self(MockCluster::new(1)?))
+        // The broker's thread inherits this mask. A signal that interrupts its `poll`, such as the SIGCHLD of any child
+        // process, would make it end and free the memory that later calls use.
+        let before = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
+        let cluster = MockCluster::new(1);
+        before.thread_set_mask()?;
+        Ok(Self(cluster?))
     }
 
     /// Returns the broker's address as `host:port`.

@@ -48,6 +48,9 @@ pub enum KafkaError {
     /// The broker has not acknowledged a record of this partition.
     #[error("cannot write to {0}: {1}; check the brokers, that the topic exists, and its ACL Write")]
     Write(TopicPartition, Box<Self>),
+    /// The signals of the embedded broker's thread could not be blocked.
+    #[error("cannot set the signal mask: {0}")]
+    SignalMask(#[from] nix::Error),
 }
 
 impl KafkaError {

@@ -3,6 +3,7 @@
 
 mod broker;
 mod common;
+mod embedded;
 mod group;
 mod hostile_broker;
 mod proxy;
