@@ -37,6 +37,8 @@ type Forgery = Arc<dyn Fn(&mut Vec<u8>) + Send + Sync>;
 
 /// A forgery that leaves these bytes turns the reply into the refusal `api.rate`.
 const TOO_FAST: &[u8] = b"too fast";
+/// A forgery that leaves these bytes withholds the reply for ever.
+const SILENCE: &[u8] = b"silence";
 
 /// Forwards every read to the node, and applies the current forgery to the reply.
 #[derive(Clone)]
@@ -58,6 +60,9 @@ impl ForgingProxy {
         if bytes == TOO_FAST {
             return Err(cybermesh_api::status::from_refusal(&Refusal::new(Code::ApiRate, "made up")));
         }
+        if bytes == SILENCE {
+            return Err(Status::cancelled("withheld"));
+        }
         M::decode(bytes.as_slice())
             .map(Response::new)
             .map_err(|_| Status::internal("the forged reply does not decode"))
@@ -76,7 +81,10 @@ macro_rules! forward_calls {
             type SnapshotStream = tokio_stream::Iter<std::vec::IntoIter<Result<pb::SnapshotReply, Status>>>;
 
             $(async fn $call(&self, request: Request<pb::$request>) -> Result<Response<pb::$reply>, Status> {
-                self.tamper(self.node.clone().$call(request.into_inner()).await?)
+                match self.tamper(self.node.clone().$call(request.into_inner()).await?) {
+                    Err(status) if status.code() == tonic::Code::Cancelled => std::future::pending().await,
+                    reply => reply,
+                }
             })+
 
             /// Keeps the item, and claims that its number is used.

@@ -17,7 +17,7 @@ use prost::Message as _;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-use super::ProxiedClient;
+use super::{ProxiedClient, SILENCE};
 use crate::test_node::{Node, endpoint_at, serve_grpc};
 
 /// Gives the same reply to each message, which must have one bundle.
@@ -127,6 +127,24 @@ async fn outcome_counts_if_only_the_two_slowest_nodes_keep_it() {
 
     let cluster = cluster_of(&node, vec![quick.clone(), quick, slow.clone(), slow]);
     assert!(cluster.outcomes(&[id].into()).await.unwrap().contains_key(&id));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn silent_node_among_three_does_not_hold_up_the_outcomes() {
+    let mut node = Node::new();
+    node.decide(vec![node.event(1)]);
+    let silent = ProxiedClient::new(&node).await;
+    silent.forge(|bytes| {
+        if pb::ItemReply::decode(bytes.as_slice()).is_ok() {
+            *bytes = SILENCE.to_vec();
+        }
+    });
+    let (honest, _stop) = serve_grpc(node.engine.clone()).await;
+    // The timeouts of so many single calls would outlast the test's.
+    let ids = BTreeSet::from_iter((1..=400).map(|seq| node.event(seq).identity().unwrap()));
+
+    let cluster = cluster_of(&node, vec![endpoint_at(&silent.address), honest.clone(), honest]);
+    assert_eq!(timeout(TIMEOUT, cluster.outcomes(&ids)).await.unwrap().unwrap().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

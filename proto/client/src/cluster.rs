@@ -18,6 +18,8 @@ use crate::{Channels, Client, ClientError, Endpoint, Sent, send};
 
 /// A delivery lasts at most one year, so that its deadline cannot overflow the clock.
 const WITHIN_S_MAX: u64 = 365 * 86_400;
+/// After f + 1 answers that may all lag behind, the other nodes have at least 15 s. A liar may never answer.
+const LONG_PATIENCE: Duration = Duration::from_secs(15);
 
 /// The numbers of nodes whose word counts.
 #[derive(Clone, Copy, Debug)]
@@ -120,8 +122,9 @@ impl Cluster {
                 Err(error) => failure = Some(error),
             }
             // The last nodes may be the only ones that keep old outcomes, so they get as much time again.
-            if answers.len() >= quorums.current {
-                deadline = deadline.min(Instant::now() + began.elapsed().max(PATIENCE));
+            if answers.len() >= quorums.honest {
+                let least = if answers.len() >= quorums.current { PATIENCE } else { LONG_PATIENCE };
+                deadline = deadline.min(Instant::now() + began.elapsed().max(least));
             }
         }
 
