@@ -28,7 +28,7 @@ run_and_record() {
 
 step verifier sh scripts/wasm.sh || finish
 if [ "$target" = nightly ]; then choose --profile nightly; else choose --profile nightly --ignore-default-filter -E 'not default()'; fi
-earlier=$(grep -cxFf "$record" <<<"$chosen")
+earlier=$(grep -xFf "$record" <<<"$chosen" | wc -l)
 chosen=$(grep -vxFf "$record" <<<"$chosen")
 echo "$earlier tests have passed earlier, and $(grep -c . <<<"$chosen") remain"
 

@@ -5,7 +5,7 @@
 
 E2E='^cybermesh-e2e::e2e '
 TAG="$E2E(.*::)?"
-SHARE_A_BROKER='^cybermesh-(ingest|gateway)::[a-z]+ broker::'
+SHARE_A_BROKER='^cybermesh-(kafka|gateway)::[a-z]+ broker::'
 COMPOSE='::node documents::pages::compose_'
 SECURE_KAFKA='::node documents::pages::operating::secure_kafka_'
 # Each need of scripts/needs.sh, with the pattern of its tests.

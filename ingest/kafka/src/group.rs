@@ -16,9 +16,13 @@ use crate::{Connection, KafkaError, REQUEST_TIMEOUT, TopicPartition, text};
 
 /// The group removes a silent member after 6 s, the least that brokers allow by default. The others learn of it within 1 s.
 /// The group notices added partitions within 10 s. An operator's properties replace these.
-const TIMING: [(&str, &str); 3] = [
+///
+/// A rebalance waits 60 s for a member, and not the default 5 minutes. That wait is the only limit if a member hangs, or if
+/// a restarted broker fails to remove the members that it has loaded.
+const TIMING: [(&str, &str); 4] = [
     ("session.timeout.ms", "6000"),
     ("heartbeat.interval.ms", "1000"),
+    ("max.poll.interval.ms", "60000"),
     ("topic.metadata.refresh.interval.ms", "10000"),
 ];
 

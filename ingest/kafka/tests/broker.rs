@@ -70,6 +70,14 @@ fn missing_topics_are_created_and_unsafe_settings_are_reported() {
     assert_eq!(problems.len(), 2, "{problems:?}");
 }
 
+/// With Kafka's default of 5 minutes, the second member's wait would time out.
+#[test]
+fn member_that_never_rejoins_does_not_hold_up_its_group() {
+    create(&[("stuck".to_owned(), 1)]);
+    let _stuck = join(&connection(), "stuck");
+    join(&connection(), "stuck");
+}
+
 /// A bridge notices a recreated topic in this way.
 #[test]
 fn group_keeps_its_place_until_the_topic_is_deleted() {

@@ -17,7 +17,7 @@ const BUDGETS: &[(&str, usize)] = &[
     ("ingest/bridge", 1_532),
     ("ingest/forward", 4_473),
     ("ingest/gateway", 5_786),
-    ("ingest/kafka", 1_221),
+    ("ingest/kafka", 1_222),
     ("ingest/mapping", 960),
     ("mempool", 3_219),
     ("node", 10_345),
