@@ -126,6 +126,8 @@ impl KafkaProducers {
         let Some(mut producer) = self.producers.pop() else { return Ok(()) };
         self.foreign_records = true;
         let key = producer.keys.key_list().kid().0.as_bytes().to_vec();
+        // All are signed first, because the cluster decides events as fast as this process signs them.
+        let mut values = Vec::new();
         for number in 0..records {
             let next = producer.seq;
             producer.seq = match number % 100 {
@@ -134,10 +136,13 @@ impl KafkaProducers {
                 60 => next + (1 << 20),
                 _ => next,
             };
-            let value = producer.sign(finding(number)).map_err(std::io::Error::other)?;
+            values.push(producer.sign(finding(number)).map_err(std::io::Error::other)?);
             if number % 100 == 60 {
                 producer.seq = next;
             }
+        }
+
+        for value in values {
             let record = Record { key: Some(key.clone()), value: Some(value), ..Record::default() };
             self.writer.send(topic, &record, 0).map_err(std::io::Error::other)?;
             self.unacknowledged += 1;
