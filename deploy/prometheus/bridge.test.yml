@@ -91,6 +91,25 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, group: ann, topic: ai.anomalies.v1}
             exp_annotations: {summary: "20003 records wait on ai.anomalies.v1", runbook: docs/operating/runbooks.md#sourcelagging}
+  - name: a partition without a reader is critical, also if another has two readers or the group reads nothing
+    interval: 10s
+    input_series:
+      - {series: 'cybermesh_bridge_source_partitions{job="cybermesh-bridge", group="ann", instance="a"}', values: 2x20}
+      - {series: 'cybermesh_bridge_offset{job="cybermesh-bridge", group="ann", instance="a", topic="ai.anomalies.v1", partition="0"}', values: 7x20}
+      - {series: 'cybermesh_bridge_offset{job="cybermesh-bridge", group="ann", instance="b", topic="ai.anomalies.v1", partition="0"}', values: 7x20}
+      - {series: 'cybermesh_bridge_source_partitions{job="cybermesh-bridge", group="bob", instance="c"}', values: 2x20}
+      - {series: 'cybermesh_bridge_source_partitions{job="cybermesh-bridge", group="eve", instance="d"}', values: 2x20}
+      - {series: 'cybermesh_bridge_offset{job="cybermesh-bridge", group="eve", instance="d", topic="ai.anomalies.v1", partition="0"}', values: 7x20}
+      - {series: 'cybermesh_bridge_offset{job="cybermesh-bridge", group="eve", instance="e", topic="ai.anomalies.v1", partition="1"}', values: 7x20}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: SourceUnread, exp_alerts: []}
+      - eval_time: 3m
+        alertname: SourceUnread
+        exp_alerts:
+          - exp_labels: {severity: critical, group: ann}
+            exp_annotations: {summary: "the bridges of the group ann do not read all partitions of ai.*", runbook: docs/operating/runbooks.md#sourceunread}
+          - exp_labels: {severity: critical, group: bob}
+            exp_annotations: {summary: "the bridges of the group bob do not read all partitions of ai.*", runbook: docs/operating/runbooks.md#sourceunread}
   - name: resets and old events raise alerts for 15 minutes, also if they precede the first scrape
     interval: 10s
     input_series:

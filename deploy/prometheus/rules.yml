@@ -123,6 +123,11 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations: {summary: "partition {{ $labels.partition }} of {{ $labels.topic }} has waiting records, and does not advance", runbook: docs/operating/runbooks.md#sourcestalled}
+      - alert: SourceUnread
+        expr: max by (group) (cybermesh_bridge_source_partitions) > 0 unless count by (group) (count by (group, topic, partition) (cybermesh_bridge_offset)) >= max by (group) (cybermesh_bridge_source_partitions)
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: "the bridges of the group {{ $labels.group }} do not read all partitions of ai.*", runbook: docs/operating/runbooks.md#sourceunread}
       - alert: SourceExpired
         # The second part of this alert and of the next two covers a count from before the first scrape.
         expr: increase(cybermesh_bridge_resets_total{cause="expired"}[15m]) > 0 or (cybermesh_bridge_resets_total{cause="expired"} > 0 unless cybermesh_bridge_resets_total{cause="expired"} offset 15m)

@@ -266,9 +266,17 @@ impl<'a> Assignment<'a> {
     fn measure(&self, after: Duration) {
         let ends = Arc::clone(self.ends);
         let partitions = Vec::from_iter(self.progress.borrow().places.keys().cloned());
+        let source_partitions = self.bridge.metrics.values.source_partitions.clone();
+        let measure = move || {
+            // Only this count reveals a partition that the group has given to a stranger, or to nobody.
+            let all = SOURCES.iter().filter_map(|topic| ends.partitions(topic).ok()).flatten();
+            source_partitions.set(all.count().try_into().unwrap_or(i64::MAX));
+            Step::Measured(ends.ends(partitions))
+        };
+
         self.running.push(Box::pin(async move {
             pause(after).await;
-            blocking(move || Step::Measured(ends.ends(partitions))).await
+            blocking(measure).await
         }));
     }
 

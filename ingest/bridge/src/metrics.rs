@@ -29,6 +29,7 @@ cybermesh_metrics::metrics! {
         resets: IntCounterVec = "resets_total" by ["cause"], "New starts at the oldest record.";
         lag: IntGaugeVec = "lag_records" by ["topic", "partition"], "Records from the offset to the end.";
         offset: IntGaugeVec = "offset" by ["topic", "partition"], "The first record that is not done.";
+        source_partitions: IntGauge = "source_partitions", "Partitions of `ai.*`, whichever bridge reads them.";
         events: IntCounter = "events_total", "Events that have provably used their numbers.";
         old_events: IntCounter = "old_events_total", "Events that are older than the marks.";
         dead_letters: IntCounterVec = "dead_letters_total" by ["topic", "code"], "Stored dead letters.";

@@ -1,5 +1,7 @@
 //! Inspects the bridges of a cluster through their metrics and logs, and waits for their work.
 
+use std::collections::BTreeMap;
+
 use cybermesh_kafka::Reader;
 use rustix::process::Signal;
 
@@ -60,13 +62,18 @@ pub(crate) async fn await_log(cluster: &mut TestCluster, what: &str) -> Result<S
 
 /// Returns the whole parts of a bridge's series that begin with `prefix`. The bridge must not be frozen.
 pub(crate) async fn series(cluster: &TestCluster, index: usize, prefix: &str) -> Vec<u64> {
-    let mut values = Vec::new();
+    named_series(cluster, index, prefix).await.into_values().collect()
+}
+
+async fn named_series(cluster: &TestCluster, index: usize, prefix: &str) -> BTreeMap<String, u64> {
+    let mut values = BTreeMap::new();
     let Ok(mut lines) = get(cluster.local.bridges[index].metrics, "/metrics").await else { return values };
     while let Ok(Some(line)) = lines.next_line().await {
         if line.starts_with(prefix)
-            && let Some((_, value)) = line.rsplit_once(' ')
+            && let Some((name, value)) = line.rsplit_once(' ')
+            && let Some(whole) = value.split('.').next().and_then(|whole| whole.parse().ok())
         {
-            values.extend(value.split('.').next().and_then(|whole| whole.parse::<u64>().ok()));
+            values.insert(name.to_owned(), whole);
         }
     }
     values
@@ -116,6 +123,18 @@ async fn writer(cluster: &TestCluster) -> Option<usize> {
         }
     }
     if let [index] = writers[..] { Some(index) } else { None }
+}
+
+/// Returns whether the metrics show a writer, and a reader of each source partition.
+pub(crate) async fn hold_all_partitions(cluster: &TestCluster) -> bool {
+    let mut read = BTreeMap::new();
+    let mut existing = 0;
+    for index in running(cluster) {
+        read.extend(named_series(cluster, index, "cybermesh_bridge_offset").await);
+        let counted = series(cluster, index, "cybermesh_bridge_source_partitions").await;
+        existing = counted.into_iter().fold(existing, u64::max);
+    }
+    existing > 0 && read.len() as u64 >= existing && writer(cluster).await.is_some()
 }
 
 /// Waits until exactly one bridge writes, and returns its index.

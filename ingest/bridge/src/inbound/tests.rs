@@ -2,10 +2,11 @@
 
 use cybermesh_client::{Channels, Cluster, Endpoint, Nodes};
 use cybermesh_effects::{Account, items};
-use cybermesh_kafka::read_at;
 use cybermesh_kafka::source::parse_dead_letter;
+use cybermesh_kafka::{Group, read_at};
 use cybermesh_proto::{ChainId, Digest};
 use cybermesh_support::{TIMEOUT, Wait};
+use prometheus::core::Collector as _;
 use prometheus::{Registry, TextEncoder};
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
 use rdkafka::mocking::MockCluster;
@@ -300,4 +301,23 @@ async fn new_partition_is_read_only_after_its_offset_is_stored() {
 
     let stored = bus.outsider().committed_offsets(list_at(0), TIMEOUT).unwrap();
     assert_eq!(stored.elements()[0].offset(), Offset::Offset(0));
+}
+
+/// The alert `SourceUnread` compares these two counts.
+#[tokio::test]
+async fn partitions_of_a_stranger_in_the_group_show_as_unread() {
+    let bus = Bus::new();
+    let bridge = bus.bridge();
+    let stranger =
+        Group::join(&bus.settings.connection, &bridge.group(Direction::In), &SOURCES, false).unwrap();
+
+    let is_half_unread = || {
+        stranger.poll(Duration::ZERO).unwrap();
+        let read = bus.metrics.values.offset.collect()[0].get_metric().len();
+        (read, bus.metrics.values.source_partitions.get()) == (3, 6)
+    };
+    tokio::select! {
+        ended = run(&bridge) => panic!("{ended:?}"),
+        () = until("the bridge reads 3 of 6 partitions", is_half_unread) => {}
+    }
 }

@@ -1,8 +1,10 @@
 //! A proxy corrupts the broker's answers to all bridges, while events arrive by gRPC.
 //!
 //! **Checks**: no node ends, and events are decided throughout. When the answers are intact again, every record is
-//! published, and events from Kafka are decided. The scenario has a network of its own, because
-//! a corrupted answer can name any host.
+//! published, and events from Kafka are decided. A corrupted assignment can leave partitions without a bridge. The metrics
+//! must then show that, and the runbook's restart of one bridge must help.
+//!
+//! The scenario has a network of its own, because a corrupted answer can name any host.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -18,6 +20,8 @@ use crate::{Plan, TestCluster, TestError, bridges};
 /// The load in events per second, and the number of events in one step.
 const RATE: u64 = 40;
 const IN_FLIGHT: usize = 100;
+/// The alerts `SourceUnread` and `NoBridgeWrites` leave the bridges two minutes to recover by themselves.
+const ALERT_DELAY: Duration = Duration::from_secs(120);
 
 /// Corrupts answers for `seconds`, and returns the rows of the report.
 pub async fn run(plan: &Plan, seconds: u64) -> Result<Vec<(&'static str, String)>, TestError> {
@@ -52,6 +56,7 @@ async fn scenario(
     cluster.expects_forgeries = true;
     let started = Instant::now();
     let sent = load.finish().await?;
+    let has_restarted = follow_runbook(cluster).await?;
     let events = usize::try_from(load.done()).unwrap_or(usize::MAX);
     control.until(cluster, "every record is published", |control| control.has_all(events)).await?;
     let caught_up = started.elapsed();
@@ -64,6 +69,25 @@ async fn scenario(
         ("corrupted answers", format!("{corrupted:?}")),
         ("processes that ended", format!("{} bridges, no node", processes.len().saturating_sub(cluster.n()))),
         ("events applied", format!("{applied}; the longest pause took {} ms", longest.as_millis())),
+        ("a restart was needed", has_restarted.to_string()),
         ("all records published after", format!("{} s", caught_up.as_secs())),
     ])
+}
+
+/// Restarts one bridge if an alert about a partition without a bridge would fire, and returns whether it did.
+async fn follow_runbook(cluster: &mut TestCluster) -> Result<bool, TestError> {
+    let began = Instant::now();
+    let mut would_fire = true;
+    cluster
+        .until("the partitions have bridges, or an alert would fire", async |cluster| {
+            would_fire = !bridges::hold_all_partitions(cluster).await;
+            !would_fire || began.elapsed() >= ALERT_DELAY
+        })
+        .await?;
+
+    if would_fire {
+        cluster.local.bridges[0].stop()?;
+        cluster.start_bridge(0)?;
+    }
+    Ok(would_fire)
 }
