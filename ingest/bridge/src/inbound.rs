@@ -91,7 +91,7 @@ enum Step {
     JobDue(Job),
     Written(LetterWriter, Vec<(Letter, Result<(), KafkaError>)>),
     LettersDue(Vec<Letter>),
-    Measured(BTreeMap<TopicPartition, u64>),
+    Measured { all: usize, own: BTreeMap<TopicPartition, u64> },
 }
 
 /// The work on one assignment of partitions. The next owner reads the open records again.
@@ -158,8 +158,9 @@ impl<'a> Assignment<'a> {
                 self.on_written(results);
             }
             Step::LettersDue(letters) => self.letters.extend(letters),
-            Step::Measured(ends) => {
-                self.report(&ends);
+            Step::Measured { all, own } => {
+                self.bridge.metrics.values.source_partitions.set(all.try_into().unwrap_or(i64::MAX));
+                self.report(&own);
                 self.measure(INTERVAL);
             }
         }
@@ -266,12 +267,10 @@ impl<'a> Assignment<'a> {
     fn measure(&self, after: Duration) {
         let ends = Arc::clone(self.ends);
         let partitions = Vec::from_iter(self.progress.borrow().places.keys().cloned());
-        let source_partitions = self.bridge.metrics.values.source_partitions.clone();
         let measure = move || {
             // Only this count reveals a partition that the group has given to a stranger, or to nobody.
             let all = SOURCES.iter().filter_map(|topic| ends.partitions(topic).ok()).flatten();
-            source_partitions.set(all.count().try_into().unwrap_or(i64::MAX));
-            Step::Measured(ends.ends(partitions))
+            Step::Measured { all: all.count(), own: ends.ends(partitions) }
         };
 
         self.running.push(Box::pin(async move {

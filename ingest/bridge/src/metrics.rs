@@ -61,6 +61,7 @@ impl Metrics {
             Direction::In => {
                 self.values.lag.reset();
                 self.values.offset.reset();
+                self.values.source_partitions.set(0);
             }
             Direction::Out => {
                 self.values.writer.set(0);

@@ -12,6 +12,8 @@ use crate::{TestCluster, TestError, broker};
 pub(crate) const SHARED_GROUP: &str = "cybermesh";
 /// The metric of the source records that wait, for each partition that a bridge holds.
 pub(crate) const LAG: &str = "cybermesh_bridge_lag_records";
+/// The metric of all source partitions, whichever bridge holds them.
+pub(crate) const SOURCE_PARTITIONS: &str = "cybermesh_bridge_source_partitions";
 /// The source topics.
 pub(crate) const SOURCES: [&str; 3] = ["ai.anomalies.v1", "ai.evidence.v1", "ai.policy.v1"];
 
@@ -131,7 +133,7 @@ pub(crate) async fn hold_all_partitions(cluster: &TestCluster) -> bool {
     let mut existing = 0;
     for index in running(cluster) {
         read.extend(named_series(cluster, index, "cybermesh_bridge_offset").await);
-        let counted = series(cluster, index, "cybermesh_bridge_source_partitions").await;
+        let counted = series(cluster, index, SOURCE_PARTITIONS).await;
         existing = counted.into_iter().fold(existing, u64::max);
     }
     existing > 0 && read.len() as u64 >= existing && writer(cluster).await.is_some()

@@ -320,4 +320,5 @@ async fn partitions_of_a_stranger_in_the_group_show_as_unread() {
         ended = run(&bridge) => panic!("{ended:?}"),
         () = until("the bridge reads 3 of 6 partitions", is_half_unread) => {}
     }
+    assert_eq!(bus.metrics.values.source_partitions.get(), 0, "a bridge that has left keeps its old count");
 }

@@ -85,6 +85,9 @@ async fn follow_runbook(cluster: &mut TestCluster) -> Result<bool, TestError> {
         })
         .await?;
 
+    let counted = bridges::total(cluster, bridges::SOURCE_PARTITIONS).await;
+    ensure(counted > 0, || "no bridge counts the partitions, so `SourceUnread` would be silent".into())?;
+
     if would_fire {
         cluster.local.bridges[0].stop()?;
         cluster.start_bridge(0)?;
