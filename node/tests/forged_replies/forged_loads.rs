@@ -111,6 +111,8 @@ async fn false_outcome_of_one_node_does_not_settle_a_dead_letter() {
     assert_eq!(outcomes(&[&liar, &down, &honest, &honest]).await, Some([(applied, outcome)].into()));
     assert_eq!(outcomes(&[&liar, &honest]).await, Some([(applied, outcome)].into()));
     assert_eq!(outcomes(&[&liar, &down, &down, &down]).await, None);
+    assert_eq!(outcomes(&[&liar, &honest, &down, &down]).await, None, "nobody can tell which node lies");
+    assert_eq!(outcomes(&[&honest, &honest, &down, &down]).await, Some([(applied, outcome)].into()));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -38,6 +38,18 @@ impl Quorums {
         let honest = (faults.max(spare) + 1).min(listed);
         Self { honest, current: (listed - spare).min(2 * honest).max(honest) }
     }
+
+    /// Returns the limit of a question to all nodes, after one more answer. The last nodes may be the only ones that keep old
+    /// outcomes, so they get as much time again.
+    fn time_limit(&self, earlier: Duration, answers: usize, elapsed: Duration) -> Duration {
+        if answers >= self.current {
+            elapsed + elapsed.max(PATIENCE)
+        } else if answers >= self.honest {
+            elapsed + elapsed.max(LONG_PATIENCE)
+        } else {
+            earlier
+        }
+    }
 }
 
 /// The addresses and connection settings of a cluster.
@@ -99,49 +111,48 @@ impl Cluster {
         Ok(Box::pin(send(&self.channels, &self.nodes, self.chain, &item, within)).await?)
     }
 
-    /// Returns the outcomes that so many nodes report that one of them is honest. The other items are omitted.
+    /// Returns the outcomes that so many nodes report that one of them is honest. The other items are omitted. The call fails
+    /// if too few nodes have answered to confirm or to refute a reported outcome.
     pub async fn outcomes(&self, ids: &BTreeSet<ItemId>) -> Result<BTreeMap<ItemId, Outcome>, ClientError> {
         let ask = async |node| {
             let client = self.connect(node).await?;
             let faults = client.light_client().committee().set.f();
-            Ok::<_, ClientError>((faults, client.outcomes(ids.iter().copied(), Duration::ZERO).await))
+            Ok::<_, ClientError>((node, faults, client.outcomes(ids.iter().copied(), Duration::ZERO).await))
         };
         let mut replies = FuturesUnordered::from_iter((0..self.nodes.len()).map(ask));
 
         let began = Instant::now();
-        let mut deadline = began + Duration::from_secs(WITHIN_S_MAX);
+        let mut limit = Duration::from_secs(WITHIN_S_MAX);
         let mut quorums = Quorums::new(self.nodes.len(), 0);
-        let mut answers = Vec::new();
+        let mut answers = BTreeMap::new();
         let mut failure = None;
-        while let Ok(Some(reply)) = timeout_at(deadline, replies.next()).await {
+        while let Ok(Some(reply)) = timeout_at(began + limit, replies.next()).await {
             match reply {
-                Ok((faults, answer)) => {
+                Ok((node, faults, answer)) => {
                     quorums = Quorums::new(self.nodes.len(), faults);
-                    answers.push(answer);
+                    answers.insert(node, answer);
+                    limit = quorums.time_limit(limit, answers.len(), began.elapsed());
                 }
                 Err(error) => failure = Some(error),
             }
-            // The last nodes may be the only ones that keep old outcomes, so they get as much time again.
-            if answers.len() >= quorums.honest {
-                let least = if answers.len() >= quorums.current { PATIENCE } else { LONG_PATIENCE };
-                deadline = deadline.min(Instant::now() + began.elapsed().max(least));
+        }
+
+        let mut outcomes = BTreeMap::new();
+        let mut needed = quorums.honest;
+        for id in ids {
+            let words = Vec::from_iter(answers.values().filter_map(|answer| answer.get(id)?.as_ref().ok()));
+            let count = |word: &Outcome| words.iter().filter(|other| **other == word).count();
+            if let Some(outcome) = words.iter().find(|word| count(word) >= quorums.honest) {
+                outcomes.insert(*id, **outcome);
+            } else if !words.is_empty() {
+                needed = quorums.current;
             }
         }
 
-        let honest = quorums.honest;
-        if let Some(error) = failure
-            && answers.len() < honest
-        {
-            return Err(error);
-        }
-
-        let agreed = |id: &ItemId| {
-            let words = Vec::from_iter(answers.iter().filter_map(|answer| answer.get(id)?.as_ref().ok()));
-            let outcome =
-                words.iter().find(|word| words.iter().filter(|other| other == word).count() >= honest)?;
-            Some((*id, **outcome))
-        };
-        Ok(ids.iter().filter_map(agreed).collect())
+        let missing = self.nodes.iter().enumerate().find(|(node, _)| !answers.contains_key(node));
+        let Some((_, missing)) = missing.filter(|_| answers.len() < needed) else { return Ok(outcomes) };
+        let cause = format!("it has not reported the outcomes within {} s", limit.as_secs());
+        Err(failure.unwrap_or_else(|| ClientError::Unreachable { node: missing.name.clone(), cause }))
     }
 
     /// Runs `query` on the first reachable node that has neither halted nor pruned the data.
@@ -170,5 +181,21 @@ impl Cluster {
         }
         let no_nodes = || ClientError::unreachable("the cluster", "no node is configured");
         Err(pruned.or(unreachable.map(Failure::from)).unwrap_or_else(|| no_nodes().into()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_quick_answers_do_not_shorten_the_time_of_the_last_node() {
+        let quorums = Quorums::new(4, 1);
+        let mut limit = Duration::MAX;
+        let limits = [(1, 0), (2, 0), (3, 14)].map(|(answers, elapsed_s)| {
+            limit = quorums.time_limit(limit, answers, Duration::from_secs(elapsed_s));
+            limit
+        });
+        assert_eq!(limits, [Duration::MAX, LONG_PATIENCE, Duration::from_secs(28)]);
     }
 }
