@@ -146,6 +146,8 @@ async fn refusals_are_problem_documents() {
         ("/v1/blocks/99", 404, "api.not_found"),
         ("/v1/blocks/0", 400, "api.argument"),
         ("/v1/blocks/1?pages=3", 400, "api.argument"),
+        ("/v1/blocks/1?page_size=", 400, "api.argument"),
+        ("/v1/top/blocks?step_ms=", 400, "api.argument"),
         ("/v1/events/abc", 400, "api.argument"),
         ("/v1/events?subject=203.0.113.777", 400, "api.argument"),
         ("/v1/events?since=yesterday", 400, "api.argument"),

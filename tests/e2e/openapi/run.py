@@ -5,6 +5,7 @@ Usage: run.py PROGRAM
 
 import importlib
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -91,6 +92,7 @@ def schemathesis_finds_nothing(cluster, event_id):
         "all",
     ]
     command += ["--max-examples", "10"] if SHORT else []
+    command += ["--seed", os.environ["SEED"]] if "SEED" in os.environ else []
     subprocess.run(command, cwd=cluster.home, env=cluster.env | {"EVENT_ID": event_id}, check=True)
 
 

@@ -40,8 +40,15 @@ impl FromRequestParts<Arc<AppState>> for Call {
     async fn from_request_parts(parts: &mut Parts, app: &Arc<AppState>) -> Result<Self, Problem> {
         let Client { app, rights, .. } = Client::from_request_parts(parts, app).await?;
         let Query(mut pairs) = Query::<Vec<(String, String)>>::try_from_uri(&parts.uri)?;
-        for (name, text) in pairs.iter_mut().filter(|(name, _)| name == "since" || name == "until") {
-            *text = utc_from_ms(time_ms(name, text)?);
+        for (name, text) in &mut pairs {
+            match name.as_str() {
+                "since" | "until" => *text = utc_from_ms(time_ms(name, text)?),
+                // The parser refuses an empty number, unless the number is optional.
+                "page_size" | "step_ms" if text.is_empty() => {
+                    return Err(Problem::argument(format!("{name}: specify a number")));
+                }
+                _ => {}
+            }
         }
         Ok(Self { app, rights, pairs })
     }
