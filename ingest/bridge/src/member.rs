@@ -85,6 +85,10 @@ impl Member {
 impl Drop for Member {
     fn drop(&mut self) {
         self.metrics.set_joined(self.direction, false);
+        // The count outlasts a rebalance, or a stranger who rejoins often could keep `SourceUnread` from firing.
+        if self.direction == Direction::In {
+            self.metrics.values.source_partitions.set(0);
+        }
     }
 }
 

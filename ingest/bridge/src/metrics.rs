@@ -61,7 +61,6 @@ impl Metrics {
             Direction::In => {
                 self.values.lag.reset();
                 self.values.offset.reset();
-                self.values.source_partitions.set(0);
             }
             Direction::Out => {
                 self.values.writer.set(0);

@@ -14,7 +14,7 @@ const BUDGETS: &[(&str, usize)] = &[
     ("consensus", 5_027),
     ("executor", 5_860),
     ("executor/policy", 1_111),
-    ("ingest/bridge", 1_539),
+    ("ingest/bridge", 1_541),
     ("ingest/forward", 4_473),
     ("ingest/gateway", 5_786),
     ("ingest/kafka", 1_222),

@@ -322,3 +322,15 @@ async fn partitions_of_a_stranger_in_the_group_show_as_unread() {
     }
     assert_eq!(bus.metrics.values.source_partitions.get(), 0, "a bridge that has left keeps its old count");
 }
+
+#[tokio::test]
+async fn count_of_all_partitions_outlasts_a_rebalance() {
+    let bus = Bus::new();
+    bus.write(0, b"record", 1);
+    bus.metrics.values.source_partitions.set(6);
+
+    let mut reading = bus.join();
+    reading.arrive_at(0, 1).await;
+
+    assert_eq!(bus.metrics.values.source_partitions.get(), 6);
+}
