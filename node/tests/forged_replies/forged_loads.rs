@@ -17,7 +17,7 @@ use prost::Message as _;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-use super::{ProxiedClient, SILENCE};
+use super::{ProxiedClient, SILENCE, TOO_FAST};
 use crate::test_node::{Node, endpoint_at, serve_grpc};
 
 /// Gives the same reply to each message, which must have one bundle.
@@ -113,6 +113,29 @@ async fn false_outcome_of_one_node_does_not_settle_a_dead_letter() {
     assert_eq!(outcomes(&[&liar, &down, &down, &down]).await, None);
     assert_eq!(outcomes(&[&liar, &honest, &down, &down]).await, None, "nobody can tell which node lies");
     assert_eq!(outcomes(&[&honest, &honest, &down, &down]).await, Some([(applied, outcome)].into()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_call_is_no_denial_of_an_outcome_but_a_pruned_id_is() {
+    let mut node = Node::new();
+    for seq in 1..=3 {
+        node.decide(vec![node.event(seq)]);
+    }
+    node.prune(2, 2);
+    let [applied, open] = [3, 4].map(|seq| node.event(seq).identity().unwrap());
+
+    let proxied = ProxiedClient::new(&node).await;
+    proxied.forge(|bytes| {
+        if pb::ItemReply::decode(bytes.as_slice()).is_ok() {
+            *bytes = TOO_FAST.to_vec();
+        }
+    });
+    let failing = endpoint_at(&proxied.address);
+    let (honest, _stop) = serve_grpc(node.engine.clone()).await;
+
+    let cluster = cluster_of(&node, vec![honest.clone(), failing.clone(), failing.clone(), failing]);
+    assert_eq!(cluster.outcomes(&[applied].into()).await.unwrap_err().refusal_code(), Some(Code::ApiRate));
+    assert_eq!(cluster_of(&node, vec![honest; 4]).outcomes(&[open].into()).await, Ok(BTreeMap::new()));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -137,22 +137,32 @@ impl Cluster {
             }
         }
 
+        let silent = self.nodes.iter().enumerate().find(|(node, _)| !answers.contains_key(node));
+        let cause = format!("it has not reported the outcomes within {} s", limit.as_secs());
+        let failure = failure.or_else(|| Some(ClientError::unreachable(&silent?.1.name, cause)));
+
         let mut outcomes = BTreeMap::new();
-        let mut needed = quorums.honest;
         for id in ids {
-            let words = Vec::from_iter(answers.values().filter_map(|answer| answer.get(id)?.as_ref().ok()));
+            let replies = || answers.values().filter_map(|answer| answer.get(id));
+            let words = Vec::from_iter(replies().flatten());
             let count = |word: &Outcome| words.iter().filter(|other| **other == word).count();
             if let Some(outcome) = words.iter().find(|word| count(word) >= quorums.honest) {
                 outcomes.insert(*id, **outcome);
-            } else if !words.is_empty() {
-                needed = quorums.current;
+                continue;
+            }
+
+            // A node that has pruned gives this refusal for each id that it does not know.
+            let is_failure = |error: &&ClientError| error.refusal_code() != Some(Code::ApiPruned);
+            let failed =
+                Vec::from_iter(replies().filter_map(|reply| reply.as_ref().err()).filter(is_failure));
+            let needed = if words.is_empty() { quorums.honest } else { quorums.current };
+            if answers.len() - failed.len() < needed
+                && let Some(error) = failed.first().copied().or(failure.as_ref())
+            {
+                return Err(error.clone());
             }
         }
-
-        let missing = self.nodes.iter().enumerate().find(|(node, _)| !answers.contains_key(node));
-        let Some((_, missing)) = missing.filter(|_| answers.len() < needed) else { return Ok(outcomes) };
-        let cause = format!("it has not reported the outcomes within {} s", limit.as_secs());
-        Err(failure.unwrap_or_else(|| ClientError::Unreachable { node: missing.name.clone(), cause }))
+        Ok(outcomes)
     }
 
     /// Runs `query` on the first reachable node that has neither halted nor pruned the data.
