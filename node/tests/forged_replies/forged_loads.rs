@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use cybermesh_api::pb;
@@ -136,6 +137,27 @@ async fn failed_call_is_no_denial_of_an_outcome_but_a_pruned_id_is() {
     let cluster = cluster_of(&node, vec![honest.clone(), failing.clone(), failing.clone(), failing]);
     assert_eq!(cluster.outcomes(&[applied].into()).await.unwrap_err().refusal_code(), Some(Code::ApiRate));
     assert_eq!(cluster_of(&node, vec![honest; 4]).outcomes(&[open].into()).await, Ok(BTreeMap::new()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn outcome_is_asked_for_again_after_each_attempt_has_met_the_rate_limit() {
+    let mut node = Node::new();
+    node.decide(vec![node.event(1)]);
+    let id = node.event(1).identity().unwrap();
+
+    let proxied = ProxiedClient::new(&node).await;
+    let calls = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&calls);
+    proxied.forge(move |bytes| {
+        let is_outcome = pb::ItemReply::decode(bytes.as_slice()).is_ok_and(|reply| reply.decided.is_some());
+        if is_outcome && counted.fetch_add(1, Ordering::Relaxed) < 8 {
+            *bytes = TOO_FAST.to_vec();
+        }
+    });
+
+    let cluster = cluster_of(&node, vec![endpoint_at(&proxied.address)]);
+    assert!(cluster.outcomes(&[id].into()).await.unwrap().contains_key(&id));
+    assert_eq!(calls.load(Ordering::Relaxed), 9);
 }
 
 #[tokio::test(flavor = "multi_thread")]

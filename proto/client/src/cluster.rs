@@ -117,7 +117,14 @@ impl Cluster {
         let ask = async |node| {
             let client = self.connect(node).await?;
             let faults = client.light_client().committee().set.f();
-            Ok::<_, ClientError>((node, faults, client.outcomes(ids.iter().copied(), Duration::ZERO).await))
+            let mut answer = client.outcomes(ids.iter().copied(), Duration::ZERO).await;
+
+            // Thousands of calls exhaust the node's rate, and a few of them lose every attempt to the others.
+            let is_too_fast = |error: &ClientError| error.refusal_code() == Some(Code::ApiRate);
+            let refused = answer.extract_if(.., |_, reply| reply.as_ref().is_err_and(is_too_fast));
+            let refused = BTreeMap::from_iter(refused);
+            answer.extend(client.outcomes(refused.into_keys(), Duration::ZERO).await);
+            Ok::<_, ClientError>((node, faults, answer))
         };
         let mut replies = FuturesUnordered::from_iter((0..self.nodes.len()).map(ask));
 

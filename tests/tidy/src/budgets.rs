@@ -35,7 +35,7 @@ const BUDGETS: &[(&str, usize)] = &[
     ("node/terminal", 509),
     ("proto", 7_272),
     ("proto/api", 128),
-    ("proto/client", 5_566),
+    ("proto/client", 5_571),
     ("proto/keys", 1_530),
     ("proto/metrics", 67),
     ("proto/model", 3_155),
