@@ -1,8 +1,7 @@
 //! Compares an idle cluster that has the default pause with the same cluster at a block every second.
 //!
-//! **Checks**: the idle node writes at most an eighth of the bytes, and at most 0.3 GB a day. With bridges, the limits
-//! are a quarter and 0.5 GB. A single event takes at most 1.5 times as long. With a broker, the time runs from the event
-//! on `ai.*` to its proven record.
+//! **Checks**: the idle node writes at most an eighth of the bytes, and at most 0.3 GB a day. A single event
+//! takes at most 1.5 times as long. With a broker, the time runs from the event on `ai.*` to its proven record.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,10 +23,6 @@ use crate::{Plan, TestCluster, TestError};
 const BYTES_RATIO_MIN: f64 = 8.0;
 const LATENCY_RATIO_MAX: f64 = 1.5;
 const GB_A_DAY_MAX: f64 = 0.3;
-/// Bridges keep asking the nodes, so each node reports its audit log every minute. Reports that arrive together raise
-/// the blocks of a minute from six to ten.
-const BYTES_RATIO_WITH_BRIDGES_MIN: f64 = 4.0;
-const GB_A_DAY_WITH_BRIDGES_MAX: f64 = 0.5;
 /// The time without a block after which a cluster is at rest, at a block every second and by default.
 const SHORT_REST: Duration = Duration::from_millis(700);
 const LONG_REST: Duration = Duration::from_secs(3);
@@ -53,16 +48,12 @@ pub async fn run(plan: &Plan, seconds: u64, events: u64) -> Result<Vec<(&'static
         let idle_gb = gb_a_day(cluster, &mut route, LONG_REST, window).await?;
         let idle = median_latency(cluster, &mut route, LONG_REST, events).await?;
 
-        let (ratio_min, gb_max) = match route {
-            Route::Api(_) => (BYTES_RATIO_MIN, GB_A_DAY_MAX),
-            Route::Bus(_) => (BYTES_RATIO_WITH_BRIDGES_MIN, GB_A_DAY_WITH_BRIDGES_MAX),
-        };
         let fewer = busy_gb / idle_gb;
         let slower = idle.div_duration_f64(busy);
         let writes =
             format!("{idle_gb:.3} GB a day, 1/{fewer:.1} of {busy_gb:.3} GB at a block every second");
         let takes = format!("{idle:.1?}, {slower:.2} times the {busy:.1?} at a block every second");
-        ensure(fewer >= ratio_min && idle_gb <= gb_max && slower <= LATENCY_RATIO_MAX, || {
+        ensure(fewer >= BYTES_RATIO_MIN && idle_gb <= GB_A_DAY_MAX && slower <= LATENCY_RATIO_MAX, || {
             format!("an idle node writes {writes}; the next event takes {takes}")
         })?;
         Ok(vec![("an idle node writes", writes), ("the next event takes", takes)])
