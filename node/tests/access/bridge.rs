@@ -1,13 +1,21 @@
 //! The calls on which a bridge relies, and the limits of its role.
 
+use std::fs;
+use std::path::Path;
+
 use cybermesh_api::pb;
+use cybermesh_api::pb::node_client::NodeClient;
+use cybermesh_api::pb::query_client::QueryClient;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{Space, keys};
+use cybermesh_node_api::access::api_key;
+use cybermesh_node_api::audit::Line;
 use cybermesh_proto::message::pb::control::v1::Grant;
 use cybermesh_proto::{Code, Height};
+use cybermesh_support::Wait;
 use serde_json::json;
 
-use crate::access::client::{Client, NO_PERMISSION, OK, OUTSIDE_LIMITS, answer};
+use crate::access::client::{BAD_KEY, Client, Connection, NO_PERMISSION, OK, OUTSIDE_LIMITS, answer};
 use crate::access::log::{expect_line, serve_with_log};
 use crate::access::server::{frozen, serve, settings};
 use crate::test_node::Node;
@@ -102,4 +110,56 @@ async fn long_load_without_limits_names_only_its_first_events_in_the_log() {
     let lines = expect_line(&local, json!({ "method": "Load", "object": "further events" })).await;
     let named = lines.iter().filter(|line| line["object"].as_str().unwrap().starts_with("events: 1,"));
     assert_eq!(named.count(), 64);
+}
+
+/// Counts a principal's entries in the log's file. A read through the API would itself be an entry.
+fn written(folder: &Path, principal: &str) -> u64 {
+    let text = fs::read_to_string(folder.join("audit")).unwrap();
+    let records = text.lines().filter_map(|line| Line::parse(line.as_bytes()).ok()).map(|line| line.record);
+    records.filter(|record| record.principal == principal).map(|record| record.count).sum()
+}
+
+async fn await_written(folder: &Path, principal: &str, count: u64) {
+    let wait = Wait::begin();
+    while written(folder, principal) != count {
+        assert!(wait.goes_on().await, "the log has not exactly {count} entries of {principal}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_polls_of_a_bridge_wait_for_the_next_entry_of_the_log() {
+    let (mut node, folder) = (Node::new(), tempfile::tempdir().unwrap());
+    let folder = folder.path();
+    let tokens = ["bridge", "auditor"].map(|role| node.register_key(role, vec![unlimited(role)]));
+    let (local, _stop) = serve_with_log(&node, settings(), folder).await;
+    let [bridge, auditor] = tokens.map(|token| local.with_token(&token));
+    let [bridge, auditor] =
+        [bridge.over(local.channel().await.unwrap()), auditor.over(local.channel().await.unwrap())];
+    let parameters = keys::single(Space::Parameters);
+    let poll = async |connection: &Connection| {
+        QueryClient::new(connection.clone()).get_status(pb::GetStatusRequest::default()).await.unwrap();
+        NodeClient::new(connection.clone()).rows(by_key(vec![parameters.clone()])).await.unwrap();
+    };
+    for (connection, principal) in [(&bridge, "key:bridge"), (&auditor, "key:auditor")] {
+        NodeClient::new(connection.clone()).identity(pb::IdentityRequest {}).await.unwrap();
+        await_written(folder, principal, 2).await;
+    }
+
+    poll(&bridge).await;
+    // The line of a failed login shows that the writer has run.
+    assert_eq!(local.with_token(&api_key("stranger", [9; 32]).0).grpc_status().await, BAD_KEY);
+    await_written(folder, "key:stranger", 1).await;
+    assert_eq!(written(folder, "key:bridge"), 2);
+
+    poll(&auditor).await;
+    await_written(folder, "key:bridge", 4).await;
+    await_written(folder, "key:auditor", 4).await;
+
+    let range =
+        pb::RowsRequest { below: keys::successor(&parameters), from: parameters, ..Default::default() };
+    let of_tenant = by_key(vec![keys::reader("acme", "siem")]);
+    for (request, count) in [(range, 5), (of_tenant, 6)] {
+        NodeClient::new(bridge.clone()).rows(request).await.unwrap();
+        await_written(folder, "key:bridge", count).await;
+    }
 }

@@ -22,7 +22,7 @@ const BUDGETS: &[(&str, usize)] = &[
     ("mempool", 3_219),
     ("node", 10_345),
     ("node/agent", 4_076),
-    ("node/api", 10_728),
+    ("node/api", 10_762),
     ("node/auditor", 1_602),
     ("node/console/server", 1_053),
     ("node/console/verifier", 529),

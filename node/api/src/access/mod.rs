@@ -40,7 +40,7 @@ use agents::AgentLogins;
 pub use agents::NodeName;
 pub(crate) use agents::{AGENT_TOKEN_PREFIX, unknown_agent};
 pub(crate) use certificates::identity_of_certificate;
-pub(crate) use rights::{Caller, Checked, Needs, Rights, TableCache};
+pub(crate) use rights::{Caller, Checked, Needs, ROWS_BY_KEY, Rights, TableCache};
 pub use table::{ActiveGrant, AgentKey, Credential, Grants, Identity, Table, api_key};
 use tokens::Tokens;
 

@@ -29,6 +29,9 @@ use crate::runtime::{blocking, lock, stopping};
 /// A silent stream notices within 1 s that its right has ended.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The object of every read of rows by key. Equal objects share a line of the audit log, however often a client asks.
+pub(crate) const ROWS_BY_KEY: &str = "rows by key";
+
 /// The permissions that a method needs, each for objects with the given label.
 pub(crate) type Needs = &'static [(Permission, Label<'static>)];
 
@@ -297,7 +300,7 @@ impl Rights {
 
     /// Records a refusal that no grant has decided, and returns the refusal to answer with.
     pub(crate) fn refuse(&self, height: Height, refusal: Refusal) -> Refusal {
-        self.record(height, "", Err(refusal.clone())).err().unwrap_or(refusal)
+        self.record(EntryKind::Decision, height, "", Err(refusal.clone())).err().unwrap_or(refusal)
     }
 
     fn check_needs(&self, checked: &Checked) -> Result<(), Refusal> {
@@ -342,8 +345,17 @@ impl Rights {
             Ok(deciding) if label == Label::Common => deciding.grant.tenant.as_str(),
             _ => label.tenant(),
         };
-        self.record(checked.height, tenant, decision.clone().map(ToString::to_string))?;
+        let is_bridge = decision.as_ref().is_ok_and(|deciding| deciding.grant.role.as_str() == "bridge");
+        let kind = if is_bridge && self.is_poll(permission) { EntryKind::Poll } else { EntryKind::Decision };
+        self.record(kind, checked.height, tenant, decision.clone().map(ToString::to_string))?;
         decision.map(drop)
+    }
+
+    /// A poll reads no row of a tenant, which would need another permission.
+    fn is_poll(&self, permission: Permission) -> bool {
+        let Request { caller, object, .. } = &*self.request;
+        permission == Permission::Chain
+            && matches!((caller.method, lock(object).as_str()), ("GetStatus", _) | ("Rows", ROWS_BY_KEY))
     }
 
     /// Records that the client may call the method, unless the handler has recorded a decision about its object.
@@ -356,16 +368,22 @@ impl Rights {
                     Some(agent) => (tenant_of(&agent.path), "an agent may make this call"),
                     None => ("", "the method needs no permission"),
                 };
-                self.record(checked.height, tenant, Ok(reason.into()))
+                self.record(EntryKind::Decision, checked.height, tenant, Ok(reason.into()))
             }
         }
     }
 
-    fn record(&self, height: Height, tenant: &str, result: Result<String, Refusal>) -> Result<(), Refusal> {
+    fn record(
+        &self,
+        kind: EntryKind,
+        height: Height,
+        tenant: &str,
+        result: Result<String, Refusal>,
+    ) -> Result<(), Refusal> {
         let Request { caller, identity, object, is_recorded, .. } = &*self.request;
         is_recorded.store(true, Ordering::Relaxed);
         let object = lock(object).clone();
-        let entry = caller.entry(EntryKind::Decision, &identity.principal, height, result);
+        let entry = caller.entry(kind, &identity.principal, height, result);
         self.recorder().record(Entry { object, tenant: tenant.to_owned(), ..entry })
     }
 }

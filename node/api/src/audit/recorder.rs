@@ -30,6 +30,8 @@ const ADDRESSES_MAX: usize = 64;
 const DETAILS_MAX: usize = ADDRESSES_MAX / 2;
 /// At most 2 reads of the files run at once, so that auditors cannot starve consensus of disk I/O.
 const READS_MAX: usize = 2;
+/// Polls wait up to 10 minutes for another entry, because a log that grows costs the chain a report every minute.
+const POLLS_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// The step of a request that an entry describes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,6 +40,8 @@ pub enum EntryKind {
     Login,
     /// The node has allowed or refused a request.
     Decision,
+    /// The node has allowed a bridge to ask for the status or for single rows of the chain, as it does all the time.
+    Poll,
 }
 
 /// A login or a decision.
@@ -91,6 +95,8 @@ struct Tally {
 struct Unwritten {
     /// The entries of principals, by action and reason.
     entries: HashMap<(Action, String), Tally>,
+    /// The time at which `entries` must be written.
+    due_at: Option<Instant>,
     /// The entries of principals beyond their budget, without address, object and tenant.
     summaries: HashMap<Action, Tally>,
     budget: Budget,
@@ -106,7 +112,13 @@ impl Unwritten {
     }
 
     /// Counts an entry of a principal: in a detailed line if the budget allows it, and otherwise in a summary.
-    fn add_entry(&mut self, action: Action, reason: String, height: Height) -> Result<(), Refusal> {
+    fn add_entry(
+        &mut self,
+        action: Action,
+        reason: String,
+        height: Height,
+        wait: Duration,
+    ) -> Result<(), Refusal> {
         let line = (action, reason);
         let (Action { method, principal, object, tenant, refused, .. }, reason) = &line;
         let bytes = line_bytes([method, principal, object, tenant, reason]);
@@ -117,6 +129,8 @@ impl Unwritten {
             return self.add_to_summary(line.0, height);
         }
 
+        let due_at = Instant::now() + wait;
+        self.due_at = Some(self.due_at.map_or(due_at, |earlier| earlier.min(due_at)));
         let tally = self.next_tally(height);
         let known = self.entries.entry(line).or_default();
         *known = Tally { count: known.count + 1, ..tally };
@@ -230,6 +244,7 @@ impl Recorder {
 
         let Entry { kind, listener, from, principal, method, object, tenant, height, result } = entry;
         let is_login = kind == EntryKind::Login;
+        let wait = if kind == EntryKind::Poll { POLLS_WAIT_MAX } else { Duration::ZERO };
         let action = Action {
             kind: if is_login { "login" } else { "decision" },
             listener,
@@ -253,9 +268,9 @@ impl Recorder {
                 unwritten.add_refusal(action, refusal.clone(), height);
                 Err(refusal)
             }
-            (Ok(reason), Ok(())) => unwritten.add_entry(action, printable(reason), height),
+            (Ok(reason), Ok(())) => unwritten.add_entry(action, printable(reason), height, wait),
             (Err(refusal), Ok(())) => {
-                unwritten.add_entry(action, printable(refusal.note.into_owned()), height)
+                unwritten.add_entry(action, printable(refusal.note.into_owned()), height, Duration::ZERO)
             }
         }
     }
@@ -301,8 +316,16 @@ impl Recorder {
         Arc::strong_count(&self.0) > 1
     }
 
+    /// Returns whether a detailed line may wait no longer.
+    pub(super) fn has_due_entries(&self, now: Instant) -> bool {
+        self.unwritten().due_at.is_some_and(|due_at| due_at <= now)
+    }
+
     pub(super) fn take_entries(&self) -> Vec<Record> {
-        let entries = std::mem::take(&mut self.unwritten().entries);
+        let mut unwritten = self.unwritten();
+        unwritten.due_at = None;
+        let entries = std::mem::take(&mut unwritten.entries);
+        drop(unwritten);
         records(entries.into_iter().map(|((action, reason), tally)| (action, reason, tally)).collect())
     }
 
@@ -329,129 +352,4 @@ impl Recorder {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn recorder() -> Recorder {
-        let recorder = Recorder::default();
-        let empty = *recorder.synced().borrow();
-        recorder.attach("audit".into(), empty, 200_000);
-        recorder
-    }
-
-    fn allowed(principal: &str, object: usize) -> Entry {
-        Entry {
-            kind: EntryKind::Decision,
-            listener: "api.listen",
-            from: [127, 0, 0, 1].into(),
-            principal: principal.into(),
-            method: "Item",
-            object: object.to_string(),
-            tenant: "acme".into(),
-            height: Height::new(1),
-            result: Ok("viewer of tenant acme".into()),
-        }
-    }
-
-    fn failed_login(principal: &str) -> Entry {
-        let result = Err(Refusal::new(Code::AuthnDenyApiKey, ""));
-        Entry { kind: EntryKind::Login, result, ..allowed(principal, 0) }
-    }
-
-    fn total(records: &[Record]) -> u64 {
-        records.iter().map(|record| record.count).sum()
-    }
-
-    #[test]
-    fn entries_that_differ_only_in_height_share_a_line() {
-        let recorder = recorder();
-        let denied = Entry { result: Err(Refusal::new(Code::AuthzDenyLimits, "no")), ..allowed("key:a", 1) };
-        let later = Entry { height: Height::new(2), ..allowed("key:a", 1) };
-        for entry in [allowed("key:a", 1), allowed("key:b", 1), denied, later] {
-            recorder.record(entry).unwrap();
-        }
-        let records = recorder.take_entries();
-        let lines = records.iter().map(|line| (&*line.principal, &*line.result, line.height, line.count));
-        let expected = [("key:b", "ok", 1, 1), ("key:a", "authz.deny.limits", 1, 1), ("key:a", "ok", 2, 2)];
-        assert_eq!(lines.collect::<Vec<_>>(), expected);
-    }
-
-    #[test]
-    fn principal_beyond_its_budget_is_summarized_and_others_keep_their_details() {
-        let recorder = recorder();
-        (0..5000).for_each(|object| recorder.record(allowed("key:a", object)).unwrap());
-        let detailed = total(&recorder.take_entries());
-        assert_eq!(detailed, 34);
-
-        let denied = Entry { result: Err(Refusal::new(Code::AuthzDenyLimits, "no")), ..allowed("key:a", 1) };
-        for entry in [allowed("key:a", 0), denied, allowed("key:b", 2)] {
-            recorder.record(entry).unwrap();
-        }
-        let objects: Vec<_> = recorder.take_entries().into_iter().map(|line| line.object).collect();
-        assert_eq!(objects, ["1", "2"]);
-        let [summary] = <[Record; 1]>::try_from(recorder.take_summaries()).unwrap();
-        assert_eq!((&*summary.principal, &*summary.method, &*summary.object), ("key:a", "Item", ""));
-        assert_eq!((&*summary.result, summary.count), ("ok", 5001 - detailed));
-    }
-
-    #[test]
-    fn fleet_of_a_tenant_spends_one_budget_and_shares_its_summaries() {
-        let recorder = recorder();
-        (0..5000).for_each(|host| recorder.record(allowed(&format!("agent:acme/{host}"), 0)).unwrap());
-        let detailed = total(&recorder.take_entries());
-        recorder.record(allowed("key:a", 0)).unwrap();
-        assert_eq!(recorder.take_entries().len(), 1);
-        let [summary] = <[Record; 1]>::try_from(recorder.take_summaries()).unwrap();
-        assert_eq!((&*summary.principal, summary.count), ("agent:acme", 5000 - detailed));
-    }
-
-    #[test]
-    fn principal_without_a_line_is_refused_unless_it_is_local() {
-        let recorder = recorder();
-        let record = |number: usize| recorder.record(allowed(&format!("key:{number}"), 0));
-        let refused = (0..1000).find(|number| record(*number).is_err()).unwrap();
-        assert_eq!(record(refused).unwrap_err().code, Code::ApiRate);
-        assert_eq!(recorder.unwritten().summaries.len(), 256);
-        record(refused - 1).unwrap();
-        recorder.record(allowed(LOCAL, 0)).unwrap();
-    }
-
-    #[test]
-    fn failed_logins_stay_bounded_and_spare_the_claimed_principal() {
-        let recorder = recorder();
-        for number in 0..5000 {
-            recorder.record(Entry { object: number.to_string(), ..failed_login("key:a") }).unwrap();
-            recorder.record(failed_login(&format!("key:{number}"))).unwrap();
-        }
-        recorder.record(Entry { from: [10, 0, 0, 1].into(), ..failed_login("key:b") }).unwrap();
-        recorder.record(allowed("key:a", 0)).unwrap();
-        assert_eq!(recorder.take_entries().len(), 1);
-        let refusals = recorder.take_summaries();
-        assert_eq!((refusals.len(), total(&refusals)), (DETAILS_MAX + 2, 10_001));
-        assert_eq!(refusals.last().unwrap().from, "10.0.0.1");
-    }
-
-    #[test]
-    fn addresses_beyond_the_limit_share_one_line() {
-        let recorder = recorder();
-        for host in 0..3000_u32 {
-            recorder.refused(
-                "api.listen",
-                (host / 3).to_be_bytes().into(),
-                Refusal::new(Code::AuthnDenyTls, ""),
-            );
-        }
-        let refusals = recorder.take_summaries();
-        assert_eq!((refusals.len(), total(&refusals)), (ADDRESSES_MAX + 1, 3000));
-        assert!(recorder.take_summaries().is_empty());
-    }
-
-    #[test]
-    fn unwritable_log_turns_a_decision_into_a_refusal() {
-        let recorder = recorder();
-        recorder.set_writable(false);
-        assert_eq!(recorder.record(allowed("key:a", 0)).unwrap_err().code, Code::NodeAuditLog);
-        assert!(recorder.take_entries().is_empty());
-        assert_eq!(recorder.take_summaries()[0].result, "node.audit_log");
-    }
-}
+mod tests;

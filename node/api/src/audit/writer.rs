@@ -81,7 +81,7 @@ impl Writer {
         Self { log, recorder, unwritten: Vec::new(), refusal_interval, refusals_taken: None, metrics }
     }
 
-    /// Takes the detailed lines, and the summaries and refusals if their interval has passed.
+    /// Takes the detailed lines unless all may wait, and the summaries and refusals if their interval has passed.
     fn take_due(&mut self) {
         if self.refusals_taken.is_none_or(|taken| taken.elapsed() >= self.refusal_interval) {
             let summaries = self.recorder.take_summaries();
@@ -91,7 +91,9 @@ impl Writer {
             self.refusals_taken = Some(Instant::now());
             self.queue(summaries);
         }
-        self.queue(self.recorder.take_entries());
+        if self.recorder.has_due_entries(Instant::now().into_std()) {
+            self.queue(self.recorder.take_entries());
+        }
     }
 
     fn queue(&mut self, records: Vec<Record>) {

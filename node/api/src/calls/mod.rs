@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::access::{Credential, Rights};
+use crate::access::{Credential, ROWS_BY_KEY, Rights};
 use crate::agents::{AgentFeed, Mode, Reader};
 use crate::chain::ReadError;
 use crate::reads::{ClientView, Cost, ReadPool, items, needs, rows};
@@ -191,8 +191,7 @@ impl pb::node_server::Node for Service {
 
     async fn rows(&self, request: Request<pb::RowsRequest>) -> RpcResult<pb::RowsReply> {
         if !request.get_ref().keys.is_empty() {
-            // Equal objects share a line of the audit log, however often a client asks.
-            return self.read(Cost::Rows, "rows by key".into(), request, ClientView::rows_by_key).await;
+            return self.read(Cost::Rows, ROWS_BY_KEY.into(), request, ClientView::rows_by_key).await;
         }
         let object = format!("from {}", rows::describe(&request.get_ref().from));
         self.read(Cost::Rows, object, request, ClientView::rows).await
