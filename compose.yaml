@@ -120,7 +120,10 @@ services:
   console:
     <<: *client
     command: [console, --published, --listen, "0.0.0.0:7480"]
-    healthcheck: {disable: true}
+    # The console is ready as soon as it runs. With `disable: true`, Compose 2 would fail `up --wait`.
+    healthcheck:
+      test: [CMD, cybermesh, --version]
+      <<: *patience
     depends_on:
       init: {condition: service_completed_successfully}
     tmpfs: [/tmp]

@@ -109,7 +109,7 @@ def wait(name: str) -> None:
         time.monotonic() + START_S,
     )
     if check.get("disable"):
-        return
+        sys.exit(f"container {name} has no healthcheck configured, so Compose 2 cannot wait for it")
     while (
         done := subprocess.run(inside(name, check["test"][1:]), capture_output=True, text=True)
     ).returncode:
