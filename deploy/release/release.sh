@@ -2,7 +2,7 @@
 # `make release` writes the files of a release to DIST (dist). docs/internals/releases.md lists them.
 # BINARIES names a folder with prebuilt programs. IMAGE (cybermesh) is the name under which the image will be published.
 . "$(dirname "$0")/../../scripts/steps.sh"
-[ -n "${BINARIES:-}" ] || announce dist/release/cybermesh 20
+[ -n "${BINARIES:-}" ] || announce dist/release/cybermesh 25
 begin release release wasm
 . deploy/release/dist.sh
 image=${IMAGE:-cybermesh}:$version
