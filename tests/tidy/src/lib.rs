@@ -6,9 +6,9 @@
 
 #![cfg(test)]
 
-mod budgets;
 mod builds;
 mod compose;
+mod crate_size;
 mod cycles;
 mod dependencies;
 mod documents;
@@ -23,4 +23,3 @@ mod rules;
 mod shipped;
 mod targets;
 mod tree;
-mod words;

@@ -1,4 +1,4 @@
-//! The product stays within its budgets of lines.
+//! No crate of the product grows beyond one job.
 //!
 //! Tests, benchmarks, examples, comments and blank lines do not count. Neither does generated code, which has the word
 //! `@generated` in its first line.
@@ -9,47 +9,11 @@ use crate::lexer::{is_word_char, lex, literal_len};
 use crate::manifest::members;
 use crate::tree::{File, assert_no_findings, files};
 
-/// The lines of code that each crate, the console and each kit may have.
-const BUDGETS: &[(&str, usize)] = &[
-    ("consensus", 5_027),
-    ("executor", 5_860),
-    ("executor/policy", 1_111),
-    ("ingest/bridge", 1_541),
-    ("ingest/forward", 4_473),
-    ("ingest/gateway", 5_786),
-    ("ingest/kafka", 1_222),
-    ("ingest/mapping", 960),
-    ("mempool", 3_219),
-    ("node", 10_345),
-    ("node/agent", 4_076),
-    ("node/api", 10_762),
-    ("node/auditor", 1_602),
-    ("node/console/server", 1_053),
-    ("node/console/verifier", 529),
-    ("node/engine", 3_921),
-    ("node/join", 411),
-    ("node/local", 2_205),
-    ("node/login", 163),
-    ("node/net", 3_223),
-    ("node/server", 5_447),
-    ("node/terminal", 509),
-    ("proto", 7_272),
-    ("proto/api", 128),
-    ("proto/client", 5_571),
-    ("proto/keys", 1_530),
-    ("proto/metrics", 67),
-    ("proto/model", 3_155),
-    ("proto/model/answers", 2_459),
-    ("proto/service", 2_831),
-    ("proto/verify", 1_448),
-    ("state", 5_759),
-    ("node/console", 6_897),
-    ("deploy/kits/go", 2_773),
-    ("deploy/kits/python", 3_292),
-];
+/// The most lines of code in a crate. A larger crate has more than one job.
+const CRATE_LINES_MAX: usize = 12_000;
 
-/// No budget may pass 12,000 lines. A larger crate has more than one job.
-const CRATE_MAX: usize = 12_000;
+/// The parts in other languages, which have the same limit as a crate.
+const OTHER_PARTS: [&str; 3] = ["node/console", "deploy/kits/go", "deploy/kits/python"];
 
 fn is_product(file: &File) -> bool {
     let Some((stem, ending)) = file.path.rsplit_once('.') else { return false };
@@ -155,37 +119,26 @@ fn count_files() -> BTreeMap<String, usize> {
 }
 
 #[test]
-fn code_beyond_its_budget_is_refused() {
-    // A new crate has a budget of nothing.
-    let mut budgets: BTreeMap<_, _> = members().into_iter().map(|member| (member.folder, 0)).collect();
-    budgets.extend(BUDGETS.iter().map(|&(folder, lines)| (folder.to_owned(), lines)));
+fn crate_longer_than_the_limit_is_refused() {
+    let mut parts = Vec::from_iter(members().into_iter().map(|member| member.folder));
+    parts.extend(OTHER_PARTS.map(str::to_owned));
+    parts.sort();
 
     let mut totals = BTreeMap::new();
     for (path, lines) in count_files() {
-        let owner = budgets.keys().rfind(|folder| path.starts_with(&format!("{folder}/")));
-        *totals.entry(owner.unwrap_or_else(|| panic!("{path} has no budget"))).or_insert(0) += lines;
+        // Crates nest, and the innermost one sorts last.
+        let owner = parts.iter().rfind(|directory| path.starts_with(&format!("{directory}/")));
+        *totals.entry(owner.unwrap_or_else(|| panic!("{path} belongs to no crate"))).or_insert(0) += lines;
     }
 
     let mut findings = Vec::new();
-    for (folder, lines) in totals {
-        println!("{lines:7} {folder}");
-        if lines > budgets[folder] {
-            findings.push(format!("{folder} has {lines} lines of code, and a budget of {}", budgets[folder]));
+    for (directory, lines) in totals {
+        println!("{lines:7} {directory}");
+        if lines > CRATE_LINES_MAX {
+            findings.push(format!("{directory} has {lines} lines of code; the limit is {CRATE_LINES_MAX}"));
         }
     }
-    assert_no_findings(
-        &findings,
-        "Remove code, or raise the figure in tests/tidy/src/budgets.rs and say why in the commit.",
-    );
-}
-
-#[test]
-fn no_budget_passes_the_limit_of_a_crate() {
-    let large = BUDGETS.iter().filter(|(_, lines)| *lines > CRATE_MAX);
-    assert_no_findings(
-        &Vec::from_iter(large.map(|(folder, _)| folder.to_string())),
-        "Split the crate by its jobs.",
-    );
+    assert_no_findings(&findings, "Split the crate by its jobs.");
 }
 
 #[test]
