@@ -19,7 +19,7 @@ copy_back() {
 step verifier sh scripts/wasm.sh || finish
 ONLY='generated_page_ ::rules_of_prometheus_' choose
 step vectors "$tools/bless"
-step golden "$tools/golden" tests/conformance/effects/tests/golden.txt
+step golden "$tools/golden" executor/tests/golden.txt
 step commands write_commands
 step costs "$tools/cybermesh-sim" costs --write
 BLESS=1 step 'pages and alerts' run_nextest test

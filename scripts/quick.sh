@@ -17,7 +17,6 @@ while read -r file; do
     crates+=" $crate"
     # These crates have most of their tests in another crate.
     case $crate in
-        executor | proto/model) crates+=' executor tests/conformance/effects' ;;
         proto*) crates+=' tests/conformance/fixtures' ;;
     esac
     # cargo can only compile the unit tests of all crates together, so a changed file must call for them.

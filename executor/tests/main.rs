@@ -1,10 +1,54 @@
-//! Tests the parts of the executor: scores, subjects and the tree. `tests/conformance/effects` tests whole blocks.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+//! Tests the executor with whole blocks, and its state tree.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
-mod protected;
-mod published_score;
-mod score;
-mod score_laws;
-mod subject;
+mod access;
+mod budgets;
+mod bundles;
+mod commands;
+mod costs;
+mod coverage;
+mod determinism;
+mod effects;
+mod enrolment;
+mod entries;
+mod fleet;
+mod gaps;
+mod governance;
+mod history;
+mod largest;
+mod limits;
+mod lists;
+mod members;
+mod migration;
+mod outbound;
+mod partners;
+mod pending;
+mod policies;
+mod policy_changes;
+mod quotas;
+mod readers;
+mod redrive;
+mod registry;
+mod repetitions;
+mod scopes;
+mod silence;
+mod site;
+mod sources;
+mod subtrees;
+mod tenants;
+mod totality;
 mod tree;
-mod winner;
+mod upgrades;
+mod verdicts;
+mod whatif;
+mod windows;
+mod years;
+
+use cybermesh_executor::context::applied::Applied;
+use cybermesh_model::rows::Space;
+use cybermesh_model::view::Writes;
+
+/// Returns the writes of a block without the secret, which every item changes.
+fn effects_of(applied: &Applied) -> Writes {
+    applied.writes.iter().filter(|(key, _)| Space::of(key) != Some(Space::Secret)).cloned().collect()
+}

@@ -1,4 +1,4 @@
-//! Regenerates the golden roots after an intended rule change: `golden tests/conformance/effects/tests/golden.txt`.
+//! Regenerates the golden roots after an intended rule change: `golden executor/tests/golden.txt`.
 
 use std::path::PathBuf;
 

@@ -26,6 +26,7 @@ fn generate(seed: u64, blocks: usize) -> (TestChain, Vec<(u64, Vec<Item>)>) {
 }
 
 /// Decodes on several threads, last item first.
+#[allow(clippy::disallowed_methods, reason = "the test plays the driver, which owns the threads")]
 fn decoded(items: Vec<Item>) -> DecodedBatch {
     let count = items.len();
     let mut slots: Vec<Option<DecodedItem>> = (0..count).map(|_| None).collect();

@@ -40,7 +40,7 @@ pub const EVE: &str = "203.0.113.7";
 pub const VAULT: &str = "192.0.2.7";
 
 /// The ready policy `score`.
-pub const SCORE: &str = include_str!("../../../../deploy/policies/score.yaml");
+pub const SCORE: &str = include_str!("../../deploy/policies/score.yaml");
 
 const NAMES: [&str; 14] = [
     "det", "det-2", "edge", "edge-2", "sole", "mute", "globex", "globex-2", "ann", "ann-2", "bob", "cy",
@@ -136,8 +136,8 @@ impl Site {
     pub fn ready() -> Self {
         Self::new()
             .and(SCORE)
-            .and(include_str!("../../../../deploy/policies/sshd.yaml"))
-            .and(include_str!("../../../../deploy/policies/suricata.yaml"))
+            .and(include_str!("../../deploy/policies/sshd.yaml"))
+            .and(include_str!("../../deploy/policies/suricata.yaml"))
     }
 
     /// Enables the policy of a file.

@@ -1,0 +1,9 @@
+//! Tests subjects, scores, protected addresses, and which rule wins.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+
+mod protected;
+mod published_score;
+mod score;
+mod score_laws;
+mod subject;
+mod winner;
