@@ -11,7 +11,7 @@
     reason = "a bench prints its table"
 )]
 
-#[path = "../tests/test_node/mod.rs"]
+#[path = "../tests/api/test_node/mod.rs"]
 mod test_node;
 
 use std::time::{Duration, Instant};

@@ -1,48 +1,10 @@
-//! The tests of the program, and of a node behind its API. Each module is one subject.
+//! The tests of the binary, and of a node behind its API. `tests/harness` runs the commands and starts the clusters.
+//!
+//! A module `cluster` has the tests with node processes. They take seconds each, so only the feature `gate` compiles
+//! them, like every test that declares a need. The exception is `operations::main_path`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, missing_docs)]
 
-mod access;
 mod api;
-mod api_memory;
-mod api_tls;
-mod audit;
-mod auditor;
 mod cli;
-mod cli_access;
-mod cli_policies;
-mod cli_queries;
-mod cli_spellings;
-mod cli_stories;
-mod common;
-mod dev;
 mod documents;
-mod first_changes;
-mod forged_replies;
-mod gateway_check;
-mod gateway_socket;
-mod http;
-mod kafka_rights;
-mod operators_admin;
-mod operators_bus;
-mod operators_cards;
-mod operators_config;
-mod operators_end;
-mod operators_forms;
-mod operators_governance;
-mod operators_home;
-mod operators_rollback;
-mod operators_start;
-mod operators_stores;
-mod operators_tls;
-mod operators_upgrade;
-mod pqc;
-mod presets;
-mod presets_logins;
-mod pruned;
-mod receipts;
-mod settings_page;
-mod snapshots;
-mod stored_chains;
-mod terminal;
-mod test_node;
-mod tokens;
+mod operations;

@@ -74,3 +74,11 @@ pub use ids::{
 };
 pub use protocol::{PROTOCOL_VERSION, Protocol, Supported};
 pub use refusal::Refusal;
+
+/// The features for tests with which this crate was compiled. A default build has none.
+pub const TEST_HOOKS: &[&str] = &[
+    #[cfg(feature = "planted-faults")]
+    "planted-faults",
+    #[cfg(feature = "test-versions")]
+    "test-versions",
+];

@@ -123,7 +123,7 @@ pub fn check_not_too_new(version: u32) -> Result<(), Refusal> {
 pub use for_tests::support_in_this_thread;
 
 /// Versions 2 and 3 exist only to test upgrades. A program supports them only on request.
-#[cfg(any(debug_assertions, feature = "planted-faults"))]
+#[cfg(feature = "test-versions")]
 mod for_tests {
     use std::cell::Cell;
     use std::sync::LazyLock;
@@ -146,7 +146,7 @@ mod for_tests {
 
     #[allow(
         clippy::disallowed_methods,
-        reason = "one debug build stands in for the programs of several releases"
+        reason = "one test build stands in for the programs of several releases"
     )]
     static OF_PROCESS: LazyLock<Option<u32>> =
         LazyLock::new(|| std::env::var("CYBERMESH_TEST_PROTOCOL_MAX").ok()?.parse().ok());
@@ -165,7 +165,7 @@ mod for_tests {
     }
 }
 
-#[cfg(not(any(debug_assertions, feature = "planted-faults")))]
+#[cfg(not(feature = "test-versions"))]
 mod for_tests {
     pub(super) const TABLES: &[super::Protocol] = &[];
 

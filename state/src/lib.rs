@@ -88,3 +88,11 @@ pub use store::{
     Commit, HeadSummary, Horizon, InitialLoader, InitialState, ItemPosition, Page, Rewind, StateReader,
     StateStore, Version, is_final, search,
 };
+
+/// The features for tests with which this crate was compiled. A default build has none.
+pub const TEST_HOOKS: &[&str] = &[
+    #[cfg(feature = "failpoints")]
+    "failpoints",
+    #[cfg(feature = "fixtures")]
+    "fixtures",
+];

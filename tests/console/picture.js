@@ -1,6 +1,6 @@
 // Makes the README's picture: invented alerts go through the gateway for two minutes, and Chromium shows the page Now.
 //
-//   . scripts/env.sh && PROGRAM=$CYBERMESH_BUILD/target/debug/cybermesh node tests/console/picture.js
+//   . scripts/env.sh && PROGRAM=$PWD/target/debug/cybermesh node tests/console/picture.js
 //
 // `make test ONLY=console::types` installs the browser and builds the program. The script also needs `pngquant`.
 

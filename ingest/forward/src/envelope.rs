@@ -117,9 +117,6 @@ impl Part {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write as _;
-    use std::process::{Command, Stdio};
-
     use serde_json::json;
 
     use super::*;
@@ -249,8 +246,15 @@ mod tests {
         }
     }
 
+    #[cfg(feature = "gate")]
     #[test]
     fn ocsf_finding_passes_the_schema_also_without_an_event() {
+        use std::io::Write as _;
+        use std::process::{Command, Stdio};
+
+        use cybermesh_support::{Need, needs};
+
+        needs(&[Need::Python]);
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/support/check-ocsf.sh");
         let mut child = Command::new("sh").arg(script).stdin(Stdio::piped()).spawn().unwrap();
         let mut input = child.stdin.take().unwrap();

@@ -15,7 +15,7 @@ use cybermesh_kafka::{Connection, Reader, Sender, TopicSpec, review_topics};
 use cybermesh_proto::{Code, Digest, ItemId, Kid};
 use cybermesh_service::Failure;
 use cybermesh_service::dead_file::DeadFile;
-use cybermesh_support::until;
+use cybermesh_support::{Need, needs, until};
 use futures::future::{BoxFuture, LocalBoxFuture};
 use rdkafka::admin::{AdminClient, AdminOptions};
 use rdkafka::client::DefaultClientContext;
@@ -119,7 +119,7 @@ struct Fixture {
 
 impl Fixture {
     fn new(topic: &str) -> Self {
-        let bootstrap = std::env::var("SHARED_KAFKA").expect("run `make test ONLY=broker::`");
+        let bootstrap = std::env::var("SHARED_KAFKA").unwrap();
         let connection = Connection { bootstrap, ..Connection::default() };
         let settings = settings(topic, 4);
         let fixture = Self {
@@ -249,6 +249,7 @@ impl Fixture {
 
 #[test]
 fn failing_gateways_produce_one_event_or_dead_letter_per_record() {
+    needs(&[Need::Broker]);
     let fixture = Fixture::new("fails");
     fixture.write(6000);
     let started = Instant::now();
@@ -268,6 +269,7 @@ fn failing_gateways_produce_one_event_or_dead_letter_per_record() {
 
 #[test]
 fn former_owner_that_finds_its_numbers_taken_does_not_renumber() {
+    needs(&[Need::Broker]);
     let fixture = Fixture::new("sleeps");
     fixture.write(300);
     fixture.ledger.send_modify(|ledger| ledger.frozen = "paused");
@@ -292,6 +294,7 @@ fn former_owner_that_finds_its_numbers_taken_does_not_renumber() {
 
 #[test]
 fn recreated_source_is_read_from_its_start_with_new_numbers() {
+    needs(&[Need::Broker]);
     let mut fixture = Fixture::new("recreated");
     fixture.write(1200);
     fixture.finish(&mut None, 1200);
@@ -311,6 +314,7 @@ fn recreated_source_is_read_from_its_start_with_new_numbers() {
 
 #[test]
 fn several_batches_leave_without_a_proof_and_stay_within_the_window() {
+    needs(&[Need::Broker]);
     let fixture = Fixture::new("many");
     let many = r#"{"ip":"10.0.0.1","confidence":1,"ports":[1,2,3,4,5,6,7,8,9,10,11,12,13,14,15]}"#;
     fixture.write_values(600, |number| if number % 2 == 0 { many } else { r#"{"noise":1}"# }.to_owned());
@@ -324,6 +328,7 @@ fn several_batches_leave_without_a_proof_and_stay_within_the_window() {
 
 #[test]
 fn aborted_source_record_gets_no_event() {
+    needs(&[Need::Broker]);
     let fixture = Fixture::new("aborts");
     let producer = transaction::begin(&fixture.connection, "aborts", br#"{"ip":"192.0.2.1","confidence":1}"#);
     producer.abort_transaction(TIMEOUT).unwrap();
@@ -338,6 +343,7 @@ fn aborted_source_record_gets_no_event() {
 
 #[test]
 fn new_source_keeps_its_start_when_the_gateway_restarts_before_the_first_event() {
+    needs(&[Need::Broker]);
     let mut fixture = Fixture::new("new");
     fixture.settings.sources[0].begin = StartAt::Newest;
     fixture.write(10);
@@ -349,6 +355,7 @@ fn new_source_keeps_its_start_when_the_gateway_restarts_before_the_first_event()
 
 #[test]
 fn source_without_keys_waits_alone_also_after_a_restart_and_then_continues_without_a_gap() {
+    needs(&[Need::Broker]);
     let (mut fixture, secret) = (Fixture::new("plain"), Fixture::new("secret"));
     fixture.settings.sources.push(Source { number: 1, ..secret.settings.sources[0].clone() });
     let record = |_| r#"{"ip":"10.0.0.1","confidence":1}"#.to_owned();
@@ -378,6 +385,7 @@ fn source_without_keys_waits_alone_also_after_a_restart_and_then_continues_witho
 
 #[test]
 fn member_that_leaves_with_events_in_flight_lets_none_count_twice_under_another_mapping() {
+    needs(&[Need::Broker]);
     let mut fixture = Fixture::new("leaves");
     fixture.write_values(3000, |_| r#"{"ip":"10.0.0.1","confidence":1}"#.to_owned());
     fixture.ledger.send_modify(|ledger| ledger.frozen = "first");

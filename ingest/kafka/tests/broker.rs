@@ -6,7 +6,7 @@ use cybermesh_kafka::source::Record;
 use cybermesh_kafka::{
     Committed, Connection, Reader, Sender, TopicPartition, TopicSpec, purge, read_at, review_topics, scan,
 };
-use cybermesh_support::{TIMEOUT, until};
+use cybermesh_support::{Need, TIMEOUT, needs, until};
 use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
@@ -15,7 +15,7 @@ use rdkafka::producer::Producer as _;
 use crate::common::{join, next_record, raw, transaction};
 
 fn connection() -> Connection {
-    let bootstrap = std::env::var("SHARED_KAFKA").expect("run `make test ONLY=broker::`");
+    let bootstrap = std::env::var("SHARED_KAFKA").unwrap();
     Connection { bootstrap, ..Connection::default() }
 }
 
@@ -50,6 +50,7 @@ fn make(new: &[NewTopic<'_>], topics: &[(String, i32)]) {
 
 #[test]
 fn missing_topics_are_created_and_unsafe_settings_are_reported() {
+    needs(&[Need::Broker]);
     let compact = NewTopic::new("compact", 1, TopicReplication::Fixed(1)).set("cleanup.policy", "compact");
     make(&[compact], &[("compact".to_owned(), 1)]);
     let spec = |name: &str, partitions| TopicSpec {
@@ -73,6 +74,7 @@ fn missing_topics_are_created_and_unsafe_settings_are_reported() {
 /// With Kafka's default of 5 minutes, the second member's wait would time out.
 #[test]
 fn member_that_never_rejoins_does_not_hold_up_its_group() {
+    needs(&[Need::Broker]);
     create(&[("stuck".to_owned(), 1)]);
     let _stuck = join(&connection(), "stuck");
     join(&connection(), "stuck");
@@ -81,6 +83,7 @@ fn member_that_never_rejoins_does_not_hold_up_its_group() {
 /// A bridge notices a recreated topic in this way.
 #[test]
 fn group_keeps_its_place_until_the_topic_is_deleted() {
+    needs(&[Need::Broker]);
     let tp = TopicPartition { topic: "deleted".into(), partition: 0 };
     create(&[(tp.topic.clone(), 1)]);
     let group = join(&connection(), &tp.topic);
@@ -94,6 +97,7 @@ fn group_keeps_its_place_until_the_topic_is_deleted() {
 
 #[test]
 fn scan_reads_all_records_and_purge_deletes_old_ones() {
+    needs(&[Need::Broker]);
     let topic = "old.dlq".to_owned();
     create(&[(topic.clone(), 2)]);
     let writer = Sender::new(&connection()).unwrap();
@@ -125,6 +129,7 @@ fn scan_reads_all_records_and_purge_deletes_old_ones() {
 
 #[test]
 fn record_with_non_utf8_header_name_is_read_without_headers() {
+    needs(&[Need::Broker]);
     create(&[("raw".into(), 1)]);
     raw::write(&connection().bootstrap, "raw", b"event", b"\xff\xfe");
 
@@ -134,6 +139,7 @@ fn record_with_non_utf8_header_name_is_read_without_headers() {
 
 #[test]
 fn records_of_open_and_aborted_transactions_are_read() {
+    needs(&[Need::Broker]);
     create(&[("aborted".into(), 1)]);
     let read_by_new_member = || next_record(&join(&connection(), "aborted")).value.unwrap();
 

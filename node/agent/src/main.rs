@@ -3,14 +3,18 @@
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::LazyLock;
 
 use clap::{CommandFactory as _, Parser};
 use cybermesh_agent::{HostCommand, RunArgs};
 use cybermesh_service::Failure;
 
+/// The answer to `--version`.
+static VERSION: LazyLock<String> = LazyLock::new(|| cybermesh_service::process::version_with_hooks(&[]));
+
 /// Enforce the proven rules of a CyberMesh cluster on this host.
 #[derive(Parser)]
-#[command(version = cybermesh_service::process::VERSION, after_help = "Example:\n  cybermesh-agent --join edge.ticket --nftables")]
+#[command(version = VERSION.as_str(), after_help = "Example:\n  cybermesh-agent --join edge.ticket --nftables")]
 struct Cli {
     #[command(flatten)]
     run: RunArgs,

@@ -1,4 +1,4 @@
-//! Tests histories that only a dishonest quorum signs. `node/tests/auditor.rs` has the tests with nodes.
+//! Tests histories that only a dishonest quorum signs. `node/tests/cli/auditor.rs` has the tests with nodes.
 
 use std::fs;
 use std::path::Path;

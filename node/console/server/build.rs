@@ -38,6 +38,10 @@ fn console_module(out_dir: &Path) -> Result<String, Box<dyn Error>> {
         println!("cargo:rustc-env=CONSOLE_MODULE={}", module.display());
         return Ok(r#"Some(include_bytes!(env!("CONSOLE_MODULE")))"#.into());
     }
+    println!(
+        "cargo:warning=this build lacks the console's verifier, so the console will verify no proofs; run `make setup`, and build again"
+    );
+
     // Cargo reruns a script in every build while a watched path is missing, so the script watches the folder. An old
     // time keeps the new folder from counting as a change.
     if fs::create_dir(&folder).is_ok() {

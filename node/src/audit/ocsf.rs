@@ -110,11 +110,13 @@ fn add_class_fields(event: &mut Value, class: u32, record: &Record) {
 }
 
 #[cfg(test)]
+#[cfg(feature = "gate")]
 mod tests {
     use std::io::Write as _;
     use std::process::{Command, Stdio};
 
     use cybermesh_service::time::utc_from_ms;
+    use cybermesh_support::{Need, needs};
 
     use super::*;
 
@@ -130,6 +132,7 @@ mod tests {
 
     #[test]
     fn every_class_and_activity_passes_the_schema() {
+        needs(&[Need::Python]);
         let cases = [
             ("login", "Status", "ok", "2001:db8::1", 300_201),
             ("connection", "", "authn.deny.tls", "others", 300_201),

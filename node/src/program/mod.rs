@@ -18,6 +18,7 @@ use std::ffi::OsString;
 use std::io::{self, IsTerminal as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::LazyLock;
 use std::sync::atomic::Ordering;
 
 use clap::{ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
@@ -25,9 +26,13 @@ use cybermesh_service::{Failure, files};
 use cybermesh_terminal::answer::{OWES_NOTE, print_failure};
 use cybermesh_terminal::{Answer, Format, progress};
 
+/// The answer to `--version`.
+static VERSION: LazyLock<String> =
+    LazyLock::new(|| cybermesh_service::process::version_with_hooks(cybermesh_state::TEST_HOOKS));
+
 /// Decides what to block, so that no single server can forge or hide a decision.
 #[derive(Parser)]
-#[command(name = "cybermesh", version = cybermesh_service::process::VERSION)]
+#[command(name = "cybermesh", version = VERSION.as_str())]
 #[command(disable_help_subcommand = true, arg_required_else_help = true)]
 struct Arguments {
     #[command(flatten)]

@@ -2,11 +2,28 @@
 
 mod operating;
 
+use cybermesh_harness::{Need, needs};
+
 use super::reader::{Block, Reader, blocks};
-use super::{Mark, ROOT, blocks_with, follow, follow_part, read};
+use super::{Mark, ROOT, blocks_with, read};
 
 /// The README's commands before this heading use compose, and those after it use `cybermesh dev`.
 const SURICATA: &str = "\n## Block what Suricata sees\n";
+
+/// Follows a page on a new machine, and returns that machine.
+fn follow(page: &str) -> Reader {
+    let mut reader = Reader::on_own_machine();
+    follow_part(&mut reader, page, &read(page));
+    reader
+}
+
+/// Follows the unmarked blocks of `text`, which is a part of the page.
+fn follow_part(reader: &mut Reader, page: &str, text: &str) {
+    println!("== {page}");
+    for block in blocks_with(text, None) {
+        reader.follow(&block);
+    }
+}
 
 /// Returns a reader for whom `make` only looks its target up.
 ///
@@ -27,6 +44,7 @@ fn expect_block_after_alert(reader: &mut Reader, line: &str) {
 
 #[test]
 fn compose_serves_the_three_main_uses_to_stock_tools() {
+    needs(&[Need::Namespaces, Need::Network, Need::Guides, Need::Python, Need::Kafka, Need::Clients]);
     let mut reader = reader_of_the_readme();
     let [cache, python] = ["CYBERMESH_CACHE", "PY"].map(|name| std::env::var(name).unwrap());
     reader.run(&format!("export PY='{python}' ROOT='{ROOT}' CYBERMESH_CACHE='{cache}'"));
@@ -49,6 +67,7 @@ fn compose_serves_the_three_main_uses_to_stock_tools() {
 
 #[test]
 fn readme_gets_the_attacker_dropped_and_spares_its_neighbour() {
+    needs(&[Need::Namespaces, Need::Network, Need::Guides]);
     let mut reader = reader_of_the_readme();
     follow_part(&mut reader, "README.md", read("README.md").split_once(SURICATA).unwrap().1);
     reader.run("cd /var/log/suricata");
@@ -58,31 +77,37 @@ fn readme_gets_the_attacker_dropped_and_spares_its_neighbour() {
 
 #[test]
 fn start_page_blocks_and_lifts() {
+    needs(&[Need::Namespaces, Need::Network, Need::Guides]);
     follow("docs/start/block.md");
 }
 
 #[test]
 fn guide_connects_a_detector() {
+    needs(&[Need::Namespaces, Need::Network, Need::Guides]);
     follow("docs/guides/gateway.md");
 }
 
 #[test]
 fn guide_writes_a_policy() {
+    needs(&[Need::Namespaces, Need::Network, Need::Guides]);
     follow("docs/guides/policies.md");
 }
 
 #[test]
 fn guide_enforces_rules() {
+    needs(&[Need::Namespaces, Need::Network, Need::Guides]);
     follow("docs/guides/agent.md");
 }
 
 #[test]
 fn guide_imports_a_list() {
+    needs(&[Need::Namespaces, Need::Network, Need::Guides]);
     follow("docs/guides/lists.md");
 }
 
 #[test]
 fn guide_protects_a_web_and_a_mail_server() {
+    needs(&[Need::Namespaces, Need::Network, Need::Guides]);
     // The scenario `fail2ban` runs the page's jails, with real servers.
     let (page, mut reader) = ("docs/guides/web-and-mail.md", Reader::on_own_machine());
     reader.run(
@@ -102,6 +127,7 @@ fn guide_protects_a_web_and_a_mail_server() {
 
 #[test]
 fn guide_feeds_a_siem_and_a_chat() {
+    needs(&[Need::Namespaces, Need::Network, Need::Guides]);
     let (page, mut reader) = ("docs/guides/forward.md", Reader::on_own_machine());
     // The page's SIEM also takes the messages for the chat.
     reader.run(&format!(
@@ -117,11 +143,13 @@ fn guide_feeds_a_siem_and_a_chat() {
 
 #[test]
 fn guide_investigates() {
+    needs(&[Need::Namespaces, Need::Network, Need::Guides]);
     follow("docs/guides/on-call.md");
 }
 
 #[test]
 fn guide_encrypts_payloads_and_erases_a_person() {
+    needs(&[Need::Namespaces, Need::Network, Need::Guides]);
     let (page, mut reader) = ("docs/guides/encryption.md", Reader::on_own_machine());
     let text = read(page);
     let (encryption, erasure) = text.split_once("\n### Erase\n").unwrap();
@@ -148,6 +176,7 @@ const WITNESS: &str = r#"
 
 #[test]
 fn guide_audits_with_witnesses() {
+    needs(&[Need::Namespaces, Need::Network, Need::Guides, Need::Witnesses]);
     let (page, mut reader) = ("docs/guides/audit.md", Reader::on_own_machine());
     let text = read(page);
     let (audit, witnesses) = text.split_once("\n## Let outside witnesses").unwrap();

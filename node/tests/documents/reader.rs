@@ -2,10 +2,9 @@
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use cybermesh_support::Wait;
+use cybermesh_harness::{Wait, binary};
 use tempfile::TempDir;
 
 /// An `sh` block of a document.
@@ -64,6 +63,7 @@ impl Reader {
     }
 
     /// Starts a shell on the machine that `machine.sh` describes. All its processes end with it.
+    #[cfg(feature = "gate")]
     pub fn on_own_machine() -> Self {
         let namespaces = ["--map-root-user", "--net", "--mount-proc", "--pid", "--kill-child"];
         let mut reader = Self::start(&[&["unshare"], &namespaces[..], &["bash"]].concat());
@@ -73,11 +73,10 @@ impl Reader {
 
     fn start(shell: &[&str]) -> Self {
         let folder = TempDir::new().unwrap();
-        let programs = Path::new(env!("CARGO_BIN_EXE_cybermesh")).parent().unwrap();
-        let path = format!("{}:{}:/usr/sbin:/sbin", programs.display(), std::env::var("PATH").unwrap());
         let mut command = Command::new("timeout");
         command.arg("600").args(shell).arg("-e").current_dir(folder.path());
-        command.env_clear().env("PATH", path).env("HOME", folder.path()).env("TMPDIR", folder.path());
+        command.env_clear().env("PATH", binary::search_path());
+        command.env("HOME", folder.path()).env("TMPDIR", folder.path());
         let mut shell = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         Self { ends: BufReader::new(shell.stdout.take().unwrap()), shell, folder, transcript: String::new() }
     }

@@ -18,6 +18,21 @@ pub const VERSION: &str = if cfg!(debug_assertions) {
     env!("CARGO_PKG_VERSION")
 };
 
+/// Returns the answer to `--version`, which warns of every test hook in this build.
+///
+/// `further_hooks` names the hooks of the crates that this crate does not depend on.
+#[must_use]
+pub fn version_with_hooks(further_hooks: &[&str]) -> String {
+    let hooks = [cybermesh_proto::TEST_HOOKS, further_hooks].concat();
+    if hooks.is_empty() {
+        return VERSION.to_owned();
+    }
+    format!(
+        "{VERSION}\ntest hooks: {}\nThis binary was built for tests. Do not deploy it; `cargo build --release` builds one without hooks.",
+        hooks.join(", ")
+    )
+}
+
 /// Returns the name of this machine.
 pub fn host_name() -> Result<String, String> {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname");

@@ -96,10 +96,10 @@ class Cluster {
   }
 }
 
-/** Starts `cybermesh dev`, which has a broker and restarts a node that exits. */
+/** Starts `cybermesh dev`, which restarts a node that exits. The console sees only nodes, so there is no broker. */
 export async function devCluster() {
   const folder = join(mkdtempSync(join(scratch, 'cluster-')), 'dev');
-  const dev = start('dev', scratch, ['dev', '--dir', folder, '--port', await freePorts()]);
+  const dev = start('dev', scratch, ['dev', '--bus', 'none', '--dir', folder, '--port', await freePorts()]);
   await eventually(() => assert.match(dev.output, /cybermesh bench/));
   return Object.assign(new Cluster(folder), { printed: dev.output });
 }

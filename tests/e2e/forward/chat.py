@@ -13,7 +13,7 @@ from systems import Http
 TOKEN = "x7secret9token"
 HOSTILE = '"} ` @here <!channel> [a](http://b) evil.example \\'
 DEFANGED = '`"? ? (at)here ?!channel? ?a?(http(:)//b) evil(.)example ?`'
-FLOOD, PERIOD_S, PAUSE_S = 200, 5, 2
+FLOOD, PERIOD_S, PAUSE_S = 200, 3, 2
 POLICY = """
 policy:
   name: chat
@@ -72,7 +72,7 @@ def chat(setup: Setup) -> str:
         assert_equal(webhook.too_early, 0, "requests before the end of Retry-After")
 
         flood = [cluster.sign(entity_value=f"11.2.{number}.1", severity_id=4) for number in range(FLOOD)]
-        cluster.applied(cluster.submit(flood, rate=25))
+        cluster.applied(cluster.submit(flood, rate=50))
         cluster.apply([cluster.sign(entity_value="11.3.0.1", severity_id=3)])
         [pending] = forwarder.until("the pending rule", lambda: webhook.starting("Waiting"))
         assert_in("`ip 11.3.0.1` for `acme`: `deny, by a policy`", pending, "the pending rule")

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use cybermesh_harness::metric_in;
 use cybermesh_kafka::Reader;
 use rustix::process::Signal;
 
-use crate::operator::get;
+use crate::logs::lines_with;
+use crate::operator::metrics;
 use crate::{TestCluster, TestError, broker};
 
 /// The default of `--group`.
@@ -44,61 +46,61 @@ pub(crate) fn set_option(cluster: &mut TestCluster, index: usize, name: &str, va
     arguments.push(format!("{name}={value}"));
 }
 
-/// Returns the lines of all bridges' logs that contain `what`.
-pub(crate) fn log_lines(cluster: &TestCluster, what: &str) -> Vec<String> {
-    let mut lines = Vec::new();
-    for bridge in &cluster.local.bridges {
-        let log = std::fs::read_to_string(bridge.log_file()).unwrap_or_default();
-        lines.extend(log.lines().filter(|line| line.contains(what)).map(str::to_owned));
-    }
-    lines
-}
-
-/// Waits until a bridge has logged `what`, and returns the line.
+/// Waits until a bridge has logged `what`, and returns the line. All bridges must have been started before.
 pub(crate) async fn await_log(cluster: &mut TestCluster, what: &str) -> Result<String, TestError> {
-    cluster
-        .until(&format!("a bridge logs: {what}"), async |cluster| !log_lines(cluster, what).is_empty())
-        .await?;
-    Ok(log_lines(cluster, what).pop().unwrap_or_default())
+    let find = async |cluster: &TestCluster| {
+        cluster.local.bridges.iter().flat_map(|bridge| lines_with(&bridge.log_file(), what)).next_back()
+    };
+    cluster.until_some(&format!("a bridge logs: {what}"), find).await
 }
 
-/// Returns the whole parts of a bridge's series that begin with `prefix`. The bridge must not be frozen.
-pub(crate) async fn series(cluster: &TestCluster, index: usize, prefix: &str) -> Vec<u64> {
-    named_series(cluster, index, prefix).await.into_values().collect()
+/// Returns the whole parts of a bridge's series that begin with `prefix`, or `None` if the bridge does not answer. The
+/// bridge must not be frozen.
+pub(crate) async fn series(cluster: &TestCluster, index: usize, prefix: &str) -> Option<Vec<u64>> {
+    Some(named_series(cluster, index, prefix).await?.into_values().collect())
 }
 
-async fn named_series(cluster: &TestCluster, index: usize, prefix: &str) -> BTreeMap<String, u64> {
+async fn named_series(cluster: &TestCluster, index: usize, prefix: &str) -> Option<BTreeMap<String, u64>> {
+    let page = metrics(cluster.local.bridges[index].metrics).await.ok()?;
     let mut values = BTreeMap::new();
-    let Ok(mut lines) = get(cluster.local.bridges[index].metrics, "/metrics").await else { return values };
-    while let Ok(Some(line)) = lines.next_line().await {
-        if line.starts_with(prefix)
-            && let Some((name, value)) = line.rsplit_once(' ')
-            && let Some(whole) = value.split('.').next().and_then(|whole| whole.parse().ok())
-        {
-            values.insert(name.to_owned(), whole);
-        }
+    for line in page.lines().filter(|line| line.starts_with(prefix)) {
+        // A bridge that dies can cut its answer short.
+        let (name, _) = line.rsplit_once(' ')?;
+        values.insert(name.to_owned(), metric_in(line, name)? as u64);
     }
-    values
+    Some(values)
 }
 
-/// Adds up the [`series`] of all running bridges.
-pub(crate) async fn total(cluster: &TestCluster, prefix: &str) -> u64 {
+/// Adds up the [`series`] of all running bridges, or returns `None` if one of them does not answer. A series with labels
+/// exists only from its first value on, so an answer without a series counts as 0.
+pub(crate) async fn try_total(cluster: &TestCluster, prefix: &str) -> Option<u64> {
     let mut total = 0;
     for index in running(cluster) {
-        total += series(cluster, index, prefix).await.iter().sum::<u64>();
+        total += series(cluster, index, prefix).await?.iter().sum::<u64>();
     }
-    total
+    Some(total)
 }
 
-/// Waits until a [`total`] is at least `least`.
+/// Waits until all running bridges answer, and adds up their [`series`].
+pub(crate) async fn total(cluster: &mut TestCluster, prefix: &str) -> Result<u64, TestError> {
+    cluster.until_some("all bridges answer", async |cluster| try_total(cluster, prefix).await).await
+}
+
+/// Waits until the [`series`] of the bridges that answer add up to at least `least`.
 pub(crate) async fn await_total(
     cluster: &mut TestCluster,
     prefix: &str,
     least: u64,
 ) -> Result<(), TestError> {
-    cluster
-        .until(&format!("{prefix} reaches {least}"), async |cluster| total(cluster, prefix).await >= least)
-        .await
+    let is_reached = async |cluster: &TestCluster| {
+        let mut total = 0;
+        for index in running(cluster) {
+            let Some(values) = series(cluster, index, prefix).await else { continue };
+            total += values.iter().sum::<u64>();
+        }
+        total >= least
+    };
+    cluster.until(&format!("{prefix} reaches {least}"), is_reached).await
 }
 
 /// Waits until the running bridges have counted `least` resets with this cause.
@@ -120,7 +122,7 @@ pub(crate) async fn await_ready(cluster: &mut TestCluster) -> Result<(), TestErr
 async fn writer(cluster: &TestCluster) -> Option<usize> {
     let mut writers = Vec::new();
     for index in running(cluster) {
-        if series(cluster, index, "cybermesh_bridge_writer").await == [1] {
+        if series(cluster, index, "cybermesh_bridge_writer").await.is_some_and(|values| values == [1]) {
             writers.push(index);
         }
     }
@@ -132,8 +134,10 @@ pub(crate) async fn hold_all_partitions(cluster: &TestCluster) -> bool {
     let mut read = BTreeMap::new();
     let mut existing = 0;
     for index in running(cluster) {
-        read.extend(named_series(cluster, index, "cybermesh_bridge_offset").await);
-        let counted = series(cluster, index, SOURCE_PARTITIONS).await;
+        // A bridge that does not answer shows no partition, as for Prometheus.
+        let Some(offsets) = named_series(cluster, index, "cybermesh_bridge_offset").await else { continue };
+        let Some(counted) = series(cluster, index, SOURCE_PARTITIONS).await else { continue };
+        read.extend(offsets);
         existing = counted.into_iter().fold(existing, u64::max);
     }
     existing > 0 && read.len() as u64 >= existing && writer(cluster).await.is_some()
@@ -141,14 +145,7 @@ pub(crate) async fn hold_all_partitions(cluster: &TestCluster) -> bool {
 
 /// Waits until exactly one bridge writes, and returns its index.
 pub(crate) async fn await_writer(cluster: &mut TestCluster) -> Result<usize, TestError> {
-    let mut found = None;
-    cluster
-        .until("one bridge writes", async |cluster| {
-            found = writer(cluster).await;
-            found.is_some()
-        })
-        .await?;
-    Ok(found.unwrap_or_default())
+    cluster.until_some("one bridge writes", async |cluster| writer(cluster).await).await
 }
 
 /// Waits until the shared group has finished all stored source records, and has then written all decided heights.
@@ -165,7 +162,10 @@ pub(crate) async fn await_bus(cluster: &mut TestCluster) -> Result<(), TestError
     let height = cluster.height().await;
     let has_written = async |cluster: &TestCluster| {
         let Some(writer) = writer(cluster).await else { return false };
-        series(cluster, writer, "cybermesh_forward_height").await.pop() >= Some(height)
+        let Some(mut heights) = series(cluster, writer, "cybermesh_forward_height").await else {
+            return false;
+        };
+        heights.pop() >= Some(height)
     };
     cluster.until("all decided heights are written", has_written).await
 }

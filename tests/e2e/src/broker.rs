@@ -112,7 +112,8 @@ pub(crate) fn described_lags(connection: &Connection, group: &str) -> Result<Vec
         .output()?;
     ensure(described.status.success(), || String::from_utf8_lossy(&described.stderr).into_owned())?;
 
-    // The columns are GROUP, TOPIC, PARTITION, CURRENT-OFFSET, LOG-END-OFFSET and LAG.
+    // The columns are GROUP, TOPIC, PARTITION, CURRENT-OFFSET, LOG-END-OFFSET and LAG. A partition without a stored offset
+    // has the lag `-`.
     let table = String::from_utf8_lossy(&described.stdout);
     let rows = table.lines().filter(|line| line.starts_with(group));
     Ok(rows.filter_map(|row| row.split_whitespace().nth(5)?.parse().ok()).collect())

@@ -115,8 +115,7 @@ fn replace(frame: &mut Vec<u8>, old: &[u8], new: &[u8]) {
 /// Damages an answer behind its correlation id, so that the client parses it.
 fn corrupt(answer: &mut Vec<u8>, random: &mut Rng) {
     let reach = if random.below(2) == 0 { answer.len() } else { answer.len().min(HEAD_BYTES) };
-    let at =
-        WORD + usize::try_from(random.below(reach.saturating_sub(WORD).max(1) as u64)).unwrap_or_default();
+    let at = WORD + random.below(reach.saturating_sub(WORD).max(1) as u64) as usize;
     let kind = random.below(5);
     if kind == 0 {
         answer.truncate(at);
@@ -127,6 +126,6 @@ fn corrupt(answer: &mut Vec<u8>, random: &mut Rng) {
         // These bytes give negative and huge lengths, offsets and error codes.
         2 => rest.take(WORD).for_each(|byte| *byte = 0xff),
         3 => rest.take(WORD).for_each(|byte| *byte = 0x7f),
-        _ => rest.for_each(|byte| *byte = u8::try_from(random.below(256)).unwrap_or_default()),
+        _ => rest.for_each(|byte| *byte = random.below(256) as u8),
     }
 }

@@ -10,6 +10,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use cybermesh_api::pb;
 use cybermesh_client::Client;
 use cybermesh_fixtures::rng::Rng;
+use cybermesh_harness::{Cli, Cluster};
 use cybermesh_kafka::Connection;
 use cybermesh_local::produce::{Producer, SignatureMode};
 use cybermesh_local::{LocalBridge, bridge_clients};
@@ -22,10 +23,11 @@ use cybermesh_support::Wait;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use crate::TestError;
 use crate::error::ensure;
+use crate::logs::lines_with;
 use crate::power::Power;
 use crate::statements::Statements;
-use crate::{TestError, launch};
 
 /// The `network` field of all test events.
 const NETWORK: &str = "cybermesh";
@@ -69,15 +71,15 @@ pub struct Plan {
 /// A running cluster.
 pub struct TestCluster {
     /// The node processes.
-    pub local: launch::Nodes,
+    pub local: Cluster,
     /// The signed statements captured from all validators.
     pub statements: Statements,
     /// The number of kills of each node.
     pub kills: Vec<u64>,
     /// The node whose disk was damaged on purpose. Only this node may report lost data.
     pub damaged_node: Option<usize>,
-    /// The binary for CLI commands.
-    pub program: PathBuf,
+    /// The binary for commands. With [`Plan::power`], the nodes run a wrapper around it.
+    pub(crate) program: PathBuf,
     power: Option<Power>,
     captures: bool,
     /// The Kafka connection, if any.
@@ -96,24 +98,24 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// Starts a cluster and runs `scenario` on it. After a failure, the cluster's directory is kept for
+    /// Starts a cluster and runs `scenario` on it. After an error or a panic, the cluster's directory is kept for
     /// inspection.
     pub async fn run<T>(
         plan: &Plan,
         scenario: impl AsyncFnOnce(&mut Self) -> Result<T, TestError>,
     ) -> Result<T, TestError> {
-        let mut cluster = Self::start(plan).await?;
-        scenario(&mut cluster).await.map_err(|fault| {
-            cluster.local.scratch.disable_cleanup(true);
-            TestError::Violation(format!(
-                "{fault}; logs and data are in {}",
-                cluster.local.scratch.path().display()
-            ))
-        })
+        let mut cluster = Self::make(plan)?;
+        let result = async {
+            cluster.start_all()?;
+            cluster.ready().await?;
+            cluster.start_bridges()?;
+            scenario(&mut cluster).await
+        };
+        result.await.inspect_err(|_| keep_for_inspection(&mut cluster.local.scratch))
     }
 
-    /// Starts a cluster and waits until all nodes are ready.
-    async fn start(plan: &Plan) -> Result<Self, TestError> {
+    /// Creates the homes. No process runs yet.
+    fn make(plan: &Plan) -> Result<Self, TestError> {
         let folder = TempDir::new()?;
         let producer = |number| ProducerPlan {
             demand: Demand::Ed25519,
@@ -123,7 +125,7 @@ impl TestCluster {
             producers: (1..=plan.producers).map(producer).chain(plan.keys.clone()).collect(),
             partitions: 3,
             // Idle blocks are frequent, because scenarios wait for heights without any load.
-            ..launch::plan(plan.nodes, &[("core.idle_block_ms", "1000"), LOG_LEVEL])
+            ..cybermesh_harness::plan(plan.nodes, &[("core.idle_block_ms", "1000"), LOG_LEVEL])
         };
         plan_of_cluster.settings.extend(plan.settings.clone());
         if plan.brokers.is_some() {
@@ -137,38 +139,37 @@ impl TestCluster {
             false => plan.program.clone(),
         };
         let power = plan.power.then(|| Power::new(usize::from(plan.nodes), plan.seed));
-        let mut local = launch::nodes(program, &plan_of_cluster)?;
+        let mut local = Cluster::make_with(&program, &plan_of_cluster);
         // Nodes on machines have equal ports, but their bridges share this host.
         for (bridge, offset) in local.bridges.iter_mut().take(plan.hosts.len()).zip(0..) {
             bridge.metrics.set_port(bridge.metrics.port() + offset);
         }
-        let statements = Statements::new(local.chain);
-        let random = Rng::chacha(plan.seed);
-        let kills = vec![0; usize::from(plan.nodes)];
-        let program = plan.program.clone();
-        let brokers = plan.brokers.clone();
-        let damaged_node = None;
-        let expects_forgeries = false;
-        let mut cluster = Self {
+        Ok(Self {
+            statements: Statements::new(local.chain),
             local,
-            statements,
-            kills,
-            damaged_node,
-            program,
+            kills: vec![0; usize::from(plan.nodes)],
+            damaged_node: None,
+            program: plan.program.clone(),
             power,
-            brokers,
-            expects_forgeries,
+            brokers: plan.brokers.clone(),
+            expects_forgeries: false,
             restarts_bridges: false,
             captures: plan.captures,
             detours: BTreeMap::new(),
             settings: plan_of_cluster.settings,
-            random,
+            random: Rng::chacha(plan.seed),
             _folder: folder,
-        };
-        cluster.start_all()?;
-        cluster.ready().await?;
-        cluster.start_bridges()?;
-        Ok(cluster)
+        })
+    }
+
+    /// Prepares a command in the cluster's directory, as a client of the cluster.
+    pub(crate) fn cli(&self, line: impl AsRef<str>) -> Cli {
+        self.cli_in(&self.local.folder, line).env("CYBERMESH_HOME", &self.local.folder)
+    }
+
+    /// Prepares a command in a directory, without the variable that names the cluster.
+    pub(crate) fn cli_in(&self, directory: &Path, line: impl AsRef<str>) -> Cli {
+        cybermesh_harness::cli(directory, line).binary(&self.program)
     }
 
     /// Returns the number of nodes.
@@ -180,16 +181,19 @@ impl TestCluster {
     /// A node's name.
     #[must_use]
     pub fn name(&self, index: usize) -> String {
-        self.local.nodes.get(index).map(|node| node.plan.name.clone()).unwrap_or_default()
+        self.local.nodes[index].plan.name.clone()
     }
 
     /// Picks a random node among the nodes with the fewest kills.
     pub fn least_killed(&mut self) -> usize {
-        let least = self.kills.iter().min().copied().unwrap_or_default();
-        let candidates: Vec<_> =
-            (0..self.n()).filter(|index| self.kills.get(*index) == Some(&least)).collect();
-        let chosen = usize::try_from(self.random_below(candidates.len() as u64)).unwrap_or_default();
-        candidates.get(chosen).copied().unwrap_or_default()
+        let least = *self.kills.iter().min().expect("the cluster has no nodes");
+        let candidates: Vec<_> = (0..self.n()).filter(|index| self.kills[*index] == least).collect();
+        candidates[self.random_index(candidates.len())]
+    }
+
+    /// Returns a seeded random index into a list of this length.
+    pub(crate) fn random_index(&mut self, length: usize) -> usize {
+        self.random_below(length as u64) as usize
     }
 
     /// Returns a seeded random number below `bound`.
@@ -206,13 +210,12 @@ impl TestCluster {
 
     /// Starts a stopped node.
     pub fn start_node(&mut self, index: usize) -> Result<(), TestError> {
-        if let (Some(power), Some(node)) = (&mut self.power, self.local.nodes.get(index)) {
-            power.on(index, &node.home)?;
+        let home = &self.local.nodes[index].home;
+        if let Some(power) = &mut self.power {
+            power.on(index, home)?;
         }
-        if self.captures
-            && let Some(node) = self.local.nodes.get(index)
-        {
-            std::fs::File::options().create(true).append(true).open(node.home.join(CAPTURE_FILE))?;
+        if self.captures {
+            std::fs::File::options().create(true).append(true).open(home.join(CAPTURE_FILE))?;
         }
         Ok(self.local.start(index)?)
     }
@@ -291,10 +294,8 @@ impl TestCluster {
     }
 
     fn after_kill(&mut self, index: usize) -> Result<(), TestError> {
-        if let Some(kills) = self.kills.get_mut(index) {
-            *kills += 1;
-        }
-        let Some(node) = self.local.nodes.get(index) else { return Ok(()) };
+        self.kills[index] += 1;
+        let node = &self.local.nodes[index];
         if let Some(power) = &mut self.power {
             power.off(index, &node.home)?;
         }
@@ -321,37 +322,37 @@ impl TestCluster {
         Err(failed.map_or_else(|| std::io::Error::other("no nodes").into(), TestError::Node))
     }
 
-    /// The newest certified height that some node knows.
-    pub async fn height(&self) -> u64 {
-        let mut newest = 0;
+    /// Returns the newest certified height that some node knows, or `None` if no node answers.
+    pub(crate) async fn try_height(&self) -> Option<u64> {
+        let mut heights = Vec::new();
         for index in 0..self.n() {
-            newest = self.status(index).await.map_or(newest, |status| newest.max(status.certified));
+            heights.extend(self.status(index).await.map(|status| status.certified));
         }
-        newest
+        heights.into_iter().max()
+    }
+
+    /// Waits until some node answers, and returns the newest certified height.
+    pub async fn height(&self) -> u64 {
+        let wait = Wait::begin();
+        loop {
+            if let Some(height) = self.try_height().await {
+                return height;
+            }
+            assert!(wait.goes_on().await, "no node reports its height");
+        }
     }
 
     /// Returns whether a block created after `started` is certified. Heights would be misleading here,
     /// because restarted nodes load their old decisions at different times.
     pub async fn has_decided_since(&self, started: SystemTime) -> bool {
-        let started = started.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
+        let started = started.duration_since(UNIX_EPOCH).unwrap().as_micros();
         let Ok(mut client) = self.client().await else { return false };
         client.block(0, 0, 0).await.is_ok_and(|facts| u128::from(facts.decision.time_us.get()) > started)
     }
 
-    /// Estimates the leader of the current view from a node's status and newest block.
-    pub async fn leader(&self) -> Option<usize> {
-        for index in 0..self.n() {
-            let Some(mut client) = self.local.client(index).await else { continue };
-            let (Ok(newest), Ok((status, _))) = (client.block(0, 0, 0).await, client.status().await) else {
-                continue;
-            };
-            let left_out = newest.block?.header.left_out;
-            let mut turns: Vec<_> = (0..self.n()).collect();
-            left_out.iter().for_each(|one| turns.retain(|index| *index != one.as_usize()));
-            let turn = usize::try_from(status.view).ok()?.checked_rem(turns.len())?;
-            return turns.get(turn).copied();
-        }
-        None
+    /// Waits until a node's answers show the leader of the current view, and returns the leader's index.
+    pub(crate) async fn await_leader(&mut self) -> Result<usize, TestError> {
+        self.until_some("a node shows the leader", async |cluster| cluster.local.leader().await).await
     }
 
     /// Waits until all running nodes are ready.
@@ -381,12 +382,23 @@ impl TestCluster {
         what: &str,
         mut condition: impl AsyncFnMut(&Self) -> bool,
     ) -> Result<(), TestError> {
+        self.until_some(what, async |cluster| condition(cluster).await.then_some(())).await
+    }
+
+    /// Works like [`Self::until`], and returns the first value that `observe` finds.
+    pub(crate) async fn until_some<T>(
+        &mut self,
+        what: &str,
+        mut observe: impl AsyncFnMut(&Self) -> Option<T>,
+    ) -> Result<T, TestError> {
         let wait = Wait::begin();
-        while !condition(self).await {
+        loop {
+            if let Some(value) = observe(self).await {
+                return Ok(value);
+            }
             ensure(wait.goes_on().await, || format!("timed out waiting until {what}"))?;
             self.check_alive()?;
         }
-        Ok(())
     }
 
     /// Fails if a node or a bridge has exited without being killed.
@@ -414,11 +426,10 @@ impl TestCluster {
         lines.split_at(lines.len().saturating_sub(6)).1.join("\n")
     }
 
-    /// Returns the lines of a node's log that contain `what`.
+    /// Returns the lines of a node's log that contain `what`. The node must have been started before.
     #[must_use]
     pub fn log_lines(&self, index: usize, what: &str) -> Vec<String> {
-        let log = self.local.nodes.get(index).and_then(|node| std::fs::read_to_string(node.log_file()).ok());
-        log.unwrap_or_default().lines().filter(|line| line.contains(what)).map(str::to_owned).collect()
+        lines_with(&self.local.nodes[index].log_file(), what)
     }
 
     /// Counts the lines of a node's log that contain `what`.
@@ -426,6 +437,20 @@ impl TestCluster {
     pub fn count_log_lines(&self, index: usize, what: &str) -> usize {
         self.log_lines(index, what).len()
     }
+}
+
+impl Drop for TestCluster {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            keep_for_inspection(&mut self.local.scratch);
+        }
+    }
+}
+
+/// Keeps the directory of a failed scenario, and names it.
+pub(crate) fn keep_for_inspection(directory: &mut TempDir) {
+    directory.disable_cleanup(true);
+    eprintln!("logs and data are in {}", directory.path().display());
 }
 
 /// Returns the addresses of a node that has a machine of its own.

@@ -60,6 +60,7 @@ impl VerifyingConsumer {
                 Polled::Record(tp, record) => {
                     let Some(topic) = self.records.topics().index_of(&tp.topic) else { continue };
                     let partition = Partition { topic, number: tp.partition };
+                    // A record without a value is refused like an empty one.
                     self.records.push(partition, record.offset, record.value.unwrap_or_default());
                     self.next.insert(tp, record.offset + 1);
                 }

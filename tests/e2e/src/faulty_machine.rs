@@ -72,12 +72,12 @@ impl FaultyMachines {
 
 /// Injects a fault, which takes effect at the node's next start.
 pub(crate) fn inject(cluster: &TestCluster, index: usize, what: &str, amount: u64) -> Result<(), TestError> {
-    let node = cluster.local.nodes.get(index).ok_or_else(|| std::io::Error::other("no such node"))?;
+    let node = &cluster.local.nodes[index];
     Ok(fs::write(node.home.join(FILE), format!("{what}={amount}"))?)
 }
 
 /// Removes the fault, from the node's next start on.
 pub(crate) fn clear(cluster: &TestCluster, index: usize) -> Result<(), TestError> {
-    let node = cluster.local.nodes.get(index).ok_or_else(|| std::io::Error::other("no such node"))?;
+    let node = &cluster.local.nodes[index];
     Ok(fs::remove_file(node.home.join(FILE))?)
 }

@@ -35,6 +35,12 @@ impl Figure {
     }
 }
 
+/// Returns the value below which this share of the sorted times lies. The list must not be empty.
+pub(crate) fn percentile(sorted: &[Duration], percent: usize) -> Duration {
+    assert!(!sorted.is_empty(), "no time was measured");
+    sorted[(sorted.len() * percent).div_ceil(100) - 1]
+}
+
 fn print_row(name: &str, value: &str, limit: &str, verdict: &str) {
     println!("{}", format!("  {name:<62} {value:>10} {limit:>8}  {verdict}").trim_end());
 }
@@ -47,8 +53,16 @@ pub(crate) fn check(figures: impl IntoIterator<Item = Figure>, slack: u32) -> Re
         let limit = limit * f64::from(slack);
         let decimals = usize::from(!unit.is_empty());
         let shown = if value.is_finite() { format!("{value:.decimals$}{unit}") } else { "never".into() };
-        print_row(&name, &shown, &format!("{limit}{unit}"), if value <= limit { "ok" } else { "FAIL" });
-        exceeded += usize::from(value > limit);
+        // A share of nothing is NaN, which must fail too.
+        let is_within = value <= limit;
+        print_row(&name, &shown, &format!("{limit}{unit}"), if is_within { "ok" } else { "FAIL" });
+        exceeded += usize::from(!is_within);
     }
     ensure(exceeded == 0, || format!("{exceeded} figures exceed their limits"))
+}
+
+#[test]
+fn figure_above_its_limit_or_without_a_value_fails() {
+    let passes = |value| check([Figure::new("pause", value, 1.0, " s")], 2).is_ok();
+    assert_eq!([2.0, 2.1, f64::INFINITY, f64::NAN].map(passes), [true, false, false, false]);
 }

@@ -61,7 +61,7 @@ impl ChainSummary {
                 facts.items.iter().try_for_each(|leaf| summary.add_leaf(leaf, height))?;
                 let view = facts.block.map(|block| block.header.view.get());
                 summary.decisions.insert(height, (facts.decision, view));
-                from += u32::try_from(facts.items.len()).unwrap_or(u32::MAX);
+                from += u32::try_from(facts.items.len()).unwrap();
             }
             summary.blocks += 1;
             summary.non_empty += u64::from(size > 0);
@@ -99,16 +99,16 @@ impl ChainSummary {
     }
 
     /// Counts the blocks and the views from the last block before `start` to the first block after `end`. Both
-    /// times count from the Unix epoch.
-    pub(crate) fn blocks_and_views(&self, start: Duration, end: Duration) -> (usize, usize) {
+    /// times count from the Unix epoch. The function returns `None` if the chain lacks one of the two blocks.
+    pub(crate) fn blocks_and_views(&self, start: Duration, end: Duration) -> Option<(usize, usize)> {
         let time = |decision: &Decision| Duration::from_micros(decision.time_us.get());
         let first = self.decisions.values().rfind(|(decision, _)| time(decision) <= start);
         let last = self.decisions.values().find(|(decision, _)| time(decision) >= end);
         let (Some((first, Some(first_view))), Some((last, Some(last_view)))) = (first, last) else {
-            return (0, 0);
+            return None;
         };
-        let distance = |from: u64, to: u64| usize::try_from(to.saturating_sub(from)).unwrap_or(usize::MAX);
-        (distance(first.height.get(), last.height.get()), distance(*first_view, *last_view))
+        let distance = |from: u64, to: u64| (to - from) as usize;
+        Some((distance(first.height.get(), last.height.get()), distance(*first_view, *last_view)))
     }
 
     fn add_leaf(&mut self, leaf: &TxLeaf, height: u64) -> Result<(), TestError> {

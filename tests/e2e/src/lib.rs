@@ -4,6 +4,9 @@
 //! **Checks**: every sent event is looked up individually in the chain, with proofs. The signed statements of
 //! all validators are compared across restarts, to detect equivocation.
 //!
+//! **Failures**: a failed observation is an error or a panic, and never becomes a value. Where a process may be down, an
+//! observation is an `Option`. Each printed measurement has a limit.
+//!
 //! **Limits**: runs are not deterministic. The seed fixes which node is killed and after how many events, but
 //! not the timing of clock, scheduler and disks. Each run prints its seed, and `SEED` sets it.
 //!
@@ -12,6 +15,12 @@
 //!     │ sent events                                        │   │ captured peer messages
 //!     └─────────▶ ChainSummary ◀── blocks with proofs ─────┘   └──▶ Statements
 //! ```
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    reason = "a failed step must fail the test"
+)]
 
 mod bridges;
 pub mod broker;
@@ -23,8 +32,8 @@ pub mod error;
 mod faulty_machine;
 mod figures;
 pub mod invariants;
-pub mod launch;
 pub mod load;
+mod logs;
 pub mod machines;
 mod node_proxy;
 mod operator;

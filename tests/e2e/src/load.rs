@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use cybermesh_api::pb;
 use cybermesh_client::{Backoff, Channels, Client, ClientError, Endpoint};
@@ -15,6 +15,7 @@ use cybermesh_local::LocalCluster;
 use cybermesh_local::produce::Producer;
 use cybermesh_proto::message::pb::event::v1::{Event, Trace};
 use cybermesh_proto::{ChainId, Class, Code, Digest};
+use cybermesh_service::time::now_ms;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval};
@@ -79,10 +80,7 @@ impl Load {
         let nodes = cluster.local.endpoints().nodes;
         let mut shares: Vec<Vec<_>> = nodes.iter().map(|_| Vec::new()).collect();
         for (number, producer) in cluster.producers()?.into_iter().enumerate() {
-            let session = number.checked_rem(nodes.len()).and_then(|session| shares.get_mut(session));
-            if let Some(session) = session {
-                session.push(producer);
-            }
+            shares[number % nodes.len()].push(producer);
         }
         let mut sessions = JoinSet::new();
         let rate = rate / nodes.len() as u64;
@@ -322,8 +320,7 @@ impl Session {
     }
 
     async fn call(&mut self, end: &watch::Receiver<bool>) -> Result<(), TestError> {
-        let Some(node) = self.nodes.first() else { return Ok(()) };
-        let mut client = Client::connect(&self.channels, node, self.chain).await?;
+        let mut client = Client::connect(&self.channels, &self.nodes[0], self.chain).await?;
         let (messages, stream) = mpsc::channel(MESSAGES);
         let broken = |status: tonic::Status| {
             TestError::Node(ClientError::Unreachable {
@@ -370,9 +367,10 @@ impl Session {
     fn generate(&mut self, call: &mut Call) -> Result<(), TestError> {
         let free = self.pace.in_flight.saturating_sub(self.open_events()).min(PER_MESSAGE);
         let due = u128::from(self.pace.rate) * self.pace.started.elapsed().as_millis() / 1000;
+        // An unpaced load has the highest possible rate.
         let end = u64::try_from(due).unwrap_or(u64::MAX).min(self.total).min(self.generated + free as u64);
         while self.generated < end {
-            let size = BUNDLE_SIZES.get(self.bundles % BUNDLE_SIZES.len()).map_or(1, |size| *size as u64);
+            let size = BUNDLE_SIZES[self.bundles % BUNDLE_SIZES.len()] as u64;
             let numbers = self.generated..end.min(self.generated + size);
             let turn = self.bundles.checked_rem(self.producers.len());
             let Some(producer) = turn.and_then(|turn| self.producers.get_mut(turn)) else { break };
@@ -433,11 +431,10 @@ impl Session {
 
 /// A finding about one of many addresses.
 pub(crate) fn finding(number: u64) -> Event {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let host = number % (1 << 16);
     Event {
         r#type: "Anomaly.Load.v1".into(),
-        created_at_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
+        created_at_ms: now_ms(),
         entity_kind: "ip".into(),
         entity_value: format!("11.0.{}.{}", host >> 8, host & 0xff),
         severity_id: 1,

@@ -14,13 +14,14 @@
 //! status at any time.
 
 use std::fs;
-use std::io::{self, Read as _};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use cybermesh_harness::Process;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
@@ -38,7 +39,7 @@ const MOVE_OFFSET: u8 = 100;
 #[must_use]
 pub fn isolate() -> Command {
     // Debian keeps `nft` and `tc` outside the path of ordinary users.
-    let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default());
+    let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap());
     let mut command = Command::new("unshare");
     command.args(["-Urn", "sh", "-c", r#"ip link set lo up && exec "$@""#, "sh"]);
     command.env(ISOLATED_FROM, own_network()).env("PATH", path);
@@ -52,7 +53,22 @@ pub fn is_isolated() -> bool {
 }
 
 fn own_network() -> PathBuf {
-    fs::read_link("/proc/self/ns/net").unwrap_or_default()
+    fs::read_link("/proc/self/ns/net").unwrap()
+}
+
+/// Starts a process that keeps new namespaces alive, and returns when `setup` has run in them. `options` are those of
+/// `unshare`. The process ends when its input closes, and thus with this process.
+pub(crate) fn hold_namespaces(options: &str, setup: &str) -> Process {
+    let mut command = Command::new("unshare");
+    command.args([options, "sh", "-ec", &format!("{setup}\necho holding; exec cat")]);
+    let mut holder = Process::spawn(command.stdin(Stdio::piped()));
+    holder.until_logged("holding");
+    holder
+}
+
+/// Returns the words that run a command in the network namespace of a process.
+pub(crate) fn in_network_of(pid: u32) -> [String; 4] {
+    ["nsenter", "-n", "-t", &pid.to_string()].map(str::to_owned)
 }
 
 /// The machines of one cluster. Machine N runs `node-N`, so numbers begin at 1.
@@ -61,7 +77,7 @@ pub(crate) struct Machines {
     pub(crate) plan: Plan,
     /// The id of the process that keeps each machine's namespace alive.
     namespaces: Vec<u32>,
-    helpers: Vec<Child>,
+    helpers: Vec<Process>,
     folder: TempDir,
 }
 
@@ -104,10 +120,9 @@ impl Machines {
     /// Creates a machine and returns its namespace. Interfaces are named after the namespace, because those of
     /// an earlier cluster vanish only some time after their machines.
     fn add(&mut self, number: u8) -> Result<u32, TestError> {
-        let helper = self.spawn("exec unshare -n sh -c 'echo && exec cat'")?;
-        let created = helper.stdout.as_mut().is_some_and(|output| output.read_exact(&mut [0]).is_ok());
-        ensure(created, || "`unshare -n` cannot create a network namespace".into())?;
-        let namespace = helper.id();
+        let helper = hold_namespaces("-n", "");
+        let namespace = helper.pid();
+        self.helpers.push(helper);
         self.namespaces.push(namespace);
         shell(&format!(
             "ip link add name port{namespace} type veth peer name eth0 netns {namespace}
@@ -118,18 +133,13 @@ impl Machines {
         Ok(namespace)
     }
 
-    fn spawn(&mut self, script: &str) -> io::Result<&mut Child> {
-        let mut command = Command::new("sh");
-        self.helpers.push(command.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
-        self.helpers.last_mut().ok_or_else(|| io::Error::other("no helper"))
+    fn spawn(&mut self, script: &str) {
+        self.helpers.push(Process::spawn(Command::new("sh").args(["-c", script]).stdin(Stdio::piped())));
     }
 
     /// Returns the id of a process in the network namespace of a machine.
-    pub(crate) fn namespace(&self, number: u8) -> io::Result<u32> {
-        self.namespaces
-            .get(usize::from(number) - 1)
-            .copied()
-            .ok_or_else(|| io::Error::other("no such machine"))
+    pub(crate) fn namespace(&self, number: u8) -> u32 {
+        self.namespaces[usize::from(number) - 1]
     }
 
     /// Silently drops every packet for which `drops(from, to)` is true.
@@ -155,7 +165,7 @@ impl Machines {
 
     /// Gives a machine a new address. Clients follow it as if by DNS, but the other nodes are not told.
     pub(crate) fn change_address(&self, number: u8) -> Result<(), TestError> {
-        let namespace = self.namespace(number)?;
+        let namespace = self.namespace(number);
         let old = address(number);
         let new = address(number + MOVE_OFFSET);
         shell(&format!(
@@ -183,13 +193,13 @@ impl Machines {
             ))?;
             let sockets = self.folder.path().join(id.to_string());
             let path = sockets.display();
-            self.spawn(&format!("exec vde_switch -x --tap near{id} --sock '{path}' >'{path}.log' 2>&1"))?;
+            self.spawn(&format!("exec vde_switch -x --tap near{id} --sock '{path}' >'{path}.log' 2>&1"));
             cluster.until("vde_switch listens", async |_| sockets.join("ctl").exists()).await?;
             // A packet passes the filters of both machines.
             self.spawn(&format!(
                 "exec wirefilter -v '{path}:tap://far{id}' -d {} >>'{path}.log' 2>&1",
                 ms / 2
-            ))?;
+            ));
             let attached = format!("ip link show far{id} | grep -q LOWER_UP");
             cluster.until("wirefilter has opened its tap device", async |_| shell(&attached).is_ok()).await?;
             shell(&format!("ip link set port{id} master line{id}"))?;
@@ -208,10 +218,7 @@ impl Machines {
 
 impl Drop for Machines {
     fn drop(&mut self) {
-        for helper in self.helpers.iter_mut().rev() {
-            // Waiting closes the helper's input, which ends the helper.
-            drop(helper.wait());
-        }
+        self.helpers.clear();
         // After a failure here, the next cluster reports that the bridge exists.
         drop(shell("nft flush ruleset; ip link del lan"));
     }

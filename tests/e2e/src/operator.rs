@@ -1,72 +1,58 @@
 //! Inspects and controls a cluster as an operator would: through HTTP, the CLI, logs, signals and `/proc`.
 
 use std::ffi::OsStr;
+use std::io;
 use std::net::SocketAddr;
-use std::process::Output;
 use std::time::{Duration, Instant};
 
+use cybermesh_harness::{Request, Response, metric_in};
 use cybermesh_proto::Code;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
-use tokio::net::TcpStream;
-use tokio::process::Command;
 
 use crate::error::ensure;
 use crate::{TestCluster, TestError};
 
-/// Sends a GET request. The function returns a line reader that includes the headers, since a streamed
-/// response never ends.
-pub(crate) async fn get(address: SocketAddr, path: &str) -> Result<Lines<BufReader<TcpStream>>, TestError> {
-    let mut stream = TcpStream::connect(address).await?;
-    let request = format!("GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    Ok(BufReader::new(stream).lines())
+/// Sends a GET request to a process that may be down. The request names the address, which need not be loopback.
+pub(crate) async fn get(address: SocketAddr, path: &str) -> io::Result<Response> {
+    Request::get(path).header("host", address).try_send_async(address).await
 }
 
-/// Reads one integer metric of a node.
-pub(crate) async fn metric(cluster: &TestCluster, index: usize, name: &str) -> Result<u64, TestError> {
-    metric_as(cluster, index, name).await
-}
-
-/// Reads one metric of a node.
-pub(crate) async fn metric_as<T: std::str::FromStr>(
-    cluster: &TestCluster,
-    index: usize,
-    name: &str,
-) -> Result<T, TestError> {
-    let missing = || TestError::Violation(format!("{} has no metric {name}", cluster.name(index)));
-    let node = cluster.local.nodes.get(index).ok_or_else(missing)?;
-    metric_at(node.plan.admin, name).await?.ok_or_else(missing)
-}
-
-/// Reads one metric of any program. The name includes the labels.
-pub(crate) async fn metric_at<T: std::str::FromStr>(
-    address: SocketAddr,
-    name: &str,
-) -> Result<Option<T>, TestError> {
-    let mut lines = get(address, "/metrics").await?;
-    while let Some(line) = lines.next_line().await? {
-        if let Some(number) = line.strip_prefix(name).and_then(|rest| rest.strip_prefix(' ')) {
-            return Ok(number.trim().parse().ok());
-        }
+/// Reads the page `/metrics` of any process.
+pub(crate) async fn metrics(address: SocketAddr) -> io::Result<String> {
+    let response = get(address, "/metrics").await?;
+    if response.status != 200 {
+        return Err(io::Error::other(format!("{address} answers /metrics with {response:?}")));
     }
-    Ok(None)
+    Ok(response.text())
 }
 
-/// Returns the certified height of the first node, or 0 without an answer. The call verifies no proof, so
-/// polling hardly disturbs a measurement.
-pub(crate) async fn certified(cluster: &TestCluster) -> u64 {
-    metric(cluster, 0, "cybermesh_engine_certified_height").await.unwrap_or_default()
+/// Reads the whole part of a metric, or `None` if the process answers without it. The name includes the labels.
+pub(crate) async fn metric_at(address: SocketAddr, name: &str) -> io::Result<Option<u64>> {
+    let Some(value) = metric_in(&metrics(address).await?, name) else { return Ok(None) };
+    assert!(value >= 0.0, "{name} is {value}");
+    Ok(Some(value as u64))
 }
 
-/// Waits until no height has been certified for `rest`.
+/// Reads the whole part of a metric that a node must export.
+pub(crate) async fn metric(cluster: &TestCluster, index: usize, name: &str) -> Result<u64, TestError> {
+    let value = metric_at(cluster.local.nodes[index].plan.admin, name).await?;
+    value.ok_or_else(|| TestError::Violation(format!("{} has no metric {name}", cluster.name(index))))
+}
+
+/// Returns the certified height of the first node. The call verifies no proof, so polling hardly disturbs a measurement.
+pub(crate) async fn certified(cluster: &TestCluster) -> Result<u64, TestError> {
+    metric(cluster, 0, "cybermesh_engine_certified_height").await
+}
+
+/// Waits until the first node has reported one certified height for `rest`.
 pub(crate) async fn await_rest(cluster: &mut TestCluster, rest: Duration) -> Result<(), TestError> {
-    let mut newest = 0;
+    let mut newest = None;
     let mut since = Instant::now();
     let rests = async |cluster: &TestCluster| {
-        let height = certified(cluster).await;
-        if height != newest {
-            newest = height;
+        // The node may be starting.
+        let Ok(height) = certified(cluster).await else { return false };
+        if newest != Some(height) {
+            newest = Some(height);
             since = Instant::now();
         }
         since.elapsed() >= rest
@@ -87,26 +73,14 @@ fn edit_node_settings(cluster: &TestCluster, index: usize, old: &str, new: &str)
     Ok(std::fs::write(file, settings.replace(old, new))?)
 }
 
-/// Runs a `cybermesh` command as a client of the cluster.
-pub(crate) async fn cli<S: AsRef<OsStr>>(cluster: &TestCluster, arguments: &[S]) -> std::io::Result<Output> {
-    let mut command = Command::new(&cluster.program);
-    command.args(arguments).env("CYBERMESH_HOME", &cluster.local.folder).kill_on_drop(true).output().await
-}
-
-/// Runs a `cybermesh` command, checks that it succeeds, and returns its output.
+/// Runs a `cybermesh` command, checks that it succeeds, and returns its standard output and then its standard error.
 pub(crate) async fn run_cli<S: AsRef<OsStr>>(
     cluster: &TestCluster,
     arguments: &[S],
 ) -> Result<String, TestError> {
-    let done = cli(cluster, arguments).await?;
-    let output =
-        [done.stdout, done.stderr].map(|output| String::from_utf8_lossy(&output).into_owned()).concat();
-    let command_line =
-        || arguments.iter().map(|word| word.as_ref().to_string_lossy()).collect::<Vec<_>>().join(" ");
-    ensure(done.status.success(), || {
-        format!("`cybermesh {}` ended with {}: {output}", command_line(), done.status)
-    })?;
-    Ok(output)
+    let output = cluster.cli("").args(arguments).run_async().await;
+    ensure(output.is_ok(), || format!("{output:?}"))?;
+    Ok(output.stdout + &output.stderr)
 }
 
 /// Sends a signal to a process.
@@ -121,7 +95,8 @@ pub(crate) fn memory_mb(pid: u32, which: &str) -> Result<f64, TestError> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix(which));
     let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<f64>().ok());
-    Ok(kib.unwrap_or_default() * 1024.0 / 1e6)
+    let kib = kib.ok_or_else(|| TestError::Violation(format!("process {pid} has no {which} in {status}")))?;
+    Ok(kib * 1024.0 / 1e6)
 }
 
 /// Raises this process's limit on open files, for scenarios with thousands of connections.
@@ -139,7 +114,7 @@ pub(crate) async fn govern(cluster: &TestCluster, change: &[&str]) -> Result<(),
 
 /// Runs a `cybermesh` command that two administrators sign, and returns its output.
 pub(crate) async fn administer(cluster: &TestCluster, words: &[&str]) -> Result<String, TestError> {
-    let keys = cluster.local.administrators.iter().take(2).filter_map(|key| key.to_str());
+    let keys = cluster.local.administrators.iter().take(2).map(|key| key.to_str().unwrap());
     let words = Vec::from_iter(words.iter().copied().chain(keys.flat_map(|key| ["--key", key])));
     run_cli(cluster, &words).await
 }

@@ -113,7 +113,7 @@ impl<'a> Past<'a> {
         let newest = self.stores.state.reader().newest();
         let batch = (!items.is_empty()).then(|| self.store_batch(newest.height, items)).transpose()?;
         let (batches, decoded): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros();
+        let now = UNIX_EPOCH.elapsed().unwrap().as_micros();
         let header = Header {
             height: newest.height.next(),
             view: View::new(newest.height.next().get()),

@@ -48,15 +48,13 @@ impl Power {
 
     /// Takes a snapshot of a node's data before the node starts. The snapshot counts as synced.
     pub fn on(&mut self, index: usize, home: &Path) -> Result<(), TestError> {
-        if let Some(disk) = self.disks.get_mut(index) {
-            *disk = Some(Disk::load(&home.join("data"))?);
-        }
+        self.disks[index] = Some(Disk::load(&home.join("data"))?);
         Ok(())
     }
 
     /// Replaces a killed node's data by the data that survives a power loss.
     pub fn off(&mut self, index: usize, home: &Path) -> Result<(), TestError> {
-        let Some(mut disk) = self.disks.get_mut(index).and_then(Option::take) else { return Ok(()) };
+        let Some(mut disk) = self.disks[index].take() else { return Ok(()) };
         let data = home.join("data");
         let survived = home.join("left");
         let trace_file = home.join(TRACE);
@@ -65,8 +63,8 @@ impl Power {
             fs::remove_file(&trace_file)?;
         }
         let keeps = [Survival::Nothing, Survival::Prefix, Survival::AnyPart];
-        let chosen = usize::try_from(self.random.below(3)).ok().and_then(|one| keeps.get(one).copied());
-        disk.cut(chosen.unwrap_or(Survival::Nothing), &mut self.random, &survived)?;
+        let chosen = keeps[self.random.below(3) as usize];
+        disk.cut(chosen, &mut self.random, &survived)?;
         fs::remove_dir_all(&data)?;
         Ok(fs::rename(survived, data)?)
     }

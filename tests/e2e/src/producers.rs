@@ -75,6 +75,7 @@ impl KafkaProducers {
     pub(crate) fn continue_after(&mut self, sent: &Sent) {
         self.foreign_records = true;
         for producer in &mut self.producers {
+            // A producer that the load has not used begins at 1.
             producer.seq = sent.get(&producer.keys.key_list().kid().0).map_or(1, |last| last + 1);
         }
     }
@@ -83,10 +84,8 @@ impl KafkaProducers {
     pub(crate) fn write(&mut self, events: u64) -> Result<(), TestError> {
         let end = self.written + events;
         while self.written < end {
-            let size = usize::try_from(self.records)
-                .ok()
-                .and_then(|turn| BUNDLE_SIZES.get(turn % BUNDLE_SIZES.len()));
-            self.write_bundle(size.map_or(1, |size| *size).min(end - self.written))?;
+            let size = BUNDLE_SIZES[self.records as usize % BUNDLE_SIZES.len()];
+            self.write_bundle(size.min(end - self.written))?;
         }
         Ok(())
     }
@@ -123,7 +122,7 @@ impl KafkaProducers {
     /// Takes the faulty producer out of the rotation and floods `topic` with its events. Some sequence
     /// numbers are skipped, reused or far ahead.
     pub(crate) fn flood(&mut self, topic: &str, records: u64) -> Result<(), TestError> {
-        let Some(mut producer) = self.producers.pop() else { return Ok(()) };
+        let mut producer = self.producers.pop().expect("the plan has no producer");
         self.foreign_records = true;
         let key = producer.keys.key_list().kid().0.as_bytes().to_vec();
         // All are signed first, because the cluster decides events as fast as this process signs them.
@@ -162,13 +161,13 @@ impl KafkaProducers {
         let number = self.records;
         self.records += 1;
         let count = self.producers.len() as u64;
-        let turn = number.checked_rem(count).and_then(|turn| usize::try_from(turn).ok()).unwrap_or_default();
+        let turn = (number % count) as usize;
         let faulty = turn + 1 == self.producers.len();
         let mistake = if faulty { number / count % MISTAKE_PERIOD } else { u64::MAX };
         if let Some(event) = events.first_mut().filter(|_| mistake == 1) {
             event.created_at_ms += AHEAD_MS;
         }
-        let Some(producer) = self.producers.get_mut(turn) else { return Ok(()) };
+        let producer = &mut self.producers[turn];
         let key = producer.keys.key_list().kid().0.as_bytes().to_vec();
         let value = match mistake {
             2 => format!(r#"{{"class_uid":2004,"number":{number}}}"#).into_bytes(),
@@ -181,6 +180,7 @@ impl KafkaProducers {
             }
             _ => producer.sign_bundle(events).map_err(std::io::Error::other)?,
         };
+        self.bytes += value.len() as u64;
         let record = Record { key: Some(key), value: Some(value), ..Record::default() };
         if mistake == 2 || mistake == 3 {
             self.invalid.extend(record.value.clone());
@@ -192,7 +192,6 @@ impl KafkaProducers {
         }
         self.writer.send(TOPIC, &record, 0).map_err(std::io::Error::other)?;
         self.unacknowledged += 1;
-        self.bytes += record.value.map_or(0, |value| value.len() as u64);
         Ok(())
     }
 
@@ -220,9 +219,8 @@ impl KafkaProducers {
 
     /// Returns the highest sequence number of each producer except the faulty one.
     pub(crate) fn sent_by_correct(&self) -> Sent {
-        let sent_by_correct =
-            self.producers.split_last().map_or(&[][..], |(_, sent_by_correct)| sent_by_correct);
-        sent_by_correct
+        let (_faulty, correct) = self.producers.split_last().expect("the plan has no producer");
+        correct
             .iter()
             .map(|producer| (producer.keys.key_list().kid().0, producer.seq.saturating_sub(1)))
             .collect()

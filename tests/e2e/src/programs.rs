@@ -1,12 +1,12 @@
 //! The programs that run beside the nodes of a scenario, and those that Debian's packages provide.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
+use cybermesh_harness::Process;
 use cybermesh_support::Wait;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
 use crate::TestError;
 use crate::error::ensure;
@@ -22,7 +22,7 @@ pub(crate) fn unpacked(set: &str) -> Result<PathBuf, TestError> {
 /// Returns a command whose program and libraries are looked for in an [`unpacked`] folder first.
 pub(crate) fn command_in(tree: &Path, program: &str) -> Command {
     let (tree, triple) = (tree.display(), format!("{}-linux-gnu", std::env::consts::ARCH));
-    let path = std::env::var("PATH").unwrap_or_default();
+    let path = std::env::var("PATH").unwrap();
     let mut command = Command::new(program);
     command.env("PATH", format!("{tree}/usr/bin:{tree}/usr/sbin:{path}"));
     command.env("LD_LIBRARY_PATH", format!("{tree}/usr/lib/{triple}:{tree}/lib/{triple}"));
@@ -43,24 +43,7 @@ pub(crate) fn go_example(folder: &Path, name: &str) -> Result<PathBuf, TestError
     Ok(program)
 }
 
-/// A running program. Dropping the value ends the program.
-struct Process {
-    child: Child,
-    end: Signal,
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // The id of a process that has been waited for may belong to another one.
-        if matches!(self.child.try_wait(), Ok(None))
-            && kill_process(Pid::from_child(&self.child), self.end).is_ok()
-        {
-            drop(self.child.wait());
-        }
-    }
-}
-
-/// The running programs, by name. They share a working folder.
+/// The running programs, by name. They share a working folder. Dropping the value ends them.
 pub(crate) struct Programs {
     folder: PathBuf,
     processes: BTreeMap<String, Process>,
@@ -72,20 +55,19 @@ impl Programs {
     }
 
     /// Starts a program, which gets SIGTERM when the calling thread ends. The output goes to `NAME.log`.
-    pub(crate) fn spawn(&mut self, name: &str, command: &Command, end: Signal) -> Result<(), TestError> {
-        let log = File::options().create(true).append(true).open(self.folder.join(format!("{name}.log")))?;
-        let child = Command::new("setpriv")
-            .args(["--pdeathsig", "TERM"])
-            .arg(command.get_program())
-            .args(command.get_args())
-            .envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))))
-            .current_dir(&self.folder)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .spawn()?;
-        self.processes.insert(name.to_owned(), Process { child, end });
-        Ok(())
+    pub(crate) fn spawn(&mut self, name: &str, command: &Command, end: Signal) {
+        let mut wrapped = Command::new("setpriv");
+        wrapped.args(["--pdeathsig", "TERM"]).arg(command.get_program()).args(command.get_args());
+        for (variable, value) in command.get_envs() {
+            match value {
+                Some(value) => wrapped.env(variable, value),
+                None => wrapped.env_remove(variable),
+            };
+        }
+        wrapped.current_dir(&self.folder).stdin(Stdio::null());
+
+        let process = Process::spawn_with_log(&mut wrapped, &self.folder.join(format!("{name}.log")));
+        self.processes.insert(name.to_owned(), process.ending_with(end));
     }
 
     /// Ends a program with the signal that [`Self::spawn`] got.
@@ -95,14 +77,14 @@ impl Programs {
 
     pub(crate) fn pid(&self, name: &str) -> Result<u32, TestError> {
         let process = self.processes.get(name);
-        Ok(process.ok_or_else(|| TestError::Violation(format!("{name} is not running")))?.child.id())
+        Ok(process.ok_or_else(|| TestError::Violation(format!("{name} is not running")))?.pid())
     }
 
     /// Pauses a wait. The call fails when the time is over, or when a program has exited.
     pub(crate) async fn pause(&mut self, wait: &Wait, what: &str) -> Result<(), TestError> {
         ensure(wait.goes_on().await, || format!("timed out waiting until {what}"))?;
         for (name, process) in &mut self.processes {
-            let exit = process.child.try_wait()?;
+            let exit = process.exit_status();
             ensure(exit.is_none(), || format!("{name} exited unexpectedly; see {name}.log"))?;
         }
         Ok(())

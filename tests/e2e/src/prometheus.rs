@@ -1,12 +1,13 @@
 //! Runs Prometheus with the shipped alert rules against a test cluster.
 
 use std::fmt::Write as _;
-use std::fs::{self, File};
+use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 
+use cybermesh_harness::Process;
 use cybermesh_support::{Wait, reserve_ports, size};
 use serde_json::Value;
 
@@ -17,10 +18,10 @@ use crate::{TestCluster, TestError, operator};
 /// The timeout for an alert to fire. A rule looks back up to five minutes, then stays pending for up to two.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A running Prometheus process.
+/// A running Prometheus process. Dropping the value ends it.
 pub(crate) struct Prometheus {
     address: SocketAddr,
-    process: Child,
+    _process: Process,
 }
 
 impl Prometheus {
@@ -54,19 +55,18 @@ impl Prometheus {
         fs::write(folder.join("settings.yml"), settings)?;
         let port = reserve_ports();
         let address = SocketAddr::from(([127, 0, 0, 1], port));
-        let log = File::create(folder.join("log"))?;
-        let process = Command::new(program)
+        let mut command = Command::new(program);
+        command
             .arg(format!("--config.file={}", folder.join("settings.yml").display()))
             .arg(format!("--storage.tsdb.path={}", folder.join("data").display()))
-            .arg(format!("--web.listen-address={address}"))
-            .stderr(log)
-            .spawn()?;
-        let prometheus = Self { address, process };
+            .arg(format!("--web.listen-address={address}"));
+        let prometheus =
+            Self { address, _process: Process::spawn_with_log(&mut command, &folder.join("log")) };
         let targets = (cluster.n() + bridges.len()).to_string();
         cluster
             .until("Prometheus sees all nodes and bridges", async |_| {
-                let seen = prometheus.query("query?query=sum(up)").await.unwrap_or_default();
-                seen["result"][0]["value"][1] == targets.as_str()
+                let seen = prometheus.query("query?query=sum(up)").await;
+                seen.is_ok_and(|seen| seen["result"][0]["value"][1] == targets.as_str())
             })
             .await?;
         Ok(prometheus)
@@ -75,7 +75,7 @@ impl Prometheus {
     /// Returns the subset of `alerts` that is firing.
     pub(crate) async fn firing(&self, alerts: &[&'static str]) -> Result<Vec<&'static str>, TestError> {
         let all = self.query("alerts").await?;
-        let all = all["alerts"].as_array().cloned().unwrap_or_default();
+        let all = all["alerts"].as_array().expect("Prometheus sent no list of alerts");
         let fires = |name: &&&str| {
             all.iter().any(|one| one["labels"]["alertname"] == **name && one["state"] == "firing")
         };
@@ -100,21 +100,9 @@ impl Prometheus {
     }
 
     async fn query(&self, what: &str) -> Result<Value, TestError> {
-        let mut lines = operator::get(self.address, &format!("/api/v1/{what}")).await?;
-        while let Some(line) = lines.next_line().await? {
-            if line.starts_with('{') {
-                let answer: Value = serde_json::from_str(&line).map_err(std::io::Error::other)?;
-                return Ok(answer["data"].clone());
-            }
-        }
-        Err(std::io::Error::other("Prometheus sent no JSON response").into())
-    }
-}
-
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        // The process may have exited already.
-        drop(self.process.kill());
-        drop(self.process.wait());
+        let response = operator::get(self.address, &format!("/api/v1/{what}")).await?;
+        // A starting Prometheus answers with 503.
+        ensure(response.status == 200, || format!("Prometheus answers {what} with {response:?}"))?;
+        Ok(response.json()["data"].take())
     }
 }

@@ -47,7 +47,7 @@ pub(crate) async fn verify_records(cluster: &mut TestCluster) -> Result<String, 
     scan(&connection, &[format!("{SOURCE}.dlq")], |_, _| dead_letters += 1).map_err(std::io::Error::other)?;
     ensure(dead_letters == 0, || format!("decided events have {dead_letters} dead letters"))?;
 
-    let (chain, first) = (cluster.local.chain.to_string(), first.unwrap_or_default());
+    let (chain, first) = (cluster.local.chain.to_string(), first.unwrap());
     // The folder has begun late, and the first event shows that it was early enough.
     let from = u64::MAX.to_string();
     let verify =

@@ -5,10 +5,10 @@
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use cybermesh_support::Wait;
 use rustix::process::Signal;
-use tokio::process::Command;
 
 use crate::error::ensure;
 use crate::operator::signal_process;
@@ -38,13 +38,12 @@ impl Release {
 
     /// Writes a copy of the program in which one text replaces another of the same length.
     pub(crate) fn patched(&self, copy: &Path, (old, new): (&str, &str)) -> Result<Self, TestError> {
-        let mut sed = std::process::Command::new("sed");
+        let mut sed = Command::new("sed");
         sed.env("LC_ALL", "C").arg(format!("s,{old},{new},g")).arg(&self.program);
         let is_written = sed.stdout(File::create(copy)?).status()?.success();
         // An open file cannot be executed.
         drop(sed);
-        let is_equal =
-            std::process::Command::new("cmp").arg("-s").args([copy, &self.program]).status()?.success();
+        let is_equal = Command::new("cmp").arg("-s").args([copy, &self.program]).status()?.success();
         ensure(is_written && !is_equal, || format!("the text {old} cannot be replaced in the program"))?;
         fs::set_permissions(copy, fs::metadata(&self.program)?.permissions())?;
         Ok(Self::of(copy, self.protocol_max))
@@ -68,7 +67,7 @@ pub(crate) fn home(cluster: &TestCluster, index: usize) -> PathBuf {
 /// Returns a plan whose program is a script in `folder`. If an argument is a home with an installed program, the
 /// script runs that program.
 pub(crate) fn with_releases(plan: &Plan, folder: &Path) -> Result<Plan, TestError> {
-    let program = folder.join("cybermesh");
+    let program = folder.join("installed-release");
     let script = format!(
         "#!/bin/sh\nfor word; do [ ! -f \"$word/{INSTALLED}\" ] || . \"$word/{INSTALLED}\"; done\n\
          [ \"$1\" = start ] || export CYBERMESH_TEST_PROTOCOL_MAX={NEWEST}\nexec '{}' \"$@\"\n",
@@ -116,21 +115,17 @@ pub(crate) async fn follow(
 pub(crate) async fn run(cluster: &TestCluster, line: &str) -> Result<(), TestError> {
     let arguments = line.strip_prefix("cybermesh ");
     let arguments = arguments.ok_or_else(|| TestError::Violation(format!("unknown command: {line}")))?;
-    let mut shell = Command::new("sh");
-    shell.args(["-c", &format!("exec \"$0\" {arguments}")]).arg(&cluster.program);
-    shell
-        .env("CYBERMESH_HOME", &cluster.local.folder)
-        .current_dir(cluster.local.folder.join("administrators"));
-    let done = shell.kill_on_drop(true).output().await?;
-    ensure(done.status.success() || (arguments == "status" && done.status.code() == Some(3)), || {
-        let printed = [done.stdout.as_slice(), &done.stderr].concat();
-        format!("`{line}` ended with {}: {}", done.status, String::from_utf8_lossy(&printed))
+    let shell = cluster.cli_in(&cluster.local.path("administrators"), "");
+    let shell = shell.through(["sh", "-c", &format!("exec \"$0\" {arguments}")]);
+    let output = shell.env("CYBERMESH_HOME", &cluster.local.folder).run_async().await;
+    ensure(output.is_ok() || (arguments == "status" && output.code == Some(3)), || {
+        format!("`{line}` has failed: {output}")
     })
 }
 
 /// Stops a node with SIGTERM, and waits for its end.
 pub(crate) async fn stop(cluster: &mut TestCluster, index: usize) -> Result<(), TestError> {
-    let Some(pid) = cluster.local.nodes.get(index).and_then(|node| node.pid()) else { return Ok(()) };
+    let Some(pid) = cluster.local.nodes[index].pid() else { return Ok(()) };
     signal_process(pid, Signal::TERM)?;
     let wait = Wait::begin();
     loop {

@@ -6,9 +6,12 @@
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read as _};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
+
+use cybermesh_harness::Process;
 
 use crate::error::ensure;
+use crate::machines::hold_namespaces;
 use crate::{TestCluster, TestError};
 
 const MIB: u64 = 1024 * 1024;
@@ -18,26 +21,18 @@ const FILLER: &str = "filler";
 /// A mounted tmpfs.
 pub(crate) struct SmallDisk {
     pub(crate) folder: PathBuf,
-    holder: Child,
+    _holder: Process,
 }
 
 impl SmallDisk {
-    pub(crate) fn mount(mib: u64) -> Result<Self, TestError> {
-        let script = format!("mount -t tmpfs -o size={mib}m tmpfs /tmp && echo && exec cat");
-        let mut holder = Command::new("unshare")
-            .args(["-Urm", "sh", "-c", &script])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()?;
-        let mounted = holder.stdout.as_mut().is_some_and(|output| output.read_exact(&mut [0]).is_ok());
-        let disk = Self { folder: format!("/proc/{}/root/tmp", holder.id()).into(), holder };
-        ensure(mounted, || "`unshare -Urm` cannot mount a tmpfs; allow user namespaces".into())?;
-        Ok(disk)
+    pub(crate) fn mount(mib: u64) -> Self {
+        let holder = hold_namespaces("-Urm", &format!("mount -t tmpfs -o size={mib}m tmpfs /tmp"));
+        Self { folder: format!("/proc/{}/root/tmp", holder.pid()).into(), _holder: holder }
     }
 
     /// Moves the data folder of a stopped node to this disk.
     pub(crate) fn adopt(&self, cluster: &TestCluster, index: usize) -> Result<(), TestError> {
-        let node = cluster.local.nodes.get(index).ok_or_else(|| io::Error::other("no such node"))?;
+        let node = &cluster.local.nodes[index];
         let data = node.home.join("data");
         let target = self.folder.join(&node.plan.name);
         let moved = Command::new("mv").args([&data, &target]).status()?;
@@ -59,12 +54,5 @@ impl SmallDisk {
     /// Removes that file.
     pub(crate) fn clear(&self) -> io::Result<()> {
         fs::remove_file(self.folder.join(FILLER))
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        // Waiting closes the child's input, which ends the child.
-        drop(self.holder.wait());
     }
 }

@@ -73,7 +73,7 @@ pub(crate) fn sign_by_quorum<S: Statement + Clone>(
     founders: &[Home],
     statement: &S,
 ) -> Result<QuorumSignatures, TestError> {
-    let quorum = founders.first().map_or(0, |home| home.genesis.committee().quorum());
+    let quorum = founders[0].genesis.committee().quorum();
     let mut signatures = Vec::new();
     for (author, home) in (0..quorum).filter_map(ValidatorIndex::new).zip(founders) {
         let signed = sign_statement(statement.clone(), author, home.genesis.genesis().scheme, &*home.keys);

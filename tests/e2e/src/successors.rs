@@ -2,17 +2,25 @@
 
 use cybermesh_proto::consensus::Validator;
 use cybermesh_server::home::{Home, JoinPlan, KeyProtection, NodePlan, make_joining};
+use cybermesh_support::reserve_ports;
 
 use crate::operator::govern;
 use crate::{TestCluster, TestError};
 
 impl TestCluster {
+    /// Returns the first of the ports of a further node.
+    pub(crate) fn next_port(&self) -> u16 {
+        match self.local.nodes.iter().map(|node| node.plan.p2p.port()).max() {
+            Some(used) => cybermesh_local::free_ports(used + 10, 1).expect("no ports are free"),
+            // All nodes have retired.
+            None => reserve_ports(),
+        }
+    }
+
     /// Creates the home of a further node without starting it. The node knows only the genesis and the addresses
     /// of the cluster's nodes.
     pub(crate) fn add_node(&mut self, name: &str) -> Result<Validator, TestError> {
-        let used = self.local.nodes.iter().map(|node| node.plan.p2p.port()).max();
-        let port = cybermesh_local::free_ports(used.unwrap_or_default().saturating_add(10), 1);
-        let port = port.ok_or_else(|| std::io::Error::other("no free ports on this machine"))?;
+        let port = self.next_port();
         let mut peers = Vec::new();
         for node in &self.local.nodes {
             let peer = Home::open(&node.home, &[])?.keys.validator(&node.plan.name);

@@ -1,12 +1,13 @@
 //! Three unmodified `litewitness` programs, which `scripts/needs.sh` builds from `tests/e2e/witnesses`.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use cybermesh_harness::{Request, Response};
 use cybermesh_support::{Wait, reserve_ports};
 use rustix::process::Signal;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::TestError;
@@ -42,7 +43,7 @@ impl Witnesses {
         let mut agent = Command::new("setpriv");
         agent.args(["--no-new-privs", "ssh-agent", "-D", "-a", "agent.sock"]);
         let mut programs = Programs::new(folder);
-        programs.spawn("ssh-agent", &agent, Signal::TERM)?;
+        programs.spawn("ssh-agent", &agent, Signal::TERM);
         let wait = Wait::begin();
         while !folder.join("agent.sock").exists() {
             programs.pause(&wait, "ssh-agent listens").await?;
@@ -67,8 +68,8 @@ impl Witnesses {
     pub(crate) async fn spawn(&mut self, index: u16) -> Result<(), TestError> {
         let name = format!("w{index}");
         let mut command = Command::new("sh");
-        command.args(["-ec", SCRIPT, "sh", &name, &self.log_key, &self.address(index)]);
-        self.programs.spawn(&name, &command, Signal::KILL)?;
+        command.args(["-ec", SCRIPT, "sh", &name, &self.log_key, &self.address(index).to_string()]);
+        self.programs.spawn(&name, &command, Signal::KILL);
 
         let wait = Wait::begin();
         while TcpStream::connect(self.address(index)).await.is_err() {
@@ -81,17 +82,11 @@ impl Witnesses {
         self.programs.kill(&format!("w{index}"));
     }
 
-    /// Submits a checkpoint without a proof, and returns the whole HTTP response.
-    pub(crate) async fn submit(&self, index: u16, old_size: u64, note: &str) -> Result<String, TestError> {
-        let body = format!("old {old_size}\n\n{note}");
-        let request =
-            format!("POST /add-checkpoint HTTP/1.0\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-        let mut stream = TcpStream::connect(self.address(index)).await?;
-        stream.write_all(request.as_bytes()).await?;
-
-        let mut response = String::new();
-        stream.read_to_string(&mut response).await?;
-        Ok(response)
+    /// Submits a checkpoint without a proof.
+    pub(crate) async fn submit(&self, index: u16, old_size: u64, note: &str) -> Response {
+        Request::post("/add-checkpoint", format!("old {old_size}\n\n{note}"))
+            .send_async(self.address(index))
+            .await
     }
 
     fn policy_line(&self, index: u16) -> Result<String, TestError> {
@@ -101,7 +96,7 @@ impl Witnesses {
         Ok(format!("witness w{index} {key} http://{}\n", self.address(index)))
     }
 
-    fn address(&self, index: u16) -> String {
-        format!("127.0.0.1:{}", self.first_port + index)
+    fn address(&self, index: u16) -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], self.first_port + index))
     }
 }

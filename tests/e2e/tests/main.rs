@@ -4,7 +4,7 @@
 //! `.config/nextest.toml` can choose among them. Each call of [`size`] has the short and the full size of a run.
 #![allow(clippy::unwrap_used, clippy::panic)]
 
-mod harness;
+mod registry;
 mod suites;
 mod tables;
 
@@ -24,20 +24,15 @@ use cybermesh_e2e::scenarios::{
 };
 use cybermesh_e2e::{Plan, TestError};
 use cybermesh_support::size;
-use libtest_mimic::{Arguments, Trial};
+use libtest_mimic::Arguments;
 
-use crate::harness::Tag::{
+use crate::registry::Tag::{
     Chromium, Cluster, Console, Debug, Detectors, Enforce, Go, Hosts, Isolated, Kafka, Long, Namespaces,
     Prometheus, Release, Secure, Softhsm, Stock, Timed, Witnesses,
 };
-use crate::harness::scenario;
+use crate::registry::{Test, scenario};
 
 fn main() -> ExitCode {
-    let mut arguments = Arguments::from_args();
-    // All tests together take hours, so a plain `cargo test` runs only one.
-    if !arguments.list {
-        arguments.filter.get_or_insert_with(|| "cluster::kills".to_owned());
-    }
     let groups = [
         suites::all(),
         crashes(),
@@ -53,7 +48,24 @@ fn main() -> ExitCode {
         detectors(),
         console(),
     ];
-    libtest_mimic::run(&arguments, groups.into_iter().flatten().collect()).exit_code()
+    let tests = groups.into_iter().flatten();
+
+    // `scripts/suites.sh` asks for the needs before it runs a test.
+    if std::env::args().any(|word| word == "--needs") {
+        for test in tests {
+            for need in test.needs {
+                println!("{} {need}", test.name);
+            }
+        }
+        return ExitCode::SUCCESS;
+    }
+
+    let mut arguments = Arguments::from_args();
+    // All tests together take hours, so `cargo test --workspace` runs only one, which needs nothing.
+    if !arguments.list {
+        arguments.filter.get_or_insert_with(|| "cluster::kills".to_owned());
+    }
+    libtest_mimic::run(&arguments, tests.map(Test::into_trial).collect()).exit_code()
 }
 
 /// The number of crashes of the whole cluster, and of its leader.
@@ -66,7 +78,7 @@ fn slack() -> u32 {
     size(2, 1)
 }
 
-fn crashes() -> Vec<Trial> {
+fn crashes() -> Vec<Test> {
     vec![
         scenario(&[Cluster], "kills", async |plan| {
             let (producers, kills, events) = size((8, 3, 600), (16, 64, 100_000));
@@ -82,19 +94,20 @@ fn crashes() -> Vec<Trial> {
             Ok(tables::node_outage(&node_outage::run(&plan, Down::All, rounds()).await?))
         }),
         scenario(&[Cluster, Timed], "quorum-loss", async |plan| {
-            Ok(tables::node_outage(&node_outage::run(&plan, Down::Half, 1).await?))
+            Ok(tables::node_outage(&node_outage::run(&plan, Down::Half { slack: slack() }, 1).await?))
         }),
         scenario(&[Cluster, Timed], "leader-kills", async |plan| {
-            Ok(tables::leader_kills(&leader_kills::run(&plan, rounds()).await?))
+            leader_kills::run(&plan, rounds(), slack()).await?;
+            Ok(Vec::new())
         }),
     ]
 }
 
-fn disk_fault(name: &str, fault: DiskFault) -> Trial {
+fn disk_fault(name: &str, fault: DiskFault) -> Test {
     scenario(&[Cluster], name, async move |plan| disk_faults::run(&plan, fault).await.map(tables::disk))
 }
 
-fn disks() -> Vec<Trial> {
+fn disks() -> Vec<Test> {
     vec![
         disk_fault("wiped-disk", DiskFault::Wiped),
         disk_fault("wiped-full-history", DiskFault::WipedFullHistory),
@@ -117,13 +130,13 @@ fn disks() -> Vec<Trial> {
     ]
 }
 
-fn operation() -> Vec<Trial> {
+fn operation() -> Vec<Test> {
     vec![
         scenario(&[Cluster, Release, Timed, Long], "steady-load", async |mut plan| {
             // Small caches and buffers fill quickly, so any later memory growth has another cause.
             let small = [("storage.cache_mib", "8"), ("storage.buffer_mib", "4")];
             plan.settings.extend(small.map(|(name, mib)| (name.to_owned(), mib.to_owned())));
-            Ok(tables::steady_load(&steady_load::run(&plan, size(10, 600), 500).await?))
+            Ok(vec![("events applied", steady_load::run(&plan, size(10, 600), 500).await?.to_string())])
         }),
         scenario(&[Cluster], "clock-skew", async |plan| {
             Ok(vec![("the node reported", clock_skew::run(&plan).await?)])
@@ -139,10 +152,10 @@ fn operation() -> Vec<Trial> {
         }),
         scenario(&[Cluster], "policies", async |plan| Ok(vec![("what-if", policies::run(&plan).await?)])),
         scenario(&[Cluster, Release, Timed], "stream-fanout", async |plan| {
-            Ok(tables::stream_fanout(&stream_fanout::run(&plan, size(100, 1000), 20, 90).await?))
+            Ok(tables::stream_fanout(&stream_fanout::run(&plan, size(100, 1000), 20, 90, slack()).await?))
         }),
         scenario(&[Cluster, Release, Timed], "connection-flood", async |plan| {
-            Ok(tables::connection_flood(&connection_flood::run(&plan).await?))
+            Ok(tables::connection_flood(&connection_flood::run(&plan, slack()).await?))
         }),
         scenario(&[Cluster, Release, Timed], "lanes", async |plan| {
             lanes::run(&plan, size(300, 1000), slack()).await
@@ -159,21 +172,21 @@ fn operation() -> Vec<Trial> {
     ]
 }
 
-fn upgrades() -> Vec<Trial> {
-    let mut trials = vec![scenario(&[Kafka, Go, Debug, Timed], "rolling-upgrade", async |plan| {
+fn upgrades() -> Vec<Test> {
+    let mut tests = vec![scenario(&[Kafka, Go, Debug, Timed], "rolling-upgrade", async |plan| {
         rolling_upgrade::run(&plan, slack()).await
     })];
-    trials.push(scenario(&[Cluster, Debug], "all-halt", async |plan| all_halt::run(&plan).await));
+    tests.push(scenario(&[Cluster, Debug], "all-halt", async |plan| all_halt::run(&plan).await));
     for (suffix, difference) in [("", Difference::Common), ("-rare", Difference::Rare)] {
         for nodes in 1..=3 {
-            trials.push(scenario(
+            tests.push(scenario(
                 &[Cluster, Debug],
                 &format!("bad-build-{nodes}{suffix}"),
                 async move |plan| bad_build::run(&plan, nodes, difference).await,
             ));
         }
     }
-    trials
+    tests
 }
 
 /// Returns the number in an environment variable, or else the default.
@@ -181,7 +194,7 @@ fn number_from(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().unwrap())
 }
 
-fn bus() -> Vec<Trial> {
+fn bus() -> Vec<Test> {
     let kills = async |plan: Plan, kills| {
         let events = number_from("EVENTS", size(1000, 100_000));
         Ok(tables::kafka(&kafka::run(&plan, number_from("KILLS", kills), events).await?))
@@ -212,7 +225,7 @@ fn bus() -> Vec<Trial> {
 }
 
 /// A scenario without a table prints its figures beside their limits.
-fn bridges() -> Vec<Trial> {
+fn bridges() -> Vec<Test> {
     vec![
         scenario(&[Kafka, Release, Timed], "takeover", async |plan| {
             takeover::run(&plan, size(1000, 3000), size(1, 3), slack()).await?;
@@ -234,21 +247,24 @@ fn bridges() -> Vec<Trial> {
     ]
 }
 
-fn bus_attacks() -> Vec<Trial> {
+fn bus_attacks() -> Vec<Test> {
     vec![
         scenario(&[Kafka], "censoring-validator", async |plan| {
-            Ok(tables::censoring_validator(&censoring_validator::run(&plan).await?))
+            Ok(vec![("events, each once", censoring_validator::run(&plan).await?.to_string())])
         }),
         scenario(&[Kafka, Release, Timed], "forged-records", async |plan| {
             forged_records::run(&plan, slack()).await
         }),
         scenario(&[Kafka, Release, Timed], "event-flood", async |plan| {
-            Ok(tables::event_flood(&event_flood::run(&plan, 50_000).await?))
+            Ok(vec![("events still waiting", event_flood::run(&plan, 50_000, slack()).await?.to_string())])
         }),
         scenario(&[Kafka, Release, Timed], "quotas", async |plan| {
             quotas::run(&Plan { producers: 50, ..plan }, size(30, 60)).await
         }),
-        scenario(&[Kafka, Release], "migration", async |plan| migration::run(&plan, size(500, 5000)).await),
+        scenario(&[Kafka, Release, Timed], "migration", async |plan| {
+            migration::run(&plan, size(500, 5000), slack()).await?;
+            Ok(Vec::new())
+        }),
         scenario(&[Kafka, Secure], "lying-bridge", async |plan| {
             Ok(tables::lying_bridge(&lying_bridge::run(&plan).await?))
         }),
@@ -271,7 +287,7 @@ async fn kills_of_kit(plan: &Plan, kit: Kit) -> Result<tables::Table, TestError>
     Ok(tables::producer_kills(&kit_kills::run(plan, kit, size(3, 20), size(500, 3000)).await?))
 }
 
-fn bus_clients() -> Vec<Trial> {
+fn bus_clients() -> Vec<Test> {
     vec![
         scenario(&[Kafka], "gateway-kills", async |plan| {
             let report = gateway_kills::run(&plan, size(3, 20), size(500, 3000)).await?;
@@ -293,18 +309,19 @@ fn bus_clients() -> Vec<Trial> {
 }
 
 /// The checker of these scenarios prints its own table.
-fn networks() -> Vec<Trial> {
-    let mut trials = Vec::new();
+fn networks() -> Vec<Test> {
+    let mut tests = Vec::new();
     for network in hosts::SCENARIOS {
-        trials.push(scenario(&[Hosts, Timed], network.name, async |plan| {
+        let test = scenario(&[Hosts, Timed], network.name, async |plan| {
             hosts::run(&plan, network, slack()).await?;
             Ok(Vec::new())
-        }));
+        });
+        tests.push(test.needing(network.needs()));
     }
-    trials
+    tests
 }
 
-fn agents() -> Vec<Trial> {
+fn agents() -> Vec<Test> {
     use enforce::{benchmarks, churn, differential, fleet, isolation, packets, silence, stock};
     vec![
         scenario(&[Enforce, Timed], "drop", async |plan| packets::drop_and_lift(&plan, slack()).await),
@@ -345,7 +362,7 @@ fn agents() -> Vec<Trial> {
 }
 
 /// The browser's other tests are suites.
-fn console() -> Vec<Trial> {
+fn console() -> Vec<Test> {
     vec![
         scenario(&[Console, Detectors], "unblock", async |plan| enforce::detectors::unblock(&plan).await),
         scenario(&[Console, Isolated, Release, Timed, Long], "scale", async |plan| {
@@ -360,7 +377,7 @@ fn number_in(variable: &str, default: u64) -> std::io::Result<u64> {
     std::env::var(variable).map_or(Ok(default), |text| text.parse().map_err(std::io::Error::other))
 }
 
-fn detectors() -> Vec<Trial> {
+fn detectors() -> Vec<Test> {
     use enforce::detectors;
     vec![
         scenario(&[Detectors], "suricata", async |plan| detectors::suricata(&plan).await),

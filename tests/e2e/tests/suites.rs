@@ -1,28 +1,27 @@
 //! Registers the suites that other programs run: the simulator, the crash tests, Python, Go, the browser and scripts.
 
 use cybermesh_fixtures::softhsm;
-use cybermesh_support::size;
-use libtest_mimic::Trial;
+use cybermesh_support::{Need, size};
 
-use crate::harness::Tag::{
+use crate::registry::Tag::{
     self, Api, Conformance, Console, Deploy, Forward, Go, Kit, Long, Namespaces, Release, Root, Sim, Softhsm,
     Stores, Timed,
 };
-use crate::harness::suite;
+use crate::registry::{Test, suite};
 
-pub(crate) fn all() -> Vec<Trial> {
+pub(crate) fn all() -> Vec<Test> {
     [simulator(), stores(), conformance(), kits(), api(), console(), forward(), deploy()]
         .into_iter()
         .flatten()
         .collect()
 }
 
-fn simulator() -> Vec<Trial> {
+fn simulator() -> Vec<Test> {
     let sim =
         |name: &str, arguments: &str| suite(&[Sim], name, format!(r#""$TOOLS/cybermesh-sim" {arguments}"#));
     // The seeds of two days do not overlap.
     let sweep = "sweep --first $((SEED * 1000))";
-    let mut trials = vec![
+    let mut tests = vec![
         sim("plans", &format!("{sweep} --seeds {}", size(5, 250))),
         sim("twins", "twins --depth 1"),
         // The simulator's own tests find each fault with its plan. This test also counts the finds of generic plans.
@@ -32,12 +31,12 @@ fn simulator() -> Vec<Trial> {
     let plans = "calm lossy partition crash-random reconfigure byz-equivocating-proposer generic";
     for (nodes, plans, seeds) in [(31, plans, size(1, 20)), (100, size("calm", plans), size(1, 4))] {
         let run = format!(r#""$TOOLS/cybermesh-sim" {sweep} --plan $plan --nodes {nodes} --seeds {seeds}"#);
-        trials.push(suite(&[Sim], &format!("nodes-{nodes}"), format!("for plan in {plans}; do {run}; done")));
+        tests.push(suite(&[Sim], &format!("nodes-{nodes}"), format!("for plan in {plans}; do {run}; done")));
     }
-    trials
+    tests
 }
 
-fn stores() -> Vec<Trial> {
+fn stores() -> Vec<Test> {
     let crash = r#""$TOOLS/cybermesh-crash""#;
     // The only migration belongs to a protocol version for tests.
     let newer = "CYBERMESH_TEST_PROTOCOL_MAX=2";
@@ -53,7 +52,7 @@ fn stores() -> Vec<Trial> {
     ]
 }
 
-fn conformance() -> Vec<Trial> {
+fn conformance() -> Vec<Test> {
     let python = |name, line: &str| suite(&[Conformance], name, format!(r#""$PY" tests/conformance/{line}"#));
     let effects = format!(
         r#"for seed in $(seq $((SEED * 100 + 1)) $((SEED * 100 + {}))); do
@@ -78,37 +77,39 @@ fn conformance() -> Vec<Trial> {
     ]
 }
 
-fn kits() -> Vec<Trial> {
+fn kits() -> Vec<Test> {
     let python = |name| suite(&[Kit], name, format!(r#""$PY" tests/e2e/kit/{name}_test.py "$BINARIES""#));
-    let mut trials = Vec::from(["kafka", "cluster", "encryption", "readme"].map(python));
+    let mut tests = Vec::from(["kafka", "cluster", "encryption", "readme"].map(python));
     // Go's cache of results does not notice a change of the vectors, which are outside the module.
-    trials.push(suite(&[Kit, Go], "all", "go test -C deploy/kits/go -count=1 -vet=all ./..."));
-    trials
+    tests.push(suite(&[Kit, Go], "all", "go test -C deploy/kits/go -count=1 -vet=all ./..."));
+    tests
 }
 
-fn api() -> Vec<Trial> {
+fn api() -> Vec<Test> {
     vec![
         // Keycloak builds itself at its first start, which takes minutes on a loaded machine.
-        suite(&[Api], "keycloak", r#"TIMEOUT_S=600 "$PY" tests/e2e/keycloak.py "$PROGRAM" "$KEYCLOAK""#),
+        suite(&[Api], "keycloak", r#"TIMEOUT_S=600 "$PY" tests/e2e/keycloak.py "$PROGRAM" "$KEYCLOAK""#)
+            .needing(&[Need::Keycloak]),
         suite(
             &[Api],
             "openapi",
             r#"PATH=$CYBERMESH_CACHE/venv-openapi/bin:$PATH python tests/e2e/openapi/run.py "$PROGRAM""#,
-        ),
+        )
+        .needing(&[Need::Openapi]),
     ]
 }
 
 /// Registers the browser tests whose `scenario: name` matches the pattern.
-fn in_browser(tags: &'static [Tag], name: &str, pattern: &str) -> Trial {
+fn in_browser(tags: &'static [Tag], name: &str, pattern: &str) -> Test {
     let logs = format!(r#"LOGS=$LOGS/console-{name}; mkdir -p "$LOGS""#);
     suite(tags, name, format!("{logs}; node --test-reporter=spec tests/console/main.js '{pattern}'"))
 }
 
-fn console() -> Vec<Trial> {
+fn console() -> Vec<Test> {
     let scenarios =
         ["module", "offline", "pages", "proofs", "input", "failures", "remote", "agents", "analyst"];
-    let mut trials = Vec::from(scenarios.map(|name| in_browser(&[Console], name, &format!("^{name}: "))));
-    trials.extend([
+    let mut tests = Vec::from(scenarios.map(|name| in_browser(&[Console], name, &format!("^{name}: "))));
+    tests.extend([
         in_browser(&[Console], "question-pages", "^questions: .*shows its data"),
         in_browser(&[Console], "questions", "^questions: (?!.*shows its data)"),
         in_browser(&[Console], "health", "^health: "),
@@ -118,10 +119,10 @@ fn console() -> Vec<Trial> {
         in_browser(&[Console, Timed, Long], "heap", "^live: the heap"),
         suite(&[Console], "types", "node tests/console/types.js"),
     ]);
-    trials
+    tests
 }
 
-fn forward() -> Vec<Trial> {
+fn forward() -> Vec<Test> {
     let main =
         r#""$CYBERMESH_CACHE/venv-forward/bin/python" -u tests/e2e/forward/main.py "$PROGRAM" "$LOGS""#;
     let python = |tags, name| suite(tags, name, format!("{main} {name}"));
@@ -136,11 +137,11 @@ fn forward() -> Vec<Trial> {
         python(&[Forward], "forged-flood"),
         python(&[Forward], "chat"),
         python(&[Forward], "traces"),
-        python(&[Forward, Namespaces], "journal"),
-        python(&[Forward, Release], "aws"),
-        python(&[Forward, Release], "pruned"),
-        python(&[Forward, Release, Timed, Long], "speed"),
-        python(&[Forward, Release, Timed, Long], "traces-cost"),
+        python(&[Forward, Namespaces], "journal").needing(&[Need::Journal]),
+        python(&[Forward, Release], "aws").needing(&[Need::Aws]),
+        python(&[Forward, Release], "pruned").needing(&[Need::Aws]),
+        python(&[Forward, Release, Timed, Long], "speed").needing(&[Need::Aws]),
+        python(&[Forward, Release, Timed, Long], "traces-cost").needing(&[Need::Aws]),
         suite(
             &[Forward, Release],
             "aws-code",
@@ -149,15 +150,21 @@ fn forward() -> Vec<Trial> {
     ]
 }
 
-fn deploy() -> Vec<Trial> {
-    let demo = r#"XDG_STATE_HOME=$LOGS "$TOOLS/../trial/cybermesh" dev --demo --exit | tee "$LOGS/demo.log"
+fn deploy() -> Vec<Test> {
+    let demo = r#"XDG_STATE_HOME=$LOGS "$DEMO" dev --demo --exit | tee "$LOGS/demo.log"
         grep -q 'a network namespace of its own' "$LOGS/demo.log""#;
     let products = size("verifier", "cybermesh cybermesh-agent");
     vec![
-        suite(&[Deploy], "demo", demo),
-        suite(&[Deploy, Root], "chart", "bash tests/e2e/chart/check.sh"),
-        suite(&[Deploy, Root, Release], "packages", "bash tests/e2e/release/packages.sh"),
-        suite(&[Deploy, Root, Release, Timed], "install", "bash tests/e2e/release/install.sh"),
+        suite(&[Deploy], "demo", demo).needing(&[Need::Demo]),
+        suite(&[Deploy, Root], "chart", "bash tests/e2e/chart/check.sh")
+            .needing(&[Need::Release, Need::Chart]),
+        suite(&[Deploy, Root, Release], "packages", "bash tests/e2e/release/packages.sh")
+            .needing(&[Need::Release, Need::Packages]),
+        suite(&[Deploy, Root, Release, Timed], "install", "bash tests/e2e/release/install.sh").needing(&[
+            Need::Release,
+            Need::Machines,
+            Need::Kafka,
+        ]),
         suite(&[Deploy, Long], "reproducible", format!("bash tests/e2e/release/reproducible.sh {products}")),
     ]
 }

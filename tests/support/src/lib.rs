@@ -1,11 +1,15 @@
-//! Waits, ports, sizes and seeds for all Rust tests. `support.py` has the same for Python.
+//! Waits, ports, sizes, seeds and needs for all Rust tests. `support.py` has the same for Python.
 #![allow(clippy::expect_used, reason = "only tests call this crate")]
+
+mod needs;
 
 use std::env;
 use std::fmt::Display;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::time::{Duration, Instant};
+
+pub use needs::{Need, needs};
 
 /// The limit of every wait is generous, so that only a stall fails a test on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(180);

@@ -13,14 +13,18 @@ use crate::tree::{assert_no_findings, root};
 
 /// The selection of `build_trial` in scripts/steps.sh.
 const DEMO: &str = "-p cybermesh -p cybermesh-features --no-default-features -e normal,build";
+const CARGO_BUILD: &str = "-e normal,build";
+const CARGO_TEST: &str = "-e normal,build,dev";
+/// The selection `EVERYDAY` of scripts/suites.sh.
+const MAKE_TEST: &str = "--workspace --exclude cybermesh-e2e --exclude cybermesh-checker -e normal,build,dev";
 const DOCUMENTATION: &str = "--workspace -e normal,build";
 const TESTS: &str = "--workspace -e normal,build,dev";
 
 #[test]
-fn foreign_crates_have_the_same_features_in_demo_documentation_and_tests() {
+fn dependencies_have_the_same_features_in_every_build() {
     let in_tests = tree(TESTS);
     let mut findings = Vec::new();
-    for build in [DEMO, DOCUMENTATION].map(tree) {
+    for build in [DEMO, CARGO_BUILD, CARGO_TEST, MAKE_TEST, DOCUMENTATION].map(tree) {
         for package in in_tests.iter().filter(|package| !package.name.starts_with("cybermesh")) {
             let is_shared =
                 build.iter().any(|other| other.name == package.name && other.version == package.version);
@@ -35,6 +39,16 @@ fn foreign_crates_have_the_same_features_in_demo_documentation_and_tests() {
     findings.sort();
     findings.dedup();
     assert_no_findings(&findings, "Name the features in tests/support/features/Cargo.toml.");
+}
+
+#[test]
+fn our_crates_have_the_same_features_in_cargo_test_and_make_test() {
+    let in_make = tree(MAKE_TEST);
+    let different = tree(CARGO_TEST).into_iter().filter(|package| !in_make.contains(package));
+    assert_no_findings(
+        &Vec::from_iter(different.map(|package| format!("{} with {:?}", package.name, package.features))),
+        "Each would compile this crate again. Name the missing feature in a dev-dependency of a default member.",
+    );
 }
 
 #[test]

@@ -54,7 +54,7 @@ fn a_test_that_is_switched_off_is_refused() {
     }
     assert_no_findings(
         &findings,
-        "Make it short with a fixed seed, or leave it to another profile in .config/nextest.toml.",
+        "Make it short with a fixed seed, or put it behind its crate's feature `gate`.",
     );
 }
 

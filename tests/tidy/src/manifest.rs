@@ -40,6 +40,11 @@ pub fn members() -> Vec<Member> {
         .collect()
 }
 
+/// Returns the directories of the crates that a plain `cargo build` takes.
+pub fn default_members() -> Vec<String> {
+    workspace()["default-members"].clone().try_into().unwrap()
+}
+
 impl Member {
     /// Returns every dependency, including platform-specific dependencies.
     pub fn dependencies(&self) -> Vec<Dependency> {

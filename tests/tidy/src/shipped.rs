@@ -1,11 +1,12 @@
-//! The shipped binary contains no test code. The lint resolves `-p cybermesh` alone, because a build of the
-//! whole workspace unifies the features of all crates.
+//! The shipped binary contains no test code, and neither does the binary of a plain `cargo build`.
 
-use crate::tree::{assert_no_findings, root};
 use std::process::Command;
 
-/// The feature behind which every planted fault lives.
-const PLANTED: &str = "planted-faults";
+use crate::manifest::{default_members, members};
+use crate::tree::{assert_no_findings, root};
+
+/// The features of our crates that a default build may have. Any other one counts as a test hook.
+const PRODUCT_FEATURES: [&str; 6] = ["", "default", "jemalloc", "aws", "redis", "schema"];
 
 /// One package of a crate's build, with the features it is built with.
 #[derive(PartialEq, Eq)]
@@ -29,8 +30,7 @@ pub fn packages(crate_name: &str, edges: &[&str]) -> Vec<Package> {
 pub fn tree(options: &str) -> Vec<Package> {
     let output = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()))
         .current_dir(root())
-        // The build of this test has already downloaded every package of the lock file.
-        .args(["tree", "--locked", "--offline", "--prefix", "none", "--format", "{p}|{f}"])
+        .args(["tree", "--locked", "--prefix", "none", "--format", "{p}|{f}"])
         .args(options.split(' '))
         .output()
         .unwrap();
@@ -50,14 +50,55 @@ fn package(line: &str) -> Option<Package> {
     })
 }
 
+/// Returns `crate/feature` for each test hook in the build that these options of cargo select.
+fn hooks_in(selection: &str) -> Vec<String> {
+    let mut hooks = Vec::new();
+    for package in tree(format!("{selection} -e normal,build").trim()) {
+        if package.name.starts_with("cybermesh") {
+            let of_tests =
+                package.features.iter().filter(|feature| !PRODUCT_FEATURES.contains(&feature.as_str()));
+            hooks.extend(of_tests.map(|feature| format!("{}/{feature}", package.name)));
+        }
+    }
+    hooks.sort();
+    hooks.dedup();
+    hooks
+}
+
 #[test]
-fn no_planted_fault_is_in_the_shipped_binary() {
-    let findings: Vec<_> = packages("cybermesh", &["normal", "build"])
-        .into_iter()
-        .filter(|p| p.features.iter().any(|f| f == PLANTED))
-        .map(|p| format!("{} is built with {PLANTED}", p.name))
-        .collect();
-    assert_no_findings(&findings, "Only the crates below tests/ may ask for that feature.");
+fn no_test_hook_is_in_a_default_build_or_in_a_release() {
+    // Without options, cargo builds the default members together.
+    for selection in ["", "-p cybermesh -p cybermesh-agent --features cybermesh/aws"] {
+        assert_no_findings(
+            &hooks_in(selection),
+            "Only dev-dependencies and the test crates may ask for a hook, and no such crate is a default member.",
+        );
+    }
+}
+
+/// This test also shows that the lint above can see hooks.
+#[test]
+fn version_can_name_every_hook_of_the_workspace() {
+    let hooks = hooks_in("--workspace");
+    let expected = [
+        "cybermesh-consensus/planted-faults",
+        "cybermesh-proto/planted-faults",
+        "cybermesh-proto/test-versions",
+        "cybermesh-state/failpoints",
+        "cybermesh-state/fixtures",
+    ];
+    assert_eq!(hooks, expected, "add a new hook to its crate's TEST_HOOKS, which `--version` prints");
+}
+
+#[test]
+fn every_product_crate_is_a_default_member() {
+    let defaults = default_members();
+    let missing =
+        members().into_iter().filter(|member| !member.is_test_crate() && !defaults.contains(&member.folder));
+    assert_no_findings(
+        &Vec::from_iter(missing.map(|member| member.folder)),
+        "A plain `cargo test` would skip this crate. Add it to default-members in Cargo.toml.",
+    );
 }
 
 #[test]

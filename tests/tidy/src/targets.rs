@@ -67,6 +67,18 @@ fn ctrl_c_ends_the_run_also_if_the_step_handles_it() {
 }
 
 #[test]
+fn targets_build_where_cargo_does_unless_a_copy_is_named() {
+    let directory_with = |build: &str| {
+        let mut bash = Command::new("bash");
+        bash.args(["-c", ". scripts/steps.sh; target_directory"]).current_dir(root()).stdout(Stdio::piped());
+        bash.env("CARGO_TARGET_DIR", "/of/cargo").env("CYBERMESH_BUILD", build);
+        printed(bash.spawn().unwrap())
+    };
+    assert_eq!(directory_with(""), "/of/cargo\n");
+    assert_eq!(directory_with("/copy"), "/copy/target\n");
+}
+
+#[test]
 fn dollar_in_a_pattern_reaches_the_scripts() {
     let mut make = Command::new("make");
     make.args(["--silent", "--eval", "show: ; printenv ONLY", "show", "ONLY=a$ b$"]).current_dir(root());

@@ -2,17 +2,34 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
-/// The folders that contain only generated or third-party files.
-const SKIPPED: &[&str] = &[".git", ".venv", "__pycache__", "node_modules", "target"];
+/// The lines of `.gitignore`.
+static IGNORED: LazyLock<Vec<String>> = LazyLock::new(|| {
+    let text = fs::read_to_string(root().join(".gitignore")).unwrap();
+    text.lines().map(str::to_owned).collect()
+});
 
-/// The paths that `make up-local`, `make demo` and docs/start/compose.md generate, and that git
-/// ignores.
-const GENERATED: &[&str] = &["deploy/net", ".cargo/rocksdb.toml", "ca.crt", "event.bin", "event.cmr"];
+/// Returns whether git ignores a path from the root. The copy of `.ci/run` has no repository, so git cannot be asked.
+fn is_ignored(path: &str) -> bool {
+    let name = path.rsplit('/').next().unwrap();
+    // In a worktree, `.git` is a file.
+    name == ".git"
+        || IGNORED.iter().any(|line| {
+            let pattern = line.trim_end_matches('/');
+            if let Some(from_root) = pattern.strip_prefix('/') {
+                path == from_root
+            } else if let Some(ending) = pattern.strip_prefix('*') {
+                name.ends_with(ending)
+            } else {
+                name == pattern
+            }
+        })
+}
 
 /// The folder of the workspace.
 pub fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().unwrap()
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()
 }
 
 /// One text file: its path from the root, with `/`, and its text.
@@ -52,12 +69,8 @@ pub fn binaries() -> Vec<String> {
 fn walk(folder: &Path, paths: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(folder).unwrap() {
         let entry = entry.unwrap();
-        let name = entry.file_name();
         let kind = entry.file_type().unwrap();
-        // In a worktree, `.git` is a file.
-        if SKIPPED.iter().any(|skipped| name == *skipped)
-            || GENERATED.iter().any(|end| entry.path().ends_with(end))
-        {
+        if is_ignored(&from_root(&entry.path())) {
             continue;
         }
         if kind.is_dir() {
@@ -75,4 +88,15 @@ fn from_root(path: &Path) -> String {
 /// Fails the test if there are findings, and prints all of them with the advice.
 pub fn assert_no_findings(findings: &[String], advice: &str) {
     assert!(findings.is_empty(), "\n  {}\n{advice}\n", findings.join("\n  "));
+}
+
+#[test]
+fn products_in_the_clone_are_not_linted() {
+    for path in ["target", "dist", "cluster", "tests/e2e/__pycache__", "deploy/a.pyc", ".cargo/rocksdb.toml"]
+    {
+        assert!(is_ignored(path), "{path}");
+    }
+    for path in ["node/src/cluster", "node/tests/cli/cluster", "deploy/a.py"] {
+        assert!(!is_ignored(path), "{path}");
+    }
 }

@@ -1,7 +1,9 @@
 //! Test fixtures: an in-memory chain, unusual writers, and a member of a group.
 
 pub mod chain;
+#[cfg(feature = "gate")]
 pub mod raw;
+#[cfg(feature = "gate")]
 pub mod transaction;
 
 use std::time::Duration;

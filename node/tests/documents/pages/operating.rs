@@ -2,10 +2,12 @@
 
 use std::fs;
 
+use cybermesh_harness::{Need, needs};
 use serde_json::Value;
 
+use super::follow_part;
 use crate::documents::reader::{Block, Reader, blocks};
-use crate::documents::{ROOT, follow_part, read};
+use crate::documents::{ROOT, read};
 
 /// Starts a broker with TLS, passwords and ACLs. The user `owner-1` has no ACL yet.
 const SECURE_KAFKA: &str = r#"
@@ -32,7 +34,7 @@ KEYS="--key $PWD/administrators/admin-1.key --key $PWD/administrators/admin-2.ke
 mkdir /var/lib/cybermesh; mv node-1 /var/lib/cybermesh/node
 for home in node-{2..4} /var/lib/cybermesh/node; do cybermesh start --home $home 2>>nodes.log & done
 node_1=$!
-until cybermesh status; do sleep 1; done
+until cybermesh status; do sleep 0.2; done
 "#;
 
 /// These pages start their own background jobs, which a signal must reach without a shell function in between.
@@ -59,6 +61,7 @@ fn answer(reader: &mut Reader, exit: u8, arguments: &str) -> Value {
 
 #[test]
 fn governance_leads_from_init_to_a_fifth_validator_and_back() {
+    needs(&[Need::Namespaces, Need::Network, Need::Guides]);
     let page = "docs/operating/governance.md";
     let text = read(page);
     let (changes, validators) = text.split_once("\n## Add a validator\n").unwrap();
@@ -100,6 +103,7 @@ fn governance_leads_from_init_to_a_fifth_validator_and_back() {
 
 #[test]
 fn home_is_sound_with_a_token_and_a_new_certificate() {
+    needs(&[Need::Namespaces, Need::Network, Need::Guides, Need::Softhsm]);
     let (keys, node) = ("docs/operating/keys.md", "docs/operating/node.md");
     let mut reader = operator();
     follow_part(&mut reader, keys, &read(keys));
@@ -112,6 +116,7 @@ fn home_is_sound_with_a_token_and_a_new_certificate() {
 /// Kafka's tools start Java thirty times, so only `make nightly` runs this test.
 #[test]
 fn secure_kafka_is_connected_and_runbooks_repair_a_group_and_a_lockout() {
+    needs(&[Need::Namespaces, Need::Network, Need::Guides, Need::Kafka]);
     let (kafka, runbooks) = ("docs/operating/kafka.md", "docs/operating/runbooks.md");
     let mut reader = operator();
     let cache = std::env::var("CYBERMESH_CACHE").unwrap();
@@ -130,10 +135,10 @@ fn secure_kafka_is_connected_and_runbooks_repair_a_group_and_a_lockout() {
 
     // A client that revokes itself may be unable to read the outcome.
     reader.run("cybermesh auth revoke cert:client --key administrators/admin-1.key || [ $? = 3 ]");
-    reader.run("while cybermesh gov list; do sleep 1; done");
+    reader.run("while cybermesh gov list; do sleep 0.2; done");
     reader.run("kill $node_1; wait $node_1; cd; unset CYBERMESH_HOME");
     follow_part(&mut reader, runbooks, lockout);
     reader.run("cybermesh auth renew client --ca net/administrators/ca.key --out renewed");
     reader.run("cp renewed/client/* net/client/; unset CYBERMESH_NODE");
-    reader.run("until CYBERMESH_HOME=net cybermesh gov list --node node-2; do sleep 1; done");
+    reader.run("until CYBERMESH_HOME=net cybermesh gov list --node node-2; do sleep 0.2; done");
 }

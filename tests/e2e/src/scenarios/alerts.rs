@@ -4,13 +4,12 @@
 //! **Checks**: Prometheus fires each alert after its cause, and not before.
 
 use std::fs;
-use std::time::{Duration, Instant};
 
+use cybermesh_harness::RESERVE_MIB;
 use cybermesh_kafka::TopicPartition;
 use cybermesh_state::Store;
 
 use crate::faulty_machine::{self, FaultyMachines};
-use crate::launch::RESERVE_MIB;
 use crate::load::Load;
 use crate::operator::metric;
 use crate::producers::{self, KafkaProducers};
@@ -39,8 +38,8 @@ const DISK_MIB: u64 = 1024;
 /// A port without a listener.
 const CLOSED_PORT: u16 = 9;
 
-/// Each alert with the time from its cause to its firing.
-pub type Fired = Vec<(&'static str, Duration)>;
+/// The alerts, in the order of their firing.
+pub type Fired = Vec<&'static str>;
 
 /// Triggers all alerts in sequence.
 pub async fn run(plan: &Plan) -> Result<Fired, TestError> {
@@ -121,7 +120,7 @@ async fn start_alone_on_small_disk(cluster: &mut TestCluster) -> Result<SmallDis
     let data = node.home.join("data");
     fs::remove_dir_all(&data)?;
     fs::create_dir(&data)?;
-    let disk = SmallDisk::mount(DISK_MIB)?;
+    let disk = SmallDisk::mount(DISK_MIB);
     disk.adopt(cluster, FAULTY)?;
     cluster.start_node(FAULTY)?;
     let measures =
@@ -134,20 +133,18 @@ async fn start_alone_on_small_disk(cluster: &mut TestCluster) -> Result<SmallDis
 struct AlertWatcher {
     prometheus: Prometheus,
     expected: Vec<&'static str>,
-    since: Instant,
     fired: Fired,
 }
 
 impl AlertWatcher {
     async fn new(cluster: &mut TestCluster) -> Result<Self, TestError> {
         let prometheus = Prometheus::start(cluster).await?;
-        Ok(Self { prometheus, expected: Vec::new(), since: Instant::now(), fired: Fired::new() })
+        Ok(Self { prometheus, expected: Vec::new(), fired: Fired::new() })
     }
 
-    /// Starts the timer for `alerts`, and checks that none is firing yet.
+    /// Expects `alerts`, and checks that none is firing yet.
     async fn expect(&mut self, alerts: &[&'static str]) -> Result<(), TestError> {
         self.expected = alerts.to_vec();
-        self.since = Instant::now();
         let fires = self.prometheus.firing(alerts).await?;
         if fires.is_empty() {
             Ok(())
@@ -173,8 +170,8 @@ impl AlertWatcher {
             let fires = self.prometheus.next(cluster, &self.expected).await?;
             self.expected.retain(|alert| !fires.contains(alert));
             for alert in fires {
-                println!("{alert} fires after {} s", self.since.elapsed().as_secs());
-                self.fired.push((alert, self.since.elapsed()));
+                println!("{alert} fires");
+                self.fired.push(alert);
             }
         }
         Ok(())

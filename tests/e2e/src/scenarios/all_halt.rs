@@ -8,8 +8,6 @@
 //! **Limits**: a node executes a block before the decision. If two nodes halt before the others have the block's QC,
 //! those others wait instead.
 
-use std::time::Instant;
-
 use cybermesh_api::pb::NodeState;
 use cybermesh_proto::PROTOCOL_VERSION;
 use cybermesh_server::home::ProducerPlan;
@@ -18,7 +16,7 @@ use tempfile::TempDir;
 use crate::cluster::TENANT;
 use crate::error::ensure;
 use crate::load::{Load, finding};
-use crate::operator::{cli, path, run_cli};
+use crate::operator::{path, run_cli};
 use crate::runbook::{self, Release};
 use crate::{Plan, TestCluster, TestError};
 
@@ -69,12 +67,10 @@ async fn scenario(
     let second = await_halt(cluster).await?;
     ensure(second.reason == first.reason, || format!("after `{}` came `{}`", first.reason, second.reason))?;
 
-    let repaired = Instant::now();
     for index in 0..cluster.n() {
         runbook::follow(cluster, index, runbook::block("All nodes halt at one block")?, mended).await?;
     }
     cluster.ready().await?;
-    let seconds = repaired.elapsed().as_secs_f64();
     load.await_events(cluster, EVENTS).await?;
     let sent = load.finish().await?;
 
@@ -86,7 +82,6 @@ async fn scenario(
     Ok(vec![
         ("the nodes reported", first.reason),
         ("halted nodes", format!("{}, and {} after a restart", first.nodes, second.nodes)),
-        ("all nodes ready after", format!("{seconds:.1} s")),
         ("events applied once", applied.to_string()),
     ])
 }
@@ -117,18 +112,14 @@ async fn await_halt(cluster: &mut TestCluster) -> Result<Halt, TestError> {
     let height = height.ok_or_else(|| TestError::Violation(format!("a node has another fault: {reason}")))?;
     ensure(cluster.height().await < height, || format!("height {height} is certified"))?;
 
-    let home = runbook::home(cluster, index).display().to_string();
+    let home = runbook::home(cluster, index);
     let is_advised = async |cluster: &TestCluster| {
-        let doctor = cli(cluster, &["node", "doctor", "--home", &home]).await;
-        doctor.is_ok_and(|done| String::from_utf8_lossy(&done.stdout).contains(RUNBOOK))
+        cluster.cli("node doctor --home").arg(&home).run_async().await.stdout.contains(RUNBOOK)
     };
     cluster.until("`node doctor` names the runbook", is_advised).await?;
-    let done = cli(cluster, &["status"]).await?;
-    let printed = String::from_utf8_lossy(&done.stdout);
+    let printed = cluster.cli("status").run_async().await.exits(3).stdout;
     let is_truthful = printed.contains("HALTED") && !printed.contains("nothing is certified");
-    ensure(done.status.code() == Some(3) && is_truthful, || {
-        format!("`cybermesh status` ended with {}: {printed}", done.status)
-    })?;
+    ensure(is_truthful, || format!("`cybermesh status` printed {printed}"))?;
     Ok(Halt { height, reason, nodes })
 }
 

@@ -5,7 +5,7 @@
 //! links, raises an alarm and names the remedy. After the runbook's commands, the same chain certifies again, and has
 //! every event exactly once.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cybermesh_api::pb::NodeState;
 use cybermesh_local::produce::Producer;
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::error::ensure;
 use crate::load::{Load, finding};
-use crate::operator::{cli, metric};
+use crate::operator::metric;
 use crate::runbook::{self, Release};
 use crate::{Plan, TestCluster, TestError};
 
@@ -66,7 +66,6 @@ pub async fn run(
             load.await_events(cluster, EVENTS).await?;
         }
 
-        let repaired = Instant::now();
         cluster.statements.allows_second_results = true;
         if nodes == 3 {
             runbook::follow(cluster, 3, runbook::block("Three nodes")?, &bad).await?;
@@ -76,7 +75,6 @@ pub async fn run(
             }
         }
         cluster.ready().await?;
-        let seconds = repaired.elapsed().as_secs_f64();
         load.await_events(cluster, EVENTS).await?;
         sent.extend(load.finish().await?);
         for index in 0..cluster.n() {
@@ -84,11 +82,7 @@ pub async fn run(
             ensure(height == 0, || format!("{} is still contradicted", cluster.name(index)))?;
         }
         let applied = cluster.check_invariants(&sent).await?.applied;
-        Ok(vec![
-            ("a node reported", reason),
-            ("all nodes ready after", format!("{seconds:.1} s")),
-            ("events applied once", applied.to_string()),
-        ])
+        Ok(vec![("a node reported", reason), ("events applied once", applied.to_string())])
     })
     .await
 }
@@ -115,11 +109,9 @@ async fn install(
     (0..nodes).try_for_each(|index| cluster.kill(index))?;
     if difference == Difference::Common {
         bad.install(cluster, 0)?;
-        let home = runbook::home(cluster, 0).display().to_string();
-        let start =
-            tokio::time::timeout(Duration::from_secs(120), cli(cluster, &["start", "--home", &home])).await;
-        let printed = start.map_err(|_| TestError::Violation("the bad build has started".into()))??.stderr;
-        let printed = String::from_utf8_lossy(&printed);
+        let start = cluster.cli("start --home").arg(runbook::home(cluster, 0));
+        let ended = tokio::time::timeout(Duration::from_secs(120), start.run_async()).await;
+        let printed = ended.expect("the bad build has started").stderr;
         ensure(printed.contains("build.differs"), || format!("the bad build is not refused: {printed}"))?;
         bad.options = "--skip-replay-check";
     }
@@ -135,8 +127,9 @@ async fn change_parameters(cluster: &TestCluster) -> Result<(), TestError> {
     let line = format!("cybermesh gov set rules_max=9000 {terms} --key admin-1.key --key admin-2.key");
     runbook::run(cluster, &line).await?;
 
-    let file = cluster.local.folder.join("administrators/rare.gov").display().to_string();
-    Ok(cli(cluster, &["gov", "submit", &file, "--within", "1"]).await.map(drop)?)
+    // The caller waits for the alarms, which show that the change was executed.
+    cluster.cli("gov submit administrators/rare.gov --within 1").run_async().await;
+    Ok(())
 }
 
 /// Waits until the affected nodes, and only they, tell the truth. The function returns the reason of one.
@@ -161,13 +154,11 @@ async fn await_alarms(cluster: &mut TestCluster, nodes: usize) -> Result<String,
         };
         cluster.until(&what, tells).await?;
     }
-    let home = runbook::home(cluster, affected.start).display().to_string();
+    let home = runbook::home(cluster, affected.start);
     let is_advised = async |cluster: &TestCluster| {
-        let doctor = cli(cluster, &["node", "doctor", "--home", &home]).await;
-        doctor.is_ok_and(|done| String::from_utf8_lossy(&done.stdout).contains("#resultcontradicted"))
+        cluster.cli("node doctor --home").arg(&home).run_async().await.stdout.contains("#resultcontradicted")
     };
     cluster.until("`node doctor` names the runbook", is_advised).await?;
-    let status = cli(cluster, &["status"]).await?.status;
-    ensure(status.code() == Some(3), || format!("`cybermesh status` ended with {status}"))?;
+    cluster.cli("status").run_async().await.exits(3);
     Ok(reason)
 }

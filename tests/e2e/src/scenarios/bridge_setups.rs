@@ -49,7 +49,7 @@ pub async fn role_suffices(plan: &Plan) -> Result<Vec<(&'static str, String)>, T
     hosts.iter().try_for_each(|host| shell(&format!("ip address add {host}/32 dev lo")))?;
     TestCluster::run(&Plan { brokers: None, hosts, ..plan.clone() }, async |cluster| {
         let mut programs = Programs::new(&cluster.local.folder);
-        programs.spawn("bridge", &register_bridge(cluster, &connection.bootstrap).await?, Signal::KILL)?;
+        programs.spawn("bridge", &register_bridge(cluster, &connection.bootstrap).await?, Signal::KILL);
         let log = path(cluster, "bridge.log");
         let has_joined = async |_: &TestCluster| {
             std::fs::read_to_string(&log).is_ok_and(|log| log.matches("bridge_assigned").count() >= 2)
@@ -81,8 +81,5 @@ async fn register_bridge(cluster: &TestCluster, broker: &str) -> Result<Command,
     register.extend(["--out", &folder, "--ca", &authority, "--key", &first, "--key", &second]);
     run_cli(cluster, &register).await?;
 
-    let mut command = Command::new(&cluster.program);
-    command.args(["bridge", "--broker", broker]);
-    command.env("CYBERMESH_HOME", &folder);
-    Ok(command)
+    Ok(cluster.cli("bridge --broker").arg(broker).env("CYBERMESH_HOME", &folder).command())
 }

@@ -3,7 +3,7 @@
 //! **Checks**: events are decided throughout, and the bridges measure the delay. After the broker returns, all
 //! records are published and no event is lost.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::control::ControlObserver;
 use crate::load::Load;
@@ -26,19 +26,15 @@ async fn scenario(
     let mut control = ControlObserver::start(cluster).await?;
     let mut load = Load::paced(cluster, IN_FLIGHT, RATE)?;
     control.await_next_event(cluster).await?;
-    let lines_before = bridges::log_lines(cluster, "").len();
     broker::set_state("down")?;
     let before = load.done();
     let longest = load.longest_pause(cluster, outage, |_| {}).await?;
     let decided = load.done() - before;
     let sent = load.finish().await?;
     bridges::await_total(cluster, "cybermesh_forward_delay_seconds", outage.as_secs()).await?;
-    let lines = bridges::log_lines(cluster, "").len() - lines_before;
 
     broker::set_state("up")?;
-    let started = Instant::now();
     bridges::await_bus(cluster).await?;
-    let caught_up = started.elapsed();
     let applied = cluster.check_invariants(&sent).await?.applied;
     Ok(vec![
         ("events applied", format!("{applied}; lost 0, duplicated 0")),
@@ -46,7 +42,5 @@ async fn scenario(
             "decided during the outage",
             format!("{decided}; the longest pause took {} ms", longest.as_millis()),
         ),
-        ("all records published after", format!("{} ms", caught_up.as_millis())),
-        ("lines in the bridges' logs", lines.to_string()),
     ])
 }

@@ -30,15 +30,11 @@ async fn scenario(cluster: &mut TestCluster) -> Result<String, TestError> {
     cluster.kill(index)?;
     faulty_machine::inject(cluster, index, faulty_machine::CLOCK, AHEAD)?;
     cluster.start_node(index)?;
-    let mut reason = String::new();
-    cluster
-        .until("the node says that its clock is wrong", async |cluster| {
-            let status =
-                cluster.status(index).await.filter(|status| status.state() == pb::NodeState::Waiting);
-            reason = status.map(|status| status.reason).unwrap_or_default();
-            reason.contains("clock")
-        })
-        .await?;
+    let says_so = async |cluster: &TestCluster| {
+        let status = cluster.status(index).await?;
+        (status.state() == pb::NodeState::Waiting && status.reason.contains("clock")).then_some(status.reason)
+    };
+    let reason = cluster.until_some("the node says that its clock is wrong", says_so).await?;
     load.await_events(cluster, EVENTS).await?;
 
     cluster.kill(index)?;

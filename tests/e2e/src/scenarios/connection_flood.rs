@@ -1,7 +1,7 @@
 //! Attackers flood all ports of a node from another address, with idle connections, endless slow requests,
 //! and oversized or compressed bodies.
 //!
-//! **Checks**: honest clients get an answer at the first attempt, and no event stream breaks.
+//! **Checks**: honest clients get an answer at the first attempt and in time, and no event stream breaks.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,14 +15,17 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::cluster::TIMEOUT;
 use crate::error::ensure;
+use crate::figures::{self, Figure, percentile};
 use crate::load::Load;
 use crate::{Plan, TestCluster, TestError, operator};
 
 /// The number of idle connections, and of slow connections, for each attacked port.
 const CONNECTIONS: usize = 1000;
-/// The measuring periods before and during the attack.
-const BEFORE: Duration = Duration::from_secs(10);
+/// The duration of the attack.
 const DURING: Duration = Duration::from_secs(20);
+/// The limits of the median and of the longest response time. A busy machine has taken 269 ms and 1.5 s.
+const MEDIAN_MS_MAX: u32 = 1000;
+const LONGEST_MS_MAX: u32 = 5000;
 /// The interval between the honest client's requests.
 const PAUSE: Duration = Duration::from_millis(50);
 /// The interval between an attacker's writes.
@@ -46,26 +49,22 @@ const OVERSIZED: [&str; 4] = [
 /// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// The honest client's response times before and during the attack, sorted.
-    pub waited: [Vec<Duration>; 2],
     /// The number of times the node disconnected an attacker.
     pub reconnects: u64,
     /// The number of applied events.
     pub applied: u64,
 }
 
-/// Attacks the first node.
-pub async fn run(plan: &Plan) -> Result<Report, TestError> {
+/// Attacks the first node. `slack` multiplies the limits of the times.
+pub async fn run(plan: &Plan, slack: u32) -> Result<Report, TestError> {
     operator::raise_file_limit()?;
-    TestCluster::run(plan, scenario).await
+    TestCluster::run(plan, async |cluster| scenario(cluster, slack).await).await
 }
 
-async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
+async fn scenario(cluster: &mut TestCluster, slack: u32) -> Result<Report, TestError> {
     let mut load = Load::paced(cluster, IN_FLIGHT, RATE)?;
     load.await_events(cluster, RATE).await?;
-    let before = probe(cluster, BEFORE).await?;
-    let node = cluster.local.nodes.first().map(|node| node.plan.clone());
-    let node = node.ok_or_else(|| std::io::Error::other("no nodes"))?;
+    let node = cluster.local.nodes[0].plan.clone();
     // The attackers get their own runtime, so that they do not delay the honest client inside this process.
     let attackers = Builder::new_multi_thread().enable_all().build()?;
     let reconnects = Arc::new(AtomicU64::new(0));
@@ -91,7 +90,12 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     ensure(broken == 0, || format!("{broken} streams of events broke"))?;
     let reconnects = reconnects.load(Ordering::Relaxed);
     let applied = cluster.check_invariants(&load.finish().await?).await?.applied;
-    Ok(Report { waited: [before, during], reconnects, applied })
+    let figures = [
+        Figure::ms("median response time during the flood", percentile(&during, 50), MEDIAN_MS_MAX),
+        Figure::ms("longest response time during the flood", percentile(&during, 100), LONGEST_MS_MAX),
+    ];
+    figures::check(figures, slack)?;
+    Ok(Report { reconnects, applied })
 }
 
 /// Sends honest requests, each on a new connection. The function returns the sorted response times.
@@ -107,10 +111,8 @@ async fn probe(cluster: &mut TestCluster, time: Duration) -> Result<Vec<Duration
         let sent = Instant::now();
         let answered = async {
             for (port, path) in [(node.http, "/v1/status"), (node.admin, "/readyz")] {
-                let head = operator::get(port, path).await?.next_line().await?;
-                ensure(head.is_some_and(|head| head.ends_with("200 OK")), || {
-                    format!("{port}{path} did not return 200 OK")
-                })?;
+                let response = operator::get(port, path).await?;
+                ensure(response.status == 200, || format!("{port}{path} returned {response:?}"))?;
             }
             cluster.status(0).await.ok_or_else(|| silent("the API"))
         };

@@ -41,7 +41,7 @@ async fn scenario(cluster: &mut TestCluster, consumer: &Connection) -> Result<us
     Ok(events())
 }
 
-/// Counts the records of a topic that reach the consumer before the end or an error.
+/// Counts the records of a topic that reach the consumer before the end or an error. Without an ACL, the error is expected.
 fn readable(consumer: &Connection, topic: &str) -> usize {
     let mut records = 0;
     drop(scan(consumer, &[topic.to_owned()], |_, _| records += 1));

@@ -53,12 +53,11 @@ pub async fn recreate(plan: &Plan, singly: usize) -> Result<Vec<(&'static str, S
         let mut report = Vec::new();
         for round in all.chunks(1).take(singly).chain([all.as_slice()]) {
             replace(&admin, round).await?;
-            let started = Instant::now();
             producers.write(RECORDS)?;
             resend(cluster, round).await?;
             await_new_consumer(cluster, producers.events.len()).await?;
             let name = if let [(name, _)] = round { name } else { "all topics" };
-            report.push(("verified again after", format!("{} s, {name}", started.elapsed().as_secs())));
+            report.push(("recreated and verified", name.to_string()));
         }
         // A bridge can write to a new log before it notices the change.
         cluster.expects_forgeries = true;
@@ -144,13 +143,13 @@ pub async fn make_unsafe(plan: &Plan) -> Result<Vec<(&'static str, String)>, Tes
         let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
         producers.write_and_wait(cluster, &mut control, RECORDS).await?;
 
-        let compacted = configure(cluster, "control.events.v1", ("cleanup.policy", "compact"), 1).await?;
+        configure(cluster, "control.events.v1", ("cleanup.policy", "compact"), 1).await?;
         producers.write(RECORDS)?;
         configure(cluster, "control.events.v1", ("cleanup.policy", "delete"), 0).await?;
         producers.check_outcomes(cluster, &mut control).await?;
 
         // With this setting the broker would pass a producer's compression bomb on.
-        let compressed = configure(cluster, TOPIC, ("compression.type", "producer"), 1).await?;
+        configure(cluster, TOPIC, ("compression.type", "producer"), 1).await?;
         let line = bridges::await_log(cluster, "needs compression.type=uncompressed").await?;
         let before = control.events.len();
         producers.write(RECORDS)?;
@@ -162,32 +161,27 @@ pub async fn make_unsafe(plan: &Plan) -> Result<Vec<(&'static str, String)>, Tes
 
         producers.check_outcomes(cluster, &mut control).await?;
         cluster.check_invariants(&producers.sent_by_correct()).await?;
-        Ok(vec![
-            ("compaction noticed after", format!("{} s", compacted.as_secs())),
-            ("compression noticed after", format!("{} s", compressed.as_secs())),
-            ("a bridge reported", line),
-        ])
+        Ok(vec![("a bridge reported", line)])
     })
     .await
 }
 
-/// Changes a setting of a topic, and returns the time until each bridge counts `problems`.
+/// Changes a setting of a topic, and waits until each bridge counts `problems`.
 async fn configure(
     cluster: &mut TestCluster,
     topic: &str,
     (name, value): (&str, &str),
     problems: u64,
-) -> Result<Duration, TestError> {
+) -> Result<(), TestError> {
     let admin = admin(cluster.brokers.as_ref().ok_or_else(broker::missing)?)?;
     let change = AlterConfig::new(ResourceSpecifier::Topic(topic)).set(name, value);
     for answer in admin.alter_configs(&[change], &AdminOptions::new()).await.map_err(std::io::Error::other)? {
         answer.map_err(|(_, why)| std::io::Error::other(why))?;
     }
 
-    let started = Instant::now();
     let have_noticed = async |cluster: &TestCluster| {
-        bridges::total(cluster, "cybermesh_bridge_topic_problems").await == problems * cluster.n() as u64
+        bridges::try_total(cluster, "cybermesh_bridge_topic_problems").await
+            == Some(problems * cluster.n() as u64)
     };
-    cluster.until(&format!("the bridges notice {name}={value}"), have_noticed).await?;
-    Ok(started.elapsed())
+    cluster.until(&format!("the bridges notice {name}={value}"), have_noticed).await
 }

@@ -37,9 +37,9 @@ pub enum DiskFault {
     Tampered,
 }
 
-/// Damages one node under load, and returns the node's error message, or an empty string if it recovered
+/// Damages one node under load, and returns the node's error message, or `None` if it recovered
 /// unaided.
-pub async fn run(plan: &Plan, fault: DiskFault) -> Result<String, TestError> {
+pub async fn run(plan: &Plan, fault: DiskFault) -> Result<Option<String>, TestError> {
     let mut plan = plan.clone();
     if fault == DiskFault::WipedFullHistory {
         plan.settings.push(("storage.keep_blocks".into(), "forever".into()));
@@ -47,10 +47,10 @@ pub async fn run(plan: &Plan, fault: DiskFault) -> Result<String, TestError> {
     TestCluster::run(&plan, async |cluster| scenario(cluster, fault).await).await
 }
 
-async fn scenario(cluster: &mut TestCluster, fault: DiskFault) -> Result<String, TestError> {
+async fn scenario(cluster: &mut TestCluster, fault: DiskFault) -> Result<Option<String>, TestError> {
     let mut load = Load::start(cluster, IN_FLIGHT)?;
-    let index = usize::try_from(cluster.random_below(cluster.n() as u64)).unwrap_or_default();
-    let home = cluster.local.nodes.get(index).map(|node| node.home.clone()).unwrap_or_default();
+    let index = cluster.random_index(cluster.n());
+    let home = cluster.local.nodes[index].home.clone();
     let data = home.join("data");
     let copy = home.join("copy");
     cluster.damaged_node = Some(index);
@@ -75,20 +75,20 @@ async fn scenario(cluster: &mut TestCluster, fault: DiskFault) -> Result<String,
     let log = match fault {
         DiskFault::Tampered => {
             tamper(&data.join("state"))?;
-            String::new()
+            None
         }
         DiskFault::Payload => {
             fs::remove_dir_all(data.join("payload"))?;
             let log = expect_exit(cluster, index, "missing").await?;
             fs::rename(data.join("state"), &copy)?;
-            log
+            Some(log)
         }
         DiskFault::Wiped | DiskFault::WipedFullHistory | DiskFault::OldCopy => {
             fs::remove_dir_all(&data)?;
             if fault == DiskFault::OldCopy {
                 fs::rename(&copy, &data)?;
             }
-            String::new()
+            None
         }
     };
     cluster.start_node(index)?;

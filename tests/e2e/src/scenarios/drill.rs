@@ -6,7 +6,6 @@
 //! joins the new chain.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
 use cybermesh_keys::Fast;
 use cybermesh_model::rows::{Space, decode, keys};
@@ -14,7 +13,6 @@ use cybermesh_model::score::SubjectRow;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, Height, ItemId};
-use tokio::process::Command;
 
 use crate::cluster::{CAPTURE_FILE, TENANT};
 use crate::control::ControlObserver;
@@ -49,9 +47,7 @@ async fn scenario(cluster: &mut TestCluster, share: u64) -> Result<Vec<(&'static
     }
     producers.write(share)?;
 
-    let started = Instant::now();
     let height = recover(cluster).await?;
-    let seconds = started.elapsed().as_secs();
     let mut new =
         ControlObserver::new(cluster.brokers.as_ref().ok_or_else(broker::missing)?, &cluster.local)?;
     new.dropped = Some(0);
@@ -76,8 +72,7 @@ async fn scenario(cluster: &mut TestCluster, share: u64) -> Result<Vec<(&'static
         ("decided, then lost", (old.events.len() - kept).to_string()),
         ("decided by the new chain", (new.events.len() - kept).to_string()),
         ("once in the state, rejected", format!("{applied}, {}", new.events.len() - applied)),
-        ("old records refused", new.dropped.unwrap_or_default().to_string()),
-        ("ready again after", format!("{seconds} s")),
+        ("old records refused", new.dropped.unwrap().to_string()),
     ])
 }
 
@@ -97,7 +92,7 @@ async fn recover(cluster: &mut TestCluster) -> Result<Height, TestError> {
         let home = node.home.display().to_string();
         follow(cluster, 1, &[("NEW_HASH", &new), ("NODE_HOME", &home)]).await?;
     }
-    let height = genesis.genesis().continues.as_ref().map_or(Height::ZERO, |decision| decision.height);
+    let height = genesis.genesis().continues.as_ref().expect("the new genesis continues no chain").height;
     cluster.statements = Statements::new(genesis.chain());
     cluster.local.chain = genesis.chain();
     cluster.local.genesis = genesis;
@@ -109,18 +104,19 @@ async fn recover(cluster: &mut TestCluster) -> Result<Height, TestError> {
 
 /// Runs one of the guide's marked blocks beside the snapshot, and returns its output.
 async fn follow(cluster: &TestCluster, index: usize, values: &[(&str, &str)]) -> Result<String, TestError> {
-    let rest = GUIDE.split("<!-- runs in: drill -->\n```sh\n").nth(index + 1).unwrap_or_default();
-    let Some((commands, _)) = rest.split_once("```") else {
+    let rest = GUIDE.split("<!-- runs in: drill -->\n```sh\n").nth(index + 1);
+    let Some((commands, _)) = rest.and_then(|rest| rest.split_once("```")) else {
         return Err(TestError::Violation(format!("the guide has no marked block {index}")));
     };
 
-    let mut shell = Command::new("sh");
-    shell.args(["-ec", &format!("cybermesh() {{ \"$0\" \"$@\" 2>&1; }}\n{commands}")]).arg(&cluster.program);
-    shell.envs(values.iter().copied()).current_dir(&cluster.local.folder);
-    let done = shell.kill_on_drop(true).output().await?;
-    let printed = String::from_utf8_lossy(&done.stdout).into_owned();
-    ensure(done.status.success(), || format!("`{commands}` ended with {}: {printed}", done.status))?;
-    Ok(printed)
+    let script = format!("cybermesh() {{ \"$0\" \"$@\" 2>&1; }}\n{commands}");
+    let mut shell = cluster.cli_in(&cluster.local.folder, "").through(["sh", "-ec", &script]);
+    for (name, value) in values {
+        shell = shell.env(name, value);
+    }
+    let output = shell.run_async().await;
+    ensure(output.is_ok(), || format!("`{commands}` has failed: {output}"))?;
+    Ok(output.stdout)
 }
 
 /// Compares the entries in the proven state with the applied events, and returns their number. Each event has a

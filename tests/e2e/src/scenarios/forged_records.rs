@@ -63,7 +63,6 @@ async fn scenario(cluster: &mut TestCluster, slack: u32) -> Result<Vec<(&'static
     }
     let decided = started.elapsed();
     control.await_next_event(cluster).await?;
-    let published = started.elapsed();
 
     control
         .until(cluster, "each forgery has a dead letter", |control| codes(control).len() >= FORGERIES)
@@ -79,7 +78,6 @@ async fn scenario(cluster: &mut TestCluster, slack: u32) -> Result<Vec<(&'static
         slack,
     )?;
     Ok(vec![
-        ("its record came after", format!("{} ms", published.as_millis())),
         ("codes of the four kinds", Vec::from_iter(codes.into_values().take(4)).join(", ")),
         ("lag in metric and in Kafka", WAITING.to_string()),
     ])
@@ -143,7 +141,7 @@ async fn compare_lag(
     write(connection, (0..WAITING).map(|_| signed(honest)).collect::<Result<_, _>>()?)?;
     cluster
         .until("the metric shows the lag", async |cluster| {
-            bridges::total(cluster, bridges::LAG).await == WAITING
+            bridges::try_total(cluster, bridges::LAG).await == Some(WAITING)
         })
         .await?;
 

@@ -7,19 +7,17 @@
 
 use std::io;
 use std::sync::mpsc::sync_channel;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cybermesh_client::ClientError;
+use cybermesh_harness::{RESERVE_MIB, Request};
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::{ChainId, Code, Digest, Epoch};
 use cybermesh_state::{InstanceId, MemoryBudget, Owner, Payload, PayloadStore, RecordFile, StateError};
 use cybermesh_support::Wait;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 
 use crate::cluster::TIMEOUT;
 use crate::error::ensure;
-use crate::launch::RESERVE_MIB;
 use crate::load::{Load, finding};
 use crate::operator::{await_rest, govern, metric};
 use crate::small_disk::SmallDisk;
@@ -43,7 +41,7 @@ pub async fn run(plan: &Plan, rounds: u64) -> Result<Vec<(&'static str, String)>
     let owner = Owner { chain: ChainId(Digest::ZERO), instance: InstanceId([0; 16]) };
     record_survives_refused_write(&owner)?;
     database_survives_refused_write(&owner)?;
-    let disk = SmallDisk::mount(DISK_MIB)?;
+    let disk = SmallDisk::mount(DISK_MIB);
     let mut plan = plan.clone();
     // Small buffers make flushes frequent, so that the full disk also hits them.
     plan.settings.push(("storage.buffer_mib".into(), "2".into()));
@@ -54,20 +52,19 @@ pub async fn run(plan: &Plan, rounds: u64) -> Result<Vec<(&'static str, String)>
         let mut load = Load::paced(cluster, IN_FLIGHT, RATE)?;
         load.await_events(cluster, STEP).await?;
         fill_gradually(cluster, &disk, &load).await?;
-        let mut slowest = resume(cluster, &disk, &mut load).await?;
+        resume(cluster, &disk, &mut load).await?;
         for _ in 0..rounds {
             disk.fill(0)?;
             check_full(cluster).await?;
             // The stores may have deleted files since.
             disk.fill(0)?;
             check_audit_log(cluster).await?;
-            slowest = slowest.max(resume(cluster, &disk, &mut load).await?);
+            resume(cluster, &disk, &mut load).await?;
         }
         let summary = cluster.check_invariants(&load.finish().await?).await?;
         Ok(vec![
             ("events applied", format!("{}; lost 0, duplicated 0", summary.applied)),
             ("disk filled", format!("{} times; no process ended", rounds + 1)),
-            ("events went on after", format!("at most {} ms", slowest.as_millis())),
         ])
     })
     .await
@@ -99,15 +96,11 @@ async fn fill_gradually(cluster: &mut TestCluster, disk: &SmallDisk, load: &Load
     cluster.until("the node waits for space", reports).await
 }
 
-/// Frees the disk, and returns the time until the next outcome.
-async fn resume(cluster: &mut TestCluster, disk: &SmallDisk, load: &mut Load) -> Result<Duration, TestError> {
+/// Frees the disk, and waits until events go on.
+async fn resume(cluster: &mut TestCluster, disk: &SmallDisk, load: &mut Load) -> Result<(), TestError> {
     disk.clear()?;
-    let cleared = Instant::now();
-    load.await_events(cluster, 1).await?;
-    let waited = cleared.elapsed();
     load.await_events(cluster, STEP).await?;
-    cluster.ready().await?;
-    Ok(waited)
+    cluster.ready().await
 }
 
 async fn check_full(cluster: &mut TestCluster) -> Result<(), TestError> {
@@ -143,15 +136,13 @@ async fn check_audit_log(cluster: &mut TestCluster) -> Result<(), TestError> {
     let log = node.home.join("data/audit");
     let refusals = || std::fs::read_to_string(&log).map(|lines| lines.matches("foreign.example").count());
     let before = refusals()?;
-    let mut stream = TcpStream::connect(node.plan.admin).await?;
-    stream.write_all(b"GET /livez HTTP/1.1\r\nhost: foreign.example\r\nconnection: close\r\n\r\n").await?;
-    stream.read_to_end(&mut Vec::new()).await?;
+    Request::get("/livez").header("host", "foreign.example").send_async(node.plan.admin).await;
     cluster.until("the refusal is logged", async |_| refusals().is_ok_and(|count| count > before)).await
 }
 
 // A node usually measures the full disk before a write fails, so the next two checks force that failure.
 fn record_survives_refused_write(owner: &Owner) -> Result<(), TestError> {
-    let disk = SmallDisk::mount(1)?;
+    let disk = SmallDisk::mount(1);
     let folder = disk.folder.join("safety");
     RecordFile::create(&folder, owner).map_err(io::Error::other)?;
     let (mut record, _) = RecordFile::open(&folder, owner).map_err(io::Error::other)?;
@@ -163,7 +154,7 @@ fn record_survives_refused_write(owner: &Owner) -> Result<(), TestError> {
 }
 
 fn database_survives_refused_write(owner: &Owner) -> Result<(), TestError> {
-    let disk = SmallDisk::mount(128)?;
+    let disk = SmallDisk::mount(128);
     let folder = disk.folder.join("payload");
     let memory = MemoryBudget::new(8 << 20, 2 << 20);
     let open = || PayloadStore::open(&folder, owner, &memory);

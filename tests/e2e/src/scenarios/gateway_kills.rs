@@ -3,12 +3,10 @@
 //! **Checks**: each record has exactly one event, no stream has a gap, and every event is applied.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::ops::Range;
-use std::path::PathBuf;
-use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use cybermesh_harness::Process;
 use cybermesh_kafka::{Connection, TopicPartition, TopicSpec, review_topics, scan};
 use cybermesh_proto::event::{BareEvent, Bundle};
 use cybermesh_proto::message::record_from_bytes;
@@ -54,8 +52,6 @@ pub struct Report {
     pub written: Written,
     /// The number of kills of the producer.
     pub kills: u64,
-    /// The time until every event had an outcome, in seconds.
-    pub seconds: u64,
 }
 
 /// The events on a topic.
@@ -75,37 +71,35 @@ pub async fn run(plan: &Plan, kills: u64, events: u64) -> Result<Report, TestErr
 }
 
 async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<Report, TestError> {
-    let started = Instant::now();
     let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
     create_topic(&connection).await?;
     // This call waits until the nodes have created their topics.
     let (_, mut control) = KafkaProducers::start(cluster).await?;
     write(&connection, 0..events / (kills + 1))?;
-    let mut gateway = Gateway::start(cluster)?;
+    let mut gateway = start_gateway(cluster, &connection)?;
     for kill in 1..=kills {
         let (goal, next) = (events * kill / (kills + 1), events * (kill + 1) / (kills + 1));
-        gateway.until(cluster, &mut control, usize::try_from(goal).unwrap_or_default()).await?;
+        await_events(cluster, &mut control, &mut gateway, goal).await?;
         // New records arrive just before each kill, so that the gateway is at work.
         write(&connection, goal..next)?;
         await_random_moment(cluster, KILL_DELAY_MAX).await;
         drop(gateway);
-        gateway = Gateway::start(cluster)?;
+        gateway = start_gateway(cluster, &connection)?;
     }
-    gateway.until(cluster, &mut control, usize::try_from(events).unwrap_or_default()).await?;
-    let seconds = started.elapsed().as_secs();
+    await_events(cluster, &mut control, &mut gateway, events).await?;
     drop(gateway);
     let refused = control.events.values().filter(|code| !producers::is_applied(**code)).count();
     ensure(refused == 0, || format!("{refused} events were not applied"))?;
     let written = Written::check_decided(&connection, events)?;
     let written = written.ok_or_else(|| TestError::Violation("a record has no event".into()))?;
     cluster.check_invariants(&Sent::new()).await?;
-    Ok(Report { events: control.events.len(), written, kills, seconds })
+    Ok(Report { events: control.events.len(), written, kills })
 }
 
 /// Chooses the moment of a kill.
 #[allow(clippy::disallowed_methods, reason = "the delay is the input of the test, and awaits no condition")]
 pub(super) async fn await_random_moment(cluster: &mut TestCluster, delay_max: Duration) {
-    let micros = cluster.random_below(u64::try_from(delay_max.as_micros()).unwrap_or(u64::MAX));
+    let micros = cluster.random_below(u64::try_from(delay_max.as_micros()).unwrap());
     tokio::time::sleep(Duration::from_micros(micros)).await;
 }
 
@@ -168,7 +162,7 @@ impl Written {
         let mut streams = BTreeMap::<u32, BTreeSet<u64>>::new();
         let (mut unread, mut twice) = (0, 0);
         scan(connection, &[topic.to_owned()], |_, record| {
-            let Some(decoded) = decode(record.value.unwrap_or_default()) else {
+            let Some(decoded) = record.value.and_then(decode) else {
                 unread += 1;
                 return;
             };
@@ -196,43 +190,26 @@ impl Written {
     }
 }
 
-/// The gateway process. Dropping the value kills the process with SIGKILL.
-struct Gateway(Child);
-
-impl Gateway {
-    fn start(cluster: &TestCluster) -> Result<Self, TestError> {
-        let folder = &cluster.local.folder;
-        let (config, key): (PathBuf, _) = (folder.join("gateway.toml"), cluster.local.producers.first());
-        std::fs::write(&config, SETTINGS)?;
-        let log = File::options().create(true).append(true).open(folder.join("gateway.log"))?;
-        let mut command = Command::new(&cluster.program);
-        let bootstrap = cluster.brokers.iter().map(|brokers| &brokers.bootstrap);
-        command.args(["gateway", "--broker"]).args(bootstrap);
-        command.arg("--config").arg(config).arg("--key").args(key);
-        Ok(Self(command.env("CYBERMESH_HOME", folder).stdout(log.try_clone()?).stderr(log).spawn()?))
-    }
-
-    /// Waits until `events` events have their outbound records.
-    async fn until(
-        &mut self,
-        cluster: &mut TestCluster,
-        control: &mut ControlObserver,
-        events: usize,
-    ) -> Result<(), TestError> {
-        let mut ended = None;
-        let published = control.until(cluster, "the gateway's events are published", |control| {
-            ended = self.0.try_wait().ok().flatten();
-            ended.is_some() || control.events.len() >= events
-        });
-        published.await?;
-        ensure(ended.is_none(), || format!("the gateway exited unexpectedly, {ended:?}: see gateway.log"))
-    }
+/// Starts the gateway. Dropping the process kills it with SIGKILL.
+fn start_gateway(cluster: &TestCluster, connection: &Connection) -> Result<Process, TestError> {
+    std::fs::write(cluster.local.path("gateway.toml"), SETTINGS)?;
+    let gateway =
+        cluster.cli(format!("gateway --broker {} --config gateway.toml --key", connection.bootstrap));
+    let mut command = gateway.arg(&cluster.local.producers[0]).command();
+    Ok(Process::spawn_with_log(&mut command, &cluster.local.path("gateway.log")))
 }
 
-impl Drop for Gateway {
-    fn drop(&mut self) {
-        // The process may have exited already, which `until` reports.
-        drop(self.0.kill());
-        drop(self.0.wait());
-    }
+/// Waits until `events` events have their outbound records. The call fails if their producer exits.
+pub(super) async fn await_events(
+    cluster: &mut TestCluster,
+    control: &mut ControlObserver,
+    producer: &mut Process,
+    events: u64,
+) -> Result<(), TestError> {
+    let published = control.until(cluster, "the producer's events are published", |control| {
+        producer.exit_status().is_some() || control.events.len() as u64 >= events
+    });
+    published.await?;
+    let exit = producer.exit_status();
+    ensure(exit.is_none(), || format!("the producer exited unexpectedly, {exit:?}: {}", producer.log()))
 }

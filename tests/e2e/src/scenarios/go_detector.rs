@@ -3,12 +3,11 @@
 //!
 //! **Checks**: the chain applies every event, also after a kill of the signer.
 
-use std::fs::File;
 use std::os::unix::net::UnixStream;
-use std::process::Stdio;
 
+use cybermesh_harness::{Process, Signal};
 use cybermesh_proto::{Code, Digest, ItemId};
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 
 use crate::error::ensure;
 use crate::load::Sent;
@@ -41,7 +40,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<usize, TestError> {
             format!("the detector failed: {}", String::from_utf8_lossy(&output.stderr))
         })?;
         ids.extend(String::from_utf8_lossy(&output.stdout).lines().filter_map(Digest::from_hex).map(ItemId));
-        signer.kill().await?;
+        signer.stop(Signal::KILL);
     }
     ensure(ids.len() == ROUNDS.as_flattened().len(), || format!("the detector printed {} ids", ids.len()))?;
     let published = control.until(cluster, "the detector's events are published", |control| {
@@ -56,20 +55,18 @@ async fn scenario(cluster: &mut TestCluster) -> Result<usize, TestError> {
 }
 
 /// Starts the signer, and waits until its socket accepts connections.
-async fn start_signer(cluster: &mut TestCluster, socket: &str) -> Result<Child, TestError> {
-    let log = File::options().create(true).append(true).open(path(cluster, "signer.log"))?;
+async fn start_signer(cluster: &mut TestCluster, socket: &str) -> Result<Process, TestError> {
     let config = path(cluster, "gateway.toml");
     std::fs::write(
         &config,
         format!("network = 'cybermesh'\ntenant = 'acme'\n[[source]]\nsocket = '{socket}'\nnumber = 0"),
     )?;
-    let mut command = Command::new(&cluster.program);
-    command.args(["gateway", "--config", &config, "--key"]).args(cluster.local.producers.first());
-    command.env("CYBERMESH_HOME", &cluster.local.folder).stdout(Stdio::null()).stderr(log).kill_on_drop(true);
-    let mut signer = command.spawn()?;
+    let mut command =
+        cluster.cli("gateway --config gateway.toml --key").arg(&cluster.local.producers[0]).command();
+    let mut signer = Process::spawn_with_log(&mut command, &cluster.local.path("signer.log"));
     let mut ended = None;
     let listens = async |_: &TestCluster| {
-        ended = signer.try_wait().ok().flatten();
+        ended = signer.exit_status();
         ended.is_some() || UnixStream::connect(socket).is_ok()
     };
     cluster.until("the signer listens", listens).await?;

@@ -126,9 +126,7 @@ async fn validators(cluster: &mut TestCluster) -> Result<Vec<String>, TestError>
 
 /// Creates the home of a fifth node, and returns the node's index and the path of its public key.
 async fn init_fifth_node(cluster: &mut TestCluster) -> Result<(usize, String), TestError> {
-    let used = cluster.local.nodes.iter().map(|node| node.plan.p2p.port()).max().unwrap_or_default();
-    let port = cybermesh_local::free_ports(used.saturating_add(10), 1);
-    let port = port.ok_or_else(|| std::io::Error::other("no free ports on this machine"))?;
+    let port = cluster.next_port();
     let home = path(cluster, "node-5");
     let genesis = cluster.local.folder.join("genesis.cbor");
     let chain = cluster.local.chain.to_string();
@@ -181,7 +179,7 @@ async fn send_event(
         cluster.local.endpoints().nodes.into_iter().filter(|node| node.pid.is_some()).collect();
     match send(&Channels::default(), &nodes, cluster.local.chain, &item, EVENT_TIMEOUT).await {
         Ok(sent) => {
-            Ok(Ok((sent.proven.id, sent.proven.verified.outcome.code().unwrap_or(Code::OutcomeUnknown))))
+            Ok(Ok((sent.proven.id, sent.proven.verified.outcome.code().expect("the outcome is unknown"))))
         }
         Err(ClientError::Refused { refusal, .. }) => Ok(Err(refusal.code)),
         Err(error) => Err(error.into()),

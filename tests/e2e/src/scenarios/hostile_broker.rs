@@ -54,12 +54,10 @@ async fn scenario(
     // A forged acknowledgement can make a bridge write a record too early.
     control.dropped = Some(0);
     cluster.expects_forgeries = true;
-    let started = Instant::now();
     let sent = load.finish().await?;
     let has_restarted = follow_runbook(cluster).await?;
-    let events = usize::try_from(load.done()).unwrap_or(usize::MAX);
+    let events = usize::try_from(load.done()).unwrap();
     control.until(cluster, "every record is published", |control| control.has_all(events)).await?;
-    let caught_up = started.elapsed();
 
     let (mut producers, _) = KafkaProducers::start(cluster).await?;
     producers.continue_after(&sent);
@@ -70,7 +68,6 @@ async fn scenario(
         ("processes that ended", format!("{} bridges, no node", processes.len().saturating_sub(cluster.n()))),
         ("events applied", format!("{applied}; the longest pause took {} ms", longest.as_millis())),
         ("a restart was needed", has_restarted.to_string()),
-        ("all records published after", format!("{} s", caught_up.as_secs())),
     ])
 }
 
@@ -85,8 +82,8 @@ async fn follow_runbook(cluster: &mut TestCluster) -> Result<bool, TestError> {
         })
         .await?;
 
-    let counted = bridges::total(cluster, bridges::SOURCE_PARTITIONS).await;
-    ensure(counted > 0, || "no bridge counts the partitions, so `SourceUnread` would be silent".into())?;
+    // Without a bridge that counts the partitions, `SourceUnread` would be silent.
+    bridges::await_total(cluster, bridges::SOURCE_PARTITIONS, 1).await?;
 
     if would_fire {
         cluster.local.bridges[0].stop()?;

@@ -112,7 +112,7 @@ async fn median_latency(
         times.push(route.send(cluster).await?);
     }
     times.sort();
-    Ok(times.get(times.len() / 2).copied().unwrap_or_default())
+    Ok(times[times.len() / 2])
 }
 
 /// Measures the bytes that the first node appends to its files, over a whole number of blocks.
@@ -129,7 +129,7 @@ async fn gb_a_day(
         await_block(cluster).await?;
     }
     await_rest(cluster, rest).await?;
-    let data = cluster.local.nodes.first().map(|node| node.home.join("data")).unwrap_or_default();
+    let data = cluster.local.nodes[0].home.join("data");
     let mut lengths = BTreeMap::new();
     await_block(cluster).await?;
     appended(&data, &mut lengths)?;
@@ -143,8 +143,10 @@ async fn gb_a_day(
 }
 
 async fn await_block(cluster: &mut TestCluster) -> Result<(), TestError> {
-    let height = certified(cluster).await;
-    cluster.until("the next block is certified", async |cluster| certified(cluster).await > height).await
+    let height = certified(cluster).await?;
+    let has_grown =
+        async |cluster: &TestCluster| certified(cluster).await.is_ok_and(|newest| newest > height);
+    cluster.until("the next block is certified", has_grown).await
 }
 
 /// Returns the growth of all files since the last call. Deleted files do not reduce the result.
@@ -155,6 +157,7 @@ fn appended(folder: &Path, lengths: &mut BTreeMap<PathBuf, u64>) -> io::Result<u
         if path.is_dir() {
             bytes += appended(&path, lengths)?;
         } else if let Ok(file) = path.metadata() {
+            // A new file has grown from 0.
             bytes += file.len().saturating_sub(lengths.insert(path, file.len()).unwrap_or_default());
         }
     }

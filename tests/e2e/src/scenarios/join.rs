@@ -51,7 +51,7 @@ async fn scenario(cluster: &mut TestCluster, rows: u32, heights: u64) -> Result<
     let long = join_after(cluster, &founders, LONG, rows).await?;
     let growth = long.as_secs_f64() / short.as_secs_f64();
     let root = save_and_load(cluster).await?;
-    let behind = return_with_old_store(cluster).await?;
+    return_with_old_store(cluster).await?;
     cluster.replace_validators("last").await?;
     cluster.retire(JOINER + 1)?;
     cluster.check_agreement().await?;
@@ -67,7 +67,7 @@ async fn scenario(cluster: &mut TestCluster, rows: u32, heights: u64) -> Result<
         ("join until ready", format!("{short:.1?} for {rows} rows and {heights} heights")),
         ("with ten times the heights", format!("{long:.1?}, {growth:.2} times as long")),
         ("saved and loaded root", root),
-        ("next block pruned", format!("ready after {behind:.1?}")),
+        ("next block pruned", "the node has joined by snapshot".into()),
         ("all validators replaced", "four empty nodes continue the chain".into()),
     ])
 }
@@ -155,14 +155,13 @@ async fn snapshot(cluster: &TestCluster, arguments: &[&str]) -> Result<(u64, Str
 }
 
 /// Starts the node with the stores of the short past, whose next block no peer has.
-async fn return_with_old_store(cluster: &mut TestCluster) -> Result<Duration, TestError> {
+async fn return_with_old_store(cluster: &mut TestCluster) -> Result<(), TestError> {
     let name = cluster.name(JOINER);
     cluster.kill(JOINER)?;
     copy_data(cluster, SHORT, &name)?;
     fs::remove_dir_all(data(cluster, &name).join("safety"))?;
-    let took = start_joiner(cluster).await?;
-    ensure(cluster.count_log_lines(JOINER, "snapshot_needed") > 0, || format!("{name} needed no snapshot"))?;
-    Ok(took)
+    start_joiner(cluster).await?;
+    ensure(cluster.count_log_lines(JOINER, "snapshot_needed") > 0, || format!("{name} needed no snapshot"))
 }
 
 /// Returns the time until the node is ready, and checks that it then computes the same decisions as the others.

@@ -55,8 +55,6 @@ pub struct Report {
     pub kills: Vec<u64>,
     /// The number of kills of each kind.
     pub victims: BTreeMap<Victim, u64>,
-    /// The time until every event had an outcome, in seconds.
-    pub seconds: u64,
 }
 
 /// Spreads `kills` kills over `events` events, and runs the final checks.
@@ -65,7 +63,6 @@ pub async fn run(plan: &Plan, kills: u64, events: u64) -> Result<Report, TestErr
 }
 
 async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<Report, TestError> {
-    let started = Instant::now();
     let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
     let mut victims = BTreeMap::new();
     let share = events / (kills + 1);
@@ -106,7 +103,6 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
 
     producers.write(events.saturating_sub(producers.written))?;
     let rejected = producers.check_outcomes(cluster, &mut control).await?;
-    let seconds = started.elapsed().as_secs();
     cluster.check_invariants(&producers.sent_by_correct()).await?;
     Ok(Report {
         sent: producers.written,
@@ -118,7 +114,6 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
         repeated: control.repeated,
         kills: cluster.kills.clone(),
         victims,
-        seconds,
     })
 }
 

@@ -21,8 +21,6 @@ pub struct Report {
     pub applied: u64,
     /// The number of kills of each node.
     pub kills: Vec<u64>,
-    /// The number of kills that targeted the leader.
-    pub leaders: u64,
     /// The number of gRPC streams that broke and moved to another node.
     pub broken: u64,
     /// Events that were sent again.
@@ -33,8 +31,6 @@ pub struct Report {
     pub blocks: (u64, u64),
     /// The number of compared validator messages, and the number of slots that they cover.
     pub statements: (u64, usize),
-    /// Seconds under load.
-    pub seconds: u64,
 }
 
 /// Spreads `kills` kills over at least `events` events, and runs the final checks.
@@ -43,16 +39,12 @@ pub async fn run(plan: &Plan, kills: u64, events: u64) -> Result<Report, TestErr
 }
 
 async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<Report, TestError> {
-    let started = Instant::now();
     let mut load = Load::start(cluster, IN_FLIGHT)?;
-    let mut leaders = 0;
     for kill in 0..kills {
         // The gap between kills is measured in events, so every kill hits a busy node.
         let gap = cluster.random_below(2 * events / (kills + 1));
         load.await_events(cluster, 1 + gap).await?;
-        let leader = if kill % 2 == 0 { cluster.leader().await } else { None };
-        leaders += u64::from(leader.is_some());
-        let index = leader.unwrap_or_else(|| cluster.least_killed());
+        let index = if kill % 2 == 0 { cluster.await_leader().await? } else { cluster.least_killed() };
         cluster.kill(index)?;
         // The node returns before the next kill. The `quorum-loss` scenario covers two stopped nodes.
         let up = Instant::now() + Duration::from_millis(cluster.random_below(DOWN_MS_MAX));
@@ -62,17 +54,14 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
     let missing = events.saturating_sub(load.done());
     load.await_events(cluster, missing).await?;
     let sent = load.finish().await?;
-    let seconds = started.elapsed().as_secs();
     let account = cluster.check_invariants(&sent).await?;
     Ok(Report {
         applied: account.applied,
         kills: cluster.kills.clone(),
-        leaders,
         broken: load.count().broken.load(Ordering::Relaxed),
         resent: load.count().resent.load(Ordering::Relaxed),
         duplicates: account.duplicates,
         blocks: (account.blocks, account.non_empty),
         statements: (cluster.statements.messages, cluster.statements.slots()),
-        seconds,
     })
 }

@@ -4,17 +4,17 @@
 //! record of each event.
 
 use std::collections::BTreeSet;
-use std::fs::File;
+use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::ops::Range;
-use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::process::{ChildStdin, Command, Stdio};
+use std::time::Duration;
 
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::process::{Child, Command};
+use cybermesh_harness::{Process, Signal};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::time::timeout;
 
-use super::gateway_kills::{Report, Written, await_random_moment};
+use super::gateway_kills::{Report, Written, await_events, await_random_moment};
 use crate::cluster::TIMEOUT;
 use crate::control::ControlObserver;
 use crate::error::ensure;
@@ -42,24 +42,25 @@ async fn scenario(cluster: &mut TestCluster, kit: Kit, kills: u64, events: u64) 
     let mut command = kit.detector(cluster, &connection.bootstrap)?;
     // This call waits until the nodes have created their topics.
     let (_, mut control) = KafkaProducers::start(cluster).await?;
-    let started = Instant::now();
+    let log = cluster.local.path("detector.log");
     let share = events / (kills + 1);
     for kill in 0..kills {
         let (middle, end) = (kill * share + share / 2, (kill + 1) * share);
-        let mut detector = command.spawn()?;
-        feed(&mut detector, 0..middle).await?;
+        let mut detector = Process::spawn_with_log(&mut command, &log);
+        let mut input = detector.take_stdin();
+        feed(&mut input, 0..middle)?;
         await_events(cluster, &mut control, &mut detector, middle).await?;
-        feed(&mut detector, middle..end).await?;
+        feed(&mut input, middle..end)?;
         await_random_moment(cluster, kit.kill_delay_max()).await;
-        detector.kill().await?;
+        detector.stop(Signal::KILL);
     }
-    let mut detector = command.spawn()?;
-    feed(&mut detector, 0..events).await?;
+    let mut detector = Process::spawn_with_log(&mut command, &log);
+    let mut input = detector.take_stdin();
+    feed(&mut input, 0..events)?;
     await_events(cluster, &mut control, &mut detector, events).await?;
-    // The call closes the input first.
-    let exit = timeout(TIMEOUT, detector.wait()).await.map_err(std::io::Error::other)??;
+    drop(input);
+    let exit = detector.wait();
     ensure(exit.success(), || format!("the detector ended with {exit}: see detector.log"))?;
-    let seconds = started.elapsed().as_secs();
 
     let written = Written::check(&connection, events)?;
     let written = written.ok_or_else(|| TestError::Violation("a line has no event".into()))?;
@@ -72,7 +73,7 @@ async fn scenario(cluster: &mut TestCluster, kit: Kit, kills: u64, events: u64) 
         check_follower(cluster, &control, &connection.bootstrap).await?;
     }
     cluster.check_invariants(&Sent::new()).await?;
-    Ok(Report { events: control.events.len(), written, kills, seconds })
+    Ok(Report { events: control.events.len(), written, kills })
 }
 
 impl Kit {
@@ -96,33 +97,16 @@ impl Kit {
             Self::Go => command.args(["-broker", broker, "/dev/stdin"]),
         };
         command.env("PYTHONPATH", concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/kits/python"));
-        command.env("CYBERMESH_HOME", folder).stdin(Stdio::piped()).kill_on_drop(true);
-        command.stderr(File::create(folder.join("detector.log"))?);
+        command.env("CYBERMESH_HOME", folder).stdin(Stdio::piped());
         Ok(command)
     }
 }
 
 /// Writes one address for each of these numbers.
-async fn feed(detector: &mut Child, numbers: Range<u64>) -> Result<(), TestError> {
-    let address = |number| Ipv4Addr::from(0x0b00_0000 + u32::try_from(number).unwrap_or_default());
+fn feed(input: &mut ChildStdin, numbers: Range<u64>) -> Result<(), TestError> {
+    let address = |number| Ipv4Addr::from(0x0b00_0000 + u32::try_from(number).unwrap());
     let lines: String = numbers.map(|number| address(number).to_string() + "\n").collect();
-    let input = detector.stdin.as_mut().ok_or_else(|| std::io::Error::other("the detector has no input"))?;
-    Ok(input.write_all(lines.as_bytes()).await?)
-}
-
-async fn await_events(
-    cluster: &mut TestCluster,
-    control: &mut ControlObserver,
-    detector: &mut Child,
-    events: u64,
-) -> Result<(), TestError> {
-    let mut ended = None;
-    let published = control.until(cluster, "the detector's events are published", |control| {
-        ended = detector.try_wait().ok().flatten();
-        ended.is_some() || control.events.len() as u64 >= events
-    });
-    published.await?;
-    ensure(ended.is_none(), || format!("the detector exited unexpectedly, {ended:?}: see detector.log"))
+    Ok(input.write_all(lines.as_bytes())?)
 }
 
 /// Checks that the example `follow` of the Go kit prints each event once, with its outcome.
@@ -131,7 +115,7 @@ async fn check_follower(
     control: &ControlObserver,
     broker: &str,
 ) -> Result<(), TestError> {
-    let mut command = Command::new(go_example(&cluster.local.folder, "follow")?);
+    let mut command = tokio::process::Command::new(go_example(&cluster.local.folder, "follow")?);
     command.args(["-broker", broker]).env("CYBERMESH_HOME", &cluster.local.folder);
     let mut follower = command.stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
     let output = follower.stdout.take().ok_or_else(|| std::io::Error::other("the follower has no output"))?;

@@ -6,7 +6,7 @@ use cybermesh_proto::message::pb::event::v1::Event;
 
 use crate::figures::{self, Figure};
 use crate::load::{Load, finding};
-use crate::operator::metric;
+use crate::operator::{metric, metric_at};
 use crate::{Plan, TestCluster, TestError};
 
 /// The undecided events of each flooder. Together they exceed the node's first window of 512 KiB many times.
@@ -39,8 +39,8 @@ async fn scenario(
         flood.finish().await?;
     }
     let (critical, late) = late_share(cluster, "critical").await?;
-    let (low, low_late) = late_share(cluster, "low").await?;
-    println!("  {low_late:.1} % of {low} low events waited more than 10 ms");
+    // The flood must have taken the low lane.
+    late_share(cluster, "low").await?;
     figures::check([Figure::new("critical events that waited more than 10 ms", late, 1.0, " %")], slack)?;
     Ok(vec![("critical events", critical.to_string())])
 }
@@ -50,9 +50,8 @@ async fn late_share(cluster: &TestCluster, lane: &str) -> Result<(u64, f64), Tes
     let (mut all, mut timely) = (0, 0);
     for index in 0..cluster.n() {
         // A node has no series for a lane that it has never used.
-        let Ok(count) = metric(cluster, index, &format!("{WAIT}_count{{lane=\"{lane}\"}}")).await else {
-            continue;
-        };
+        let name = format!("{WAIT}_count{{lane=\"{lane}\"}}");
+        let Some(count) = metric_at(cluster.local.nodes[index].plan.admin, &name).await? else { continue };
         all += count;
         timely += metric(cluster, index, &format!("{WAIT}_bucket{{lane=\"{lane}\",le=\"0.01\"}}")).await?;
     }

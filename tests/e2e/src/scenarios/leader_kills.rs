@@ -1,8 +1,9 @@
 //! Kills the leader repeatedly and measures the pauses between decisions.
 //!
 //! The cluster notices a dead leader only in that leader's views. The scenario therefore measures the longest
-//! pause under load while the node is down. Pauses above two view timeouts are counted, but do not fail the
-//! scenario.
+//! pause under load while the node is down.
+//!
+//! **Checks**: the median of these pauses is at most two view timeouts, and no pause exceeds five.
 
 use std::time::{Duration, Instant};
 
@@ -11,6 +12,7 @@ use tokio::time::timeout;
 
 use crate::cluster::TIMEOUT;
 use crate::error::ensure;
+use crate::figures::{self, Figure, percentile};
 use crate::load::Load;
 use crate::{Plan, TestCluster, TestError};
 
@@ -19,49 +21,48 @@ use crate::{Plan, TestCluster, TestError};
 const DECISIONS: usize = 12;
 /// The events in flight for each session: enough for every view, without saturating the machine.
 const IN_FLIGHT: usize = 20;
+/// The limits of the pauses, in view timeouts. A dead leader's turn costs one timeout. Beside other work, single pauses
+/// have taken almost four.
+const MEDIAN_TIMEOUTS_MAX: u32 = 2;
+const LONGEST_TIMEOUTS_MAX: u32 = 5;
 
-/// Pauses between decisions, sorted: one for each kill.
-#[derive(Clone, Debug, Default)]
-pub struct Pauses {
-    /// The longest pause after each kill.
-    pub dead: Vec<Duration>,
-    /// The longest pause before each kill, over the same number of decisions.
-    pub alive: Vec<Duration>,
-    /// The configured view timeout under load.
-    pub timeout: Duration,
+/// Kills `kills` leaders in sequence. `slack` multiplies the limits.
+pub async fn run(plan: &Plan, kills: u64, slack: u32) -> Result<(), TestError> {
+    TestCluster::run(plan, async |cluster| figures::check(measure(cluster, kills).await?, slack)).await
 }
 
-impl Pauses {
-    /// Counts the kills that stalled the cluster for more than two timeouts.
-    #[must_use]
-    pub fn late(&self) -> usize {
-        self.dead.iter().filter(|pause| **pause > 2 * self.timeout).count()
-    }
-}
-
-/// Kills `kills` leaders in sequence.
-pub async fn run(plan: &Plan, kills: u64) -> Result<Pauses, TestError> {
-    TestCluster::run(plan, async |cluster| measure(cluster, kills).await).await
-}
-
-async fn measure(cluster: &mut TestCluster, kills: u64) -> Result<Pauses, TestError> {
+async fn measure(cluster: &mut TestCluster, kills: u64) -> Result<[Figure; 3], TestError> {
     let mut load = Load::start(cluster, IN_FLIGHT)?;
-    let home = cluster.local.nodes.first().map(|node| node.home.clone()).unwrap_or_default();
-    let timeout = Home::open(&home, &[])?.core_settings().base;
-    let mut pauses = Pauses { timeout, ..Pauses::default() };
+    load.await_events(cluster, 1).await?;
+
+    let mut alive = Duration::ZERO;
+    let mut dead = Vec::new();
     for _ in 0..kills {
-        let leader = cluster.leader().await.unwrap_or_default();
-        let witness = usize::from(leader == 0);
-        pauses.alive.push(longest_pause(cluster, witness).await?);
+        alive = alive.max(longest_pause(cluster, 0).await?);
+        let leader = cluster.await_leader().await?;
         cluster.kill(leader)?;
-        pauses.dead.push(longest_pause(cluster, witness).await?);
+        dead.push(longest_pause(cluster, (leader + 1) % cluster.n()).await?);
         cluster.start_node(leader)?;
         cluster.ready().await?;
     }
     cluster.check_invariants(&load.finish().await?).await?;
-    pauses.dead.sort_unstable();
-    pauses.alive.sort_unstable();
-    Ok(pauses)
+
+    dead.sort_unstable();
+    let timeout = Home::open(&cluster.local.nodes[0].home, &[])?.core_settings().base;
+    let timeout_ms = u32::try_from(timeout.as_millis()).unwrap();
+    Ok([
+        Figure::ms("longest pause, all alive", alive, LONGEST_TIMEOUTS_MAX * timeout_ms),
+        Figure::ms(
+            format!("median pause of {kills} kills"),
+            percentile(&dead, 50),
+            MEDIAN_TIMEOUTS_MAX * timeout_ms,
+        ),
+        Figure::ms(
+            format!("longest pause of {kills} kills"),
+            percentile(&dead, 100),
+            LONGEST_TIMEOUTS_MAX * timeout_ms,
+        ),
+    ])
 }
 
 /// Returns the longest gap between the next decisions that the node `witness` streams.

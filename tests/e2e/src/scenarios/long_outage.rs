@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use cybermesh_proto::Code;
 
 use crate::error::ensure;
+use crate::figures::{self, Figure};
 use crate::operator::{govern, memory_mb};
 use crate::producers::KafkaProducers;
 use crate::{Plan, TestCluster, TestError, bridges, broker};
@@ -29,10 +30,6 @@ pub struct Report {
     pub events: usize,
     /// The number of events that were applied late.
     pub late: usize,
-    /// The time from the broker's return until all outcomes were published.
-    pub catch_up: Duration,
-    /// The peak memory of any node with its bridge before the outage and after catching up, in MB.
-    pub memory: [f64; 2],
 }
 
 /// Runs the scenario with one outage.
@@ -54,26 +51,27 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     cluster.until("the written events are old", async |_| started.elapsed() > 3 * AGE).await?;
     broker::set_state("up")?;
 
-    let started = Instant::now();
     producers.write_and_wait(cluster, &mut control, RECORDS).await?;
-    let catch_up = started.elapsed();
     bridges::await_bus(cluster).await?;
-    let most = memory(cluster)?;
-    ensure(most < before + MEMORY_MB, || format!("a node took {most:.0} MB, {before:.0} before"))?;
+    let growth = memory(cluster)? - before;
+    figures::check(
+        [Figure::new("growth of the peak memory of a node with its bridge", growth, MEMORY_MB, " MB")],
+        1,
+    )?;
     producers.check_outcomes(cluster, &mut control).await?;
     let late = control.events.values().filter(|code| **code == Code::EventAppliedLate).count();
     ensure(late > 0, || "no event was applied late".to_owned())?;
     let events = control.events.len();
     cluster.check_invariants(&producers.sent_by_correct()).await?;
-    Ok(Report { events, late, catch_up, memory: [before, most] })
+    Ok(Report { events, late })
 }
 
 /// Returns the highest peak memory of any node with its bridge, in MB.
 fn memory(cluster: &TestCluster) -> Result<f64, TestError> {
     let mut most: f64 = 0.0;
     for (node, bridge) in cluster.local.nodes.iter().zip(&cluster.local.bridges) {
-        let processes = node.pid().into_iter().chain(bridge.pid());
-        most = most.max(processes.map(|pid| memory_mb(pid, "VmHWM:")).sum::<Result<_, _>>()?);
+        let [node, bridge] = [node.pid(), bridge.pid()].map(|pid| pid.expect("a process is down"));
+        most = most.max(memory_mb(node, "VmHWM:")? + memory_mb(bridge, "VmHWM:")?);
     }
     Ok(most)
 }

@@ -5,10 +5,10 @@
 //! forgeries and still gets every record once.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use cybermesh_harness::Request;
 use cybermesh_kafka::source::dead_letter;
 use cybermesh_kafka::{Committed, Connection, Sender, TopicPartition, scan};
 use cybermesh_proto::{Code, Refusal};
@@ -16,10 +16,11 @@ use cybermesh_support::size;
 use rdkafka::ClientConfig;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use rustix::process::Signal;
+use tokio::io::AsyncBufReadExt as _;
+use tokio::net::TcpStream;
 
 use crate::cluster::TIMEOUT;
 use crate::error::ensure;
-use crate::operator::get;
 use crate::producers::{KafkaProducers, TOPIC};
 use crate::{Plan, TestCluster, TestError, bridges, broker};
 
@@ -42,8 +43,6 @@ pub struct Report {
     pub dropped: u64,
     /// The number of further copies of records.
     pub repeated: u64,
-    /// The delay that an open transaction caused for the consumer.
-    pub waited: Duration,
 }
 
 /// Runs all attacks in sequence.
@@ -83,18 +82,11 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     producers.write_and_wait(cluster, &mut control, RECORDS).await?;
     // The transaction stays open until it times out, as after a crash.
     let open = leave_open(&connection)?;
-    let started = Instant::now();
     producers.write_and_wait(cluster, &mut control, RECORDS).await?;
-    let waited = started.elapsed();
     drop(open);
     producers.check_outcomes(cluster, &mut control).await?;
     cluster.check_invariants(&producers.sent_by_correct()).await?;
-    Ok(Report {
-        events: control.events.len(),
-        dropped: control.dropped.unwrap_or_default(),
-        repeated: control.repeated,
-        waited,
-    })
+    Ok(Report { events: control.events.len(), dropped: control.dropped.unwrap(), repeated: control.repeated })
 }
 
 /// Writes a false dead letter for each source record, and commits the ends in every group that lets the liar do so.
@@ -131,12 +123,11 @@ async fn skip_records(cluster: &mut TestCluster, mut liar: Connection) -> Result
 fn write_forgeries(cluster: &mut TestCluster, connection: &Connection) -> Result<(), TestError> {
     let mut known = Vec::new();
     let topics = TOPICS.map(str::to_owned);
-    scan(connection, &topics, |tp, record| known.push((tp.clone(), record.value.unwrap_or_default())))
+    scan(connection, &topics, |tp, record| known.push((tp.clone(), record.value.unwrap())))
         .map_err(std::io::Error::other)?;
     let mut forgeries = Vec::new();
     for _ in 0..FORGERIES {
-        let chosen = usize::try_from(cluster.random_below(known.len() as u64)).unwrap_or_default();
-        let Some((mut tp, mut value)) = known.get(chosen).cloned() else { continue };
+        let (mut tp, mut value) = known[cluster.random_index(known.len())].clone();
         match cluster.random_below(4) {
             0 => {}
             1 => value.last_mut().into_iter().for_each(|byte| *byte ^= 1),
@@ -158,17 +149,18 @@ async fn write_premature(
     bridges::signal_all(cluster, Signal::STOP)?;
     producers.submit(cluster, FORGERIES).await?;
     let events = producers.events.len();
-    let node = cluster.local.nodes.first().map(|node| node.plan.http);
-    let node = node.ok_or_else(|| TestError::Violation("no node".into()))?;
-    let mut lines = get(node, "/v1/records/stream?topic=control.events.v1&from=start").await?;
+    let stream = TcpStream::connect(cluster.local.nodes[0].plan.http).await?;
+    let (head, body) =
+        Request::get("/v1/records/stream?topic=control.events.v1&from=start").open(stream).await?;
+    ensure(head.status == 200, || format!("the stream of records is refused: {head:?}"))?;
+    let mut lines = body.lines();
     let mut received = Vec::new();
     while received.len() < events {
         let line = tokio::time::timeout(TIMEOUT, lines.next_line()).await.map_err(std::io::Error::from)??;
         let line = line.ok_or_else(|| TestError::Violation("a stream of records ended".into()))?;
         received.extend(line.strip_prefix("data:").and_then(record));
     }
-    let early =
-        received.split_off(received.len().saturating_sub(usize::try_from(FORGERIES).unwrap_or_default()));
+    let early = received.split_off(received.len() - FORGERIES as usize);
     broker::write(connection, early.into_iter().rev().collect())?;
     bridges::signal_all(cluster, Signal::CONT)
 }

@@ -1,8 +1,8 @@
 //! A policy denies all events of schema version 1, and `dlq retry --migrate-to 2` redrives their dead letters.
 //!
-//! **Checks**: each event is denied, and then applied by a redrive. **Measures** the plain dead letters, from the first
-//! event's signature until a consumer has read them all. It also measures the whole command: its start, reading the
-//! dead letters, the transforms, the proofs, signing, and the proof of success.
+//! **Checks**: each event is denied, and then applied by a redrive. Two times have limits. The first runs from the first
+//! event's signature until a consumer has read all dead letters. The second covers the whole command: its start, reading
+//! the dead letters, the transforms, the proofs, signing, and the proof of success.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -12,6 +12,7 @@ use cybermesh_kafka::{Connection, Sender, scan};
 use cybermesh_proto::Code;
 
 use crate::error::ensure;
+use crate::figures::{self, Figure};
 use crate::load::finding;
 use crate::operator::{govern, path, run_cli};
 use crate::producers::{KafkaProducers, TOPIC};
@@ -35,16 +36,18 @@ labels = { failures = "${data.failed_logins}" }
 
 /// Each redrive takes one event out of a bundle of this size.
 const BUNDLE_EVENTS: usize = 10;
+/// Each limit has 3 s for starts and first decisions, and a share for each event. The requirement is 1,000 dead letters a
+/// second. A busy machine has migrated 168 a second.
+const START_MS: u32 = 3000;
+const DEAD_LETTER_MS: u32 = 1;
+const MIGRATION_MS: u32 = 15;
 
-/// Migrates this number of dead letters.
-pub async fn run(plan: &Plan, events: usize) -> Result<Vec<(&'static str, String)>, TestError> {
-    TestCluster::run(plan, async |cluster| scenario(cluster, events).await).await
+/// Migrates this number of dead letters. `slack` multiplies the limits of the times.
+pub async fn run(plan: &Plan, events: usize, slack: u32) -> Result<(), TestError> {
+    TestCluster::run(plan, async |cluster| figures::check(measure(cluster, events).await?, slack)).await
 }
 
-async fn scenario(
-    cluster: &mut TestCluster,
-    events: usize,
-) -> Result<Vec<(&'static str, String)>, TestError> {
+async fn measure(cluster: &mut TestCluster, events: usize) -> Result<[Figure; 2], TestError> {
     let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
     let (_, mut control) = KafkaProducers::start(cluster).await?;
     let [policy, transforms, key] =
@@ -73,29 +76,31 @@ async fn scenario(
     control.until(cluster, "every event is denied", |control| control.events.len() == events).await?;
     ensure(control.events.values().all(|code| *code == Code::PolicyDenied), || "an event passed".into())?;
     cluster
-        .until("every dead letter is published", async |_: &TestCluster| published(&connection) == events)
+        .until("every dead letter is published", async |_: &TestCluster| {
+            published(&connection) == Some(events)
+        })
         .await?;
-    let dead_letters = rate(events, started);
+    let dead_letters = started.elapsed();
 
     let bootstrap = &connection.bootstrap;
     let retry =
         format!("dlq retry --all --key {key} --migrate-to 2 --transforms {transforms} --broker {bootstrap}");
     let started = Instant::now();
     let printed = run_cli(cluster, &Vec::from_iter(retry.split(' '))).await?;
-    let migrated = rate(events, started);
+    let migrated = started.elapsed();
     let applied = format!("redrive.applied {events} The event was migrated");
     ensure(Vec::from_iter(printed.split_whitespace()).join(" ").contains(&applied), || printed.clone())?;
-    Ok(vec![("dead letters", dead_letters), ("migrated", migrated)])
-}
 
-fn rate(events: usize, started: Instant) -> String {
-    let seconds = started.elapsed().as_secs_f64();
-    format!("{events} events in {seconds:.2} s, {:.0} a second", events as f64 / seconds)
+    let limit_ms = |each_ms| START_MS + each_ms * u32::try_from(events).unwrap();
+    Ok([
+        Figure::ms(format!("{events} dead letters published"), dead_letters, limit_ms(DEAD_LETTER_MS)),
+        Figure::ms(format!("{events} dead letters migrated"), migrated, limit_ms(MIGRATION_MS)),
+    ])
 }
 
 /// Counts the distinct dead letters, because a takeover by another bridge may repeat records.
-fn published(connection: &Connection) -> usize {
+fn published(connection: &Connection) -> Option<usize> {
     let mut values = BTreeSet::new();
-    let scanned = scan(connection, &["control.dlq.v1".to_owned()], |_, record| values.extend(record.value));
-    if scanned.is_ok() { values.len() } else { 0 }
+    scan(connection, &["control.dlq.v1".to_owned()], |_, record| values.extend(record.value)).ok()?;
+    Some(values.len())
 }

@@ -1,12 +1,14 @@
 //! Kills more nodes than the cluster tolerates.
 //!
-//! **Checks**: the cluster stops deciding, loses no event, and continues when the nodes return.
+//! **Checks**: the cluster stops deciding, loses no event, and continues when the nodes return. After the loss of half
+//! of the nodes, it decides again within 5 s of their start.
 
 use std::time::{Duration, Instant, SystemTime};
 
 use tokio::time::interval;
 
 use crate::error::ensure;
+use crate::figures::{self, Figure};
 use crate::load::Load;
 use crate::{Plan, TestCluster, TestError};
 
@@ -14,6 +16,8 @@ use crate::{Plan, TestCluster, TestError};
 const IN_FLIGHT: usize = 100;
 /// The period in which no block may be decided. With a quorum, the period would span many views.
 const STALL: Duration = Duration::from_secs(5);
+/// The limit of the time from the start of the lost half to the next decision. Even four starts have taken at most 2.5 s.
+const RESUMED_MS_MAX: u32 = 5000;
 
 /// The results of a run.
 #[derive(Clone, Debug, Default)]
@@ -22,15 +26,16 @@ pub struct Report {
     pub rounds: u64,
     /// The number of applied events.
     pub applied: u64,
-    /// The times from each restart to the next decision, sorted.
-    pub resumed: Vec<Duration>,
 }
 
 /// The nodes to kill.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Down {
     /// Half of the nodes. The remaining nodes must not decide any block.
-    Half,
+    Half {
+        /// The factor on the limit of the time until the next decision.
+        slack: u32,
+    },
     /// All nodes simultaneously.
     All,
 }
@@ -48,8 +53,8 @@ async fn scenario(cluster: &mut TestCluster, down: Down, rounds: u64) -> Result<
         load.await_events(cluster, events).await?;
         match down {
             Down::All => cluster.kill_all()?,
-            Down::Half => {
-                let first = usize::try_from(cluster.random_below(cluster.n() as u64)).unwrap_or_default();
+            Down::Half { .. } => {
+                let first = cluster.random_index(cluster.n());
                 for offset in 0..cluster.n() / 2 {
                     cluster.kill((first + offset) % cluster.n())?;
                 }
@@ -61,12 +66,15 @@ async fn scenario(cluster: &mut TestCluster, down: Down, rounds: u64) -> Result<
         cluster
             .until("a new block is decided", async |cluster| cluster.has_decided_since(started).await)
             .await?;
-        report.resumed.push(started.elapsed().unwrap_or_default());
+        if let Down::Half { slack } = down {
+            let resumed =
+                Figure::ms("start of the nodes to a decision", started.elapsed().unwrap(), RESUMED_MS_MAX);
+            figures::check([resumed], slack)?;
+        }
         cluster.ready().await?;
     }
     let sent = load.finish().await?;
     report.applied = cluster.check_invariants(&sent).await?.applied;
-    report.resumed.sort_unstable();
     Ok(report)
 }
 
@@ -78,8 +86,7 @@ async fn expect_stall(cluster: &mut TestCluster) -> Result<(), TestError> {
     let started = Instant::now();
     while since.elapsed() < STALL {
         ticks.tick().await;
-        let newer = cluster.height().await;
-        ensure(newer > 0, || "the nodes that are left do not answer".to_owned())?;
+        let newer = cluster.try_height().await.expect("the nodes that are left do not answer");
         if newer != height {
             height = newer;
             since = Instant::now();

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::Router;
+use cybermesh_harness::Cli;
 use cybermesh_local::produce::{Producer, SignatureMode};
 use cybermesh_proto::event::event_id;
 use cybermesh_proto::message::RULE_REQUEST_TYPE;
@@ -125,20 +126,20 @@ impl OldClients {
             ("forwarder", "forward --config forward.toml --data forwarder".to_owned()),
             ("gateway", format!("gateway --config gateway.toml --key {}", self.gateway_key.display())),
         ] {
-            let command = self.command(cluster, &line);
-            self.running.spawn(name, command.as_std(), Signal::TERM)?;
+            let command = self.cli(cluster, &line).command();
+            self.running.spawn(name, &command, Signal::TERM);
         }
         Ok(())
     }
 
     pub(super) async fn expect_new_field_refused(&self, cluster: &TestCluster) -> Result<(), TestError> {
-        expect_code(&mut self.command(cluster, "event send extended.bin"), "event.malformed").await
+        expect_code(&self.cli(cluster, "event send extended.bin"), "event.malformed").await
     }
 
     /// Sends the event that was refused before, and waits until the sink has it.
     pub(super) async fn expect_new_field_applied(&mut self, cluster: &TestCluster) -> Result<(), TestError> {
         let line = format!("event send extended.bin --receipt administrators/{NEW_RECEIPT}");
-        expect_code(&mut self.command(cluster, &line), "event.applied").await?;
+        expect_code(&self.cli(cluster, &line), "event.applied").await?;
 
         let id = self.extended_id.clone();
         self.await_forwarded(&[id]).await
@@ -146,7 +147,7 @@ impl OldClients {
 
     pub(super) async fn expect_rule_enforced(&mut self, cluster: &TestCluster) -> Result<(), TestError> {
         let line = format!("rule deny 198.51.100.7 --reason test --key {}", self.operator_key.display());
-        expect_success(&mut self.command(cluster, &line)).await?;
+        self.cli(cluster, &line).run_async().await.ok();
 
         let wait = Wait::begin();
         while !fs::read_to_string(path(cluster, LIST)).is_ok_and(|list| list.contains("198.51.100.7")) {
@@ -192,7 +193,7 @@ impl OldClients {
             ..fresh
         };
         fs::write(path(cluster, "aged.bin"), self.operator.sign(aged).map_err(std::io::Error::other)?)?;
-        expect_code(&mut self.command(cluster, "event send aged.bin"), "command.expired").await
+        expect_code(&self.cli(cluster, "event send aged.bin"), "command.expired").await
     }
 
     /// Verifies the receipt with the new field, and then `others` with the memory of the upgrades. The receipts lie
@@ -206,7 +207,7 @@ impl OldClients {
         for name in [NEW_RECEIPT].iter().chain(others) {
             let receipt = path(cluster, &format!("administrators/{name}"));
             let line = format!("proof verify --genesis {chain} --memory rust.memory");
-            expect_success(self.command(cluster, &line).arg(&receipt)).await?;
+            self.cli(cluster, &line).arg(&receipt).run_async().await.ok();
 
             let mut python = Command::new(std::env::var_os("KAFKA_PYTHON").ok_or_else(broker::missing)?);
             python.env("PYTHONPATH", format!("{KITS}/python"));
@@ -225,11 +226,8 @@ impl OldClients {
     }
 
     /// Returns a command of the first release, which runs in the cluster's folder.
-    fn command(&self, cluster: &TestCluster, line: &str) -> Command {
-        let mut command = Command::new(&self.program);
-        command.args(line.split(' ')).current_dir(&cluster.local.folder);
-        command.env("CYBERMESH_HOME", &cluster.local.folder);
-        command
+    fn cli(&self, cluster: &TestCluster, line: &str) -> Cli {
+        cluster.cli(line).binary(&self.program)
     }
 }
 
@@ -238,9 +236,7 @@ async fn expect_success(command: &mut Command) -> Result<(), TestError> {
     ensure(done.status.success(), || format!("{command:?} failed: {done:?}"))
 }
 
-async fn expect_code(command: &mut Command, code: &str) -> Result<(), TestError> {
-    let done = command.kill_on_drop(true).output().await?;
-    let has_code =
-        [&done.stdout, &done.stderr].iter().any(|text| String::from_utf8_lossy(text).contains(code));
-    ensure(has_code, || format!("{command:?} did not end with {code}: {done:?}"))
+async fn expect_code(command: &Cli, code: &str) -> Result<(), TestError> {
+    let output = command.run_async().await;
+    ensure(output.to_string().contains(code), || format!("expected {code} from {output:?}"))
 }

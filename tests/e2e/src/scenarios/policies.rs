@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::fs::{self, File};
+use std::fs;
 
 use cybermesh_client::{Detail, HeightSource, ReadHeights as _, read_row};
+use cybermesh_harness::Process;
 use cybermesh_local::produce::Producer;
 use cybermesh_model::rows::{Held, PendingRule, Space, keys};
 use cybermesh_proto::consensus::ItemKind;
@@ -19,12 +20,11 @@ use cybermesh_server::home::ProducerPlan;
 use cybermesh_service::time::{now_ms, utc_from_ms};
 use prost::Message as _;
 use serde_json::{Value, json};
-use tokio::process::{Child, Command};
 
 use crate::cluster::TENANT;
 use crate::error::ensure;
 use crate::load::finding;
-use crate::operator::{administer, cli, path, run_cli};
+use crate::operator::{administer, path, run_cli};
 use crate::producers::is_applied;
 use crate::{Plan, TestCluster, TestError};
 
@@ -111,7 +111,7 @@ async fn replay_gives_the_real_rules(site: &mut Site<'_>) -> Result<(), TestErro
     site.operate(&["rule", "lift", "203.0.113.7", "--action", "deny", "--reason", "a colleague"]).await?;
     site.operate(&["rule", "deny", "198.18.0.99", "--reason", "by hand"]).await?;
     let answer = site.whatif(&[SSH, "--from-height", "1"]).await?;
-    let real = site.real_rules(answer["to"].as_u64().unwrap_or_default()).await?;
+    let real = site.real_rules(answer["to"].as_u64().expect("the replay names no last height")).await?;
     ensure(real.iter().any(|rule| rule["cause"]["policy"] == "*/fatal"), || {
         "no rule rests on a score".into()
     })?;
@@ -146,14 +146,13 @@ async fn replay_warns_of_a_false_positive(site: &mut Site<'_>) -> Result<String,
         &["auth", "register", "soc", "--role", "auditor", "--tenant", TENANT, "--out", &folder],
     )
     .await?;
-    let mut refusal = String::new();
-    let is_refused = async |cluster: &TestCluster| {
-        let done = cli(cluster, &["policy", "whatif", &candidate, "--token-file", &token]).await;
-        refusal = done.map(|done| String::from_utf8_lossy(&done.stderr).into_owned()).unwrap_or_default();
+    let whatif = site.cluster.cli("policy whatif").args([&candidate, "--token-file", &token]);
+    let is_refused = async |_: &TestCluster| {
+        let refusal = whatif.run_async().await.stderr;
         // A node may not know the new key yet.
-        !refusal.contains("authn.")
+        (!refusal.contains("authn.")).then_some(refusal)
     };
-    site.cluster.until("the node knows the auditor of one tenant", is_refused).await?;
+    let refusal = site.cluster.until_some("the node knows the auditor of one tenant", is_refused).await?;
     ensure(refusal.contains("the role auditor for `*`"), || format!("one tenant's auditor got: {refusal}"))?;
     Ok(summary.to_owned())
 }
@@ -164,7 +163,13 @@ fn violation(cause: impl Display) -> TestError {
 
 impl Site<'_> {
     async fn operate(&self, words: &[&str]) -> Result<(), TestError> {
-        let key = self.cluster.local.producers.last().and_then(|key| key.to_str()).unwrap_or_default();
+        let key = self
+            .cluster
+            .local
+            .producers
+            .last()
+            .and_then(|key| key.to_str())
+            .expect("the plan has no operator");
         run_cli(self.cluster, &[words, &["--key", key]].concat()).await.map(drop)
     }
 
@@ -186,18 +191,17 @@ impl Site<'_> {
         Ok(file)
     }
 
-    async fn start_agent(&self) -> Result<Child, TestError> {
+    async fn start_agent(&self) -> Result<Process, TestError> {
         let ticket = path(self.cluster, "edge.ticket");
         administer(
             self.cluster,
             &["agent", "ticket", "--scope", "acme/edge", "--count", "1", "--ttl", "1d", "--out", &ticket],
         )
         .await?;
-        let log = File::create(path(self.cluster, "agent.log"))?;
-        let mut command = Command::new(&self.cluster.program);
-        command.args(["agent", "--home", "fra-7", "--name", "fra-7", "--join", &ticket]);
-        command.args(["--file", AGENT_FILE, "--format", "json"]).current_dir(&self.cluster.local.folder);
-        Ok(command.stdout(log.try_clone()?).stderr(log).kill_on_drop(true).spawn()?)
+        let line =
+            format!("agent --home fra-7 --name fra-7 --join edge.ticket --file {AGENT_FILE} --format json");
+        let mut command = self.cluster.cli_in(&self.cluster.local.folder, line).command();
+        Ok(Process::spawn_with_log(&mut command, &self.cluster.local.path("agent.log")))
     }
 
     /// Sends events, waits until all are applied, and returns the id of the last one.
@@ -252,16 +256,17 @@ impl Site<'_> {
         subject: &str,
         until_ms: u64,
     ) -> Result<BTreeMap<String, u64>, TestError> {
-        let (file, mut blocks) = (path(self.cluster, AGENT_FILE), BTreeMap::new());
-        let is_blocked = async |_: &TestCluster| {
-            let list: Value =
-                serde_json::from_slice(&fs::read(&file).unwrap_or_default()).unwrap_or_default();
-            let entry =
-                |block: &Value| Some((block["value"].as_str()?.to_owned(), block["until_ms"].as_u64()?));
-            blocks = list["blocks"].as_array().into_iter().flatten().filter_map(entry).collect();
-            blocks.contains_key(subject)
+        let file = path(self.cluster, AGENT_FILE);
+        let read_blocks = async |_: &TestCluster| {
+            // The agent may not have written its first list yet.
+            let list: Value = serde_json::from_slice(&fs::read(&file).ok()?).ok()?;
+            let entry = |block: &Value| {
+                (block["value"].as_str().unwrap().to_owned(), block["until_ms"].as_u64().unwrap())
+            };
+            let blocks: BTreeMap<_, _> = list["blocks"].as_array()?.iter().map(entry).collect();
+            blocks.contains_key(subject).then_some(blocks)
         };
-        self.cluster.until(&format!("the agent blocks {subject}"), is_blocked).await?;
+        let blocks = self.cluster.until_some(&format!("the agent blocks {subject}"), read_blocks).await?;
         ensure(blocks.get(subject) == Some(&until_ms), || {
             format!("{subject} must end at {until_ms}: {blocks:?}")
         })?;

@@ -22,7 +22,7 @@ use tokio::time::interval;
 use crate::control::ControlObserver;
 use crate::error::ensure;
 use crate::load::{Sent, finding};
-use crate::operator::{path, run_cli};
+use crate::operator::{administer, path, run_cli};
 use crate::producers::{KafkaProducers, TOPIC};
 use crate::{Plan, TestCluster, TestError, broker};
 
@@ -76,7 +76,7 @@ async fn scenario(
     let (_, mut control) = KafkaProducers::start(cluster).await?;
     let file = path(cluster, "limits.yaml");
     std::fs::write(&file, POLICY)?;
-    change_policy(cluster, "add", &file).await?;
+    administer(cluster, &["policy", "add", &file]).await?;
     let mut traffic = Traffic::new(cluster).await?;
     let route = Cell::new(Some(Route::Grpc));
     let ((), phases) = tokio::try_join!(traffic.send(&route), run_phases(cluster, &route, length))?;
@@ -106,20 +106,13 @@ async fn scenario(
     Ok(table)
 }
 
-/// Runs a `cybermesh policy` command as two administrators.
-async fn change_policy(cluster: &TestCluster, command: &str, policy: &str) -> Result<(), TestError> {
-    let keys = cluster.local.administrators.iter().take(2).filter_map(|key| key.to_str());
-    let words = ["policy", command, policy].into_iter().chain(keys.flat_map(|key| ["--key", key]));
-    run_cli(cluster, &Vec::from_iter(words)).await.map(drop)
-}
-
 /// Switches the route and restarts nodes. Returns the start and the end of each phase, since the Unix epoch.
 async fn run_phases(
     cluster: &mut TestCluster,
     current: &Cell<Option<Route>>,
     length: Duration,
 ) -> Result<Vec<(Route, Duration, Duration)>, TestError> {
-    let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     // Nodes with slow blocks can each admit a burst. The flooder repays that debt, so the first phase includes the burst.
     let mut first = Some(now());
     flood_until(cluster, Instant::now() + BURST).await?;
@@ -233,7 +226,7 @@ impl Traffic {
             "another producer got a dead letter".into()
         })?;
         let left = undecided(control).len();
-        change_policy(cluster, "disable", "acme/limits").await?;
+        administer(cluster, &["policy", "disable", "acme/limits"]).await?;
         let broker = &cluster.brokers.as_ref().ok_or_else(broker::missing)?.bootstrap;
         run_cli(cluster, &["dlq", "retry", "--all", "--code", "quota.exceeded", "--broker", broker]).await?;
         control

@@ -47,7 +47,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Vec<(&'static str, String
     cluster.start_bridges()?;
     bridges::await_total(cluster, STOPPED, 1).await?;
     let line = bridges::await_log(cluster, "no node keeps the heights").await?;
-    let written = bridges::total(cluster, "cybermesh_forward_records_total").await;
+    let written = bridges::total(cluster, "cybermesh_forward_records_total").await?;
     ensure(written == 0, || format!("the bridges wrote {written} records behind the gap"))?;
 
     cluster.stop_bridges()?;
@@ -55,7 +55,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Vec<(&'static str, String
     cluster.start_bridge(0)?;
     bridges::await_log(cluster, "gap_accepted").await?;
     bridges::await_bus(cluster).await?;
-    ensure(bridges::total(cluster, STOPPED).await == 0, || "the writer still counts as stopped".into())?;
+    ensure(bridges::total(cluster, STOPPED).await? == 0, || "the writer still counts as stopped".into())?;
 
     let refused = run_cli(cluster, &follow).await;
     let names_gap = refused.as_ref().is_err_and(|error| error.to_string().contains("log.gap"));

@@ -3,9 +3,9 @@
 //! **Checks**: the removed node gets no batch, block or snapshot from after its epoch. The same is true after a
 //! restart of all nodes, and after the removed node has deleted its data to ask for a snapshot. Its links close.
 
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 
 use cybermesh_api::pb;
 use cybermesh_client::send;
@@ -105,12 +105,23 @@ async fn check_excluded(
 ///
 /// RocksDB's log has a header every 32 KiB, which can cut the secret in two. One of its halves then stays whole.
 fn contains_secret(path: &Path) -> bool {
-    match fs::read_dir(path) {
-        Ok(entries) => entries.flatten().any(|entry| contains_secret(&entry.path())),
-        Err(_) => {
-            let bytes = fs::read(path).unwrap_or_default();
-            let (first, second) = SECRET.split_at(SECRET.len() / 2);
-            [first, second].iter().any(|half| bytes.windows(half.len()).any(|window| window == *half))
-        }
+    if path.is_dir() {
+        return unless_gone(fs::read_dir(path))
+            .is_some_and(|mut entries| entries.any(|entry| contains_secret(&entry.unwrap().path())));
+    }
+    // A socket cannot be read.
+    if !path.is_file() {
+        return false;
+    }
+
+    let Some(bytes) = unless_gone(fs::read(path)) else { return false };
+    let (first, second) = SECRET.split_at(SECRET.len() / 2);
+    [first, second].iter().any(|half| bytes.windows(half.len()).any(|window| window == *half))
+}
+
+fn unless_gone<T>(read: io::Result<T>) -> Option<T> {
+    match read {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        read => Some(read.unwrap()),
     }
 }

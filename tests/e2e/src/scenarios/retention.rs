@@ -14,12 +14,11 @@ use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_support::size;
-use tokio::io::AsyncReadExt as _;
 use tokio::time::interval;
 
 use crate::error::ensure;
 use crate::load::{Load, finding};
-use crate::operator::{certified, get, metric, metric_as};
+use crate::operator::{certified, get, metric};
 use crate::{Plan, TestCluster, TestError, replacements};
 
 /// The largest allowed ratio of the late size to the early size, and of any size to the limit.
@@ -115,7 +114,7 @@ async fn scenario(cluster: &mut TestCluster, options: Options) -> Result<Report,
     for node in sizes {
         report.push(("data folder", check_sizes(&node, options.max_gib)?));
         let last = peak(&node[9..]);
-        ensure(last >= FILLED_MIN * 1024.0 * f64::from(options.max_gib.unwrap_or(0)), || {
+        ensure(options.max_gib.is_none_or(|gib| last >= FILLED_MIN * 1024.0 * f64::from(gib)), || {
             format!("the size limit left only {last:.0} MiB in a data folder")
         })?;
     }
@@ -153,11 +152,11 @@ async fn oldest_height(cluster: &TestCluster) -> Result<u64, TestError> {
 
 /// Checks that each window is as long as its setting, or as the heights that consensus keeps if those take longer.
 async fn check_windows(cluster: &TestCluster) -> Result<String, TestError> {
-    let height = certified(cluster).await;
+    let height = certified(cluster).await?;
     let mut lines = Vec::new();
     for (window, setting) in WINDOWS {
         let gauge = |name: &str| format!(r#"cybermesh_storage_{name}{{window="{window}"}}"#);
-        let seconds: f64 = metric_as(cluster, 0, &gauge("kept_seconds")).await?;
+        let seconds = cybermesh_harness::metric(cluster.local.nodes[0].plan.admin, &gauge("kept_seconds"));
         let heights = height.saturating_sub(metric(cluster, 0, &gauge("oldest_height")).await?);
         let line = format!("{window} {seconds:.0} s ({heights} heights)");
         let is_short = seconds <= RATIO_MAX * setting || heights as f64 <= RATIO_MAX * HEIGHTS_MIN as f64;
@@ -197,7 +196,7 @@ async fn watch(cluster: &mut TestCluster, time: Duration) -> Result<Vec<Sizes>, 
         }
         let latest = nodes.iter().filter_map(|sizes| sizes.get(index..=index));
         let (means, peaks): (Vec<_>, Vec<_>) = latest.map(|tenth| (mean(tenth), peak(tenth))).unzip();
-        let height = certified(cluster).await;
+        let height = certified(cluster).await?;
         println!(
             "{} s, height {height}: means {means:.0?}, peaks {peaks:.0?} MiB",
             started.elapsed().as_secs()
@@ -209,7 +208,7 @@ async fn watch(cluster: &mut TestCluster, time: Duration) -> Result<Vec<Sizes>, 
 /// Returns the disk space of a file or folder in bytes, without the names that begin with one of `skipped`. Files vanish
 /// during the walk, and then count as 0.
 pub(super) fn disk_usage(path: &Path, skipped: &[&str]) -> u64 {
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let name = path.file_name().unwrap().to_string_lossy();
     if skipped.iter().any(|start| name.starts_with(start)) {
         return 0;
     }
@@ -254,12 +253,15 @@ async fn expect_status(cluster: &TestCluster, id: &str, status: u16) -> Result<V
     let path = format!("/v1/events/{id}");
     let mut bodies = Vec::new();
     for node in &cluster.local.nodes {
-        let mut answer = String::new();
-        get(node.plan.http, &path).await?.into_inner().read_to_string(&mut answer).await?;
-        ensure(answer.starts_with(&format!("HTTP/1.1 {status}")), || {
-            format!("{} answers {path} with `{answer:.1000}` instead of {status}", node.plan.name)
+        let response = get(node.plan.http, &path).await?;
+        let body = response.text();
+        ensure(response.status == status, || {
+            format!(
+                "{} answers {path} with {} instead of {status}: {body:.1000}",
+                node.plan.name, response.status
+            )
         })?;
-        bodies.push(answer.split_once("\r\n\r\n").unwrap_or_default().1.to_owned());
+        bodies.push(body);
     }
     Ok(bodies)
 }

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use cybermesh_client::{Channels, Client, Endpoint};
+use cybermesh_harness::{Process, start_node};
 use cybermesh_kafka::{Connection, TopicPartition, scan};
 use cybermesh_proto::commits::{CommitsRecord, decode_value, encode_value};
 use cybermesh_proto::consensus::{AttestationStatement, Decision, DecisionCertificate, EpochChange};
@@ -18,7 +19,6 @@ use cybermesh_proto::receipt::DecisionProof;
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{Code, Count, Epoch, Height};
 use cybermesh_server::home::Home;
-use tokio::process::{Child, Command};
 
 use super::disk_faults::copy_folder;
 use crate::bridges::await_bus;
@@ -150,26 +150,26 @@ impl Founders {
 
     /// Starts the nodes from their backups, and waits until they have certified a height of epoch 0 above its `end`.
     /// The nodes run until the returned processes are dropped.
-    async fn fork(&self, cluster: &mut TestCluster, end: &Decision) -> Result<(Vec<Child>, u64), TestError> {
+    async fn fork(
+        &self,
+        cluster: &mut TestCluster,
+        end: &Decision,
+    ) -> Result<(Vec<Process>, u64), TestError> {
         let mut processes = Vec::new();
         for folder in &self.folders {
             fs::remove_dir_all(folder.join("data"))?;
             fs::rename(folder.join("backup"), folder.join("data"))?;
-            let log = fs::File::create(folder.join("fork.log"))?;
-            let mut command = Command::new(&cluster.program);
-            command.args(["start", "--with-parent", "--home"]).arg(folder).kill_on_drop(true);
-            processes.push(command.stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log).spawn()?);
+            let mut command =
+                start_node(folder, folder).arg("--with-parent").binary(&cluster.program).command();
+            processes.push(Process::spawn_with_log(command.stdin(Stdio::piped()), &folder.join("fork.log")));
         }
-        let mut height = 0;
-        let is_beyond_end = async |cluster: &TestCluster| {
-            let Some(endpoint) = self.endpoints.first() else { return false };
-            let client = Client::connect(&Channels::default(), endpoint, cluster.local.chain).await;
-            let Ok(mut client) = client else { return false };
-            let Ok(newest) = client.block(0, 0, 0).await else { return false };
-            height = newest.decision.height.get();
-            newest.decision.epoch == Epoch::ZERO && newest.decision.height > end.height
+        let beyond_end = async |cluster: &TestCluster| {
+            let client = Client::connect(&Channels::default(), &self.endpoints[0], cluster.local.chain).await;
+            let newest = client.ok()?.block(0, 0, 0).await.ok()?.decision;
+            (newest.epoch == Epoch::ZERO && newest.height > end.height).then_some(newest.height.get())
         };
-        cluster.until("the retired nodes decide beyond the end of their epoch", is_beyond_end).await?;
+        let height =
+            cluster.until_some("the retired nodes decide beyond the end of their epoch", beyond_end).await?;
         Ok((processes, height))
     }
 }
@@ -193,7 +193,7 @@ async fn await_refusals(
 fn read(connection: &Connection, topic: &str) -> Result<Vec<(u64, Vec<u8>)>, TestError> {
     let mut records = Vec::new();
     scan(connection, &[topic.to_owned()], |_, record| {
-        records.push((record.offset, record.value.unwrap_or_default()));
+        records.push((record.offset, record.value.expect("a record has no value")));
     })
     .map_err(std::io::Error::other)?;
     Ok(records)
@@ -204,6 +204,6 @@ fn newest<T: cybermesh_proto::commits::Announced>(
     connection: &Connection,
     topic: &str,
 ) -> Result<T, TestError> {
-    let (_, value) = read(connection, topic)?.pop().unwrap_or_default();
+    let (_, value) = read(connection, topic)?.pop().expect("the topic is empty");
     Ok(decode_value(&value).map_err(std::io::Error::other)?)
 }

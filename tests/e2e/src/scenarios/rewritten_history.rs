@@ -38,11 +38,11 @@ pub async fn run(plan: &Plan) -> Result<Vec<(&'static str, String)>, TestError> 
 }
 
 async fn scenario(cluster: &mut TestCluster) -> Result<Vec<(&'static str, String)>, TestError> {
-    let output = cybermesh(cluster, "audit follow auditor", 0).await?;
+    let output = cybermesh(cluster, "audit follow auditor", 0).await;
     let log_key = output.split('"').find(|text| text.starts_with("cybermesh/") && text.contains('+'));
     let log_key = log_key.ok_or_else(|| io::Error::other("the auditor has not printed its key"))?;
     let mut witnesses = Witnesses::start(&cluster.local.folder, log_key).await?;
-    cybermesh(cluster, "audit follow auditor --witnesses 3-of-3", 0).await?;
+    cybermesh(cluster, "audit follow auditor --witnesses 3-of-3", 0).await;
     reach(cluster, TILE).await?;
 
     // `TestCluster::kill_all` would report the second history as equivocation.
@@ -65,7 +65,7 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Vec<(&'static str, String
             }
         }
         if refused.len() == 3 {
-            compare_receipts(cluster).await?;
+            compare_receipts(cluster).await;
             return Ok(vec![("true height", top.to_string()), ("refused heights", format!("{refused:?}"))]);
         }
     }
@@ -77,26 +77,26 @@ async fn first_history(cluster: &mut TestCluster, witnesses: &mut Witnesses) -> 
     witnesses.kill(1);
     witnesses.kill(2);
     start_and_decide(cluster, 1, "true.cmr").await?;
-    let decided = certified(cluster).await;
-    cybermesh(cluster, "audit follow auditor --witnesses 2-of-3", UNHEALTHY).await?;
-    cybermesh(cluster, "proof verify true.cmr --log auditor", 0).await?;
-    cybermesh(cluster, "proof verify true.cmr --log auditor --witnesses 2-of-3", REFUSED).await?;
+    let decided = certified(cluster).await?;
+    cybermesh(cluster, "audit follow auditor --witnesses 2-of-3", UNHEALTHY).await;
+    cybermesh(cluster, "proof verify true.cmr --log auditor", 0).await;
+    cybermesh(cluster, "proof verify true.cmr --log auditor --witnesses 2-of-3", REFUSED).await;
 
     witnesses.spawn(1).await?;
-    cybermesh(cluster, "audit follow auditor --witnesses 2-of-3", 0).await?;
-    cybermesh(cluster, "proof verify true.cmr --log auditor --witnesses 2-of-3", 0).await?;
-    cybermesh(cluster, "proof verify true.cmr --log auditor --witnesses 3-of-3", REFUSED).await?;
+    cybermesh(cluster, "audit follow auditor --witnesses 2-of-3", 0).await;
+    cybermesh(cluster, "proof verify true.cmr --log auditor --witnesses 2-of-3", 0).await;
+    cybermesh(cluster, "proof verify true.cmr --log auditor --witnesses 3-of-3", REFUSED).await;
 
     witnesses.spawn(2).await?;
     reach(cluster, decided + LEAD).await?;
-    let output = cybermesh(cluster, "audit follow auditor --witnesses 3-of-3", 0).await?;
+    let output = cybermesh(cluster, "audit follow auditor --witnesses 3-of-3", 0).await;
     ensure(output.contains("w0, w1, w2"), || format!("the round names no cosigners: {output}"))?;
     log_height(cluster, "auditor")
 }
 
 /// Checks that torchwood accepts the policy, the cosigned checkpoint and every entry.
 async fn read_with_stock_client(cluster: &TestCluster, top: u64) -> Result<(), TestError> {
-    let output = execute(cluster, Command::new("read-log"), "auditor/public 3-of-3", 0).await?;
+    let output = execute(cluster, "read-log", "auditor/public 3-of-3").await?;
     let entries: Vec<_> = output.lines().collect();
     ensure(entries.len() as u64 == top + 1 && entries[0] == cluster.local.chain.to_string(), || {
         format!("the stock client has read another log than that of height {top}: {output}")
@@ -119,7 +119,7 @@ async fn second_history(cluster: &mut TestCluster) -> Result<(), TestError> {
         copy(cluster, &format!("backup-{index}"), &cluster.name(index)).await?;
     }
     copy(cluster, "auditor-backup", "owner").await?;
-    execute(cluster, Command::new("rm"), "-f false.cmr", 0).await?;
+    execute(cluster, "rm", "-f false.cmr").await?;
     start_and_decide(cluster, 2, "false.cmr").await
 }
 
@@ -131,19 +131,19 @@ async fn refuse_fork(
     top: u64,
 ) -> Result<Option<u64>, TestError> {
     signal_peers(cluster, Signal::STOP)?;
-    cybermesh(cluster, "audit follow owner", 0).await?;
+    cybermesh(cluster, "audit follow owner", 0).await;
     let before = log_height(cluster, "owner")?;
 
     copy(cluster, "auditor", "victim").await?;
     expect_fork(cluster, "audit follow victim").await?;
-    cybermesh(cluster, "proof verify --fork victim/fork.cmf", 0).await?;
+    cybermesh(cluster, "proof verify --fork victim/fork.cmf", 0).await;
     ensure(checkpoint(cluster, "victim")? == checkpoint(cluster, "auditor")?, || {
         "the second history has changed the auditor's checkpoint".into()
     })?;
 
     let output = expect_fork(cluster, "audit follow owner --witnesses 2-of-3").await?;
     // A round without a quorum publishes no checkpoint.
-    cybermesh(cluster, "audit follow owner", 0).await?;
+    cybermesh(cluster, "audit follow owner", 0).await;
     let height = log_height(cluster, "owner")?;
     if height != before {
         return signal_peers(cluster, Signal::CONT).map(|()| None);
@@ -152,8 +152,8 @@ async fn refuse_fork(
         let reason = match height.cmp(&top) {
             Ordering::Less => {
                 // Our client gives up when it learns the witness's size, but the owner would insist.
-                let response = witnesses.submit(index, top + 1, &checkpoint(cluster, "owner")?).await?;
-                ensure(response.starts_with("HTTP/1.0 400"), || format!("w{index} answered {response}"))?;
+                let response = witnesses.submit(index, top + 1, &checkpoint(cluster, "owner")?).await;
+                ensure(response.status == 400, || format!("w{index} answered {response:?}"))?;
                 "a longer history"
             }
             Ordering::Equal | Ordering::Greater => "another history",
@@ -167,14 +167,13 @@ async fn refuse_fork(
 }
 
 /// Both receipts have valid certificates. Only the auditor's log or the witnesses tell them apart.
-async fn compare_receipts(cluster: &TestCluster) -> Result<(), TestError> {
-    cybermesh(cluster, "proof verify false.cmr", 0).await?;
-    cybermesh(cluster, "proof verify false.cmr --log owner/public --witnesses 2-of-3", REFUSED).await?;
+async fn compare_receipts(cluster: &TestCluster) {
+    cybermesh(cluster, "proof verify false.cmr", 0).await;
+    cybermesh(cluster, "proof verify false.cmr --log owner/public --witnesses 2-of-3", REFUSED).await;
     for log in ["auditor", "auditor/public --witnesses 3-of-3"] {
-        cybermesh(cluster, &format!("proof verify true.cmr --log {log}"), 0).await?;
-        cybermesh(cluster, &format!("proof verify false.cmr --log {log}"), REFUSED).await?;
+        cybermesh(cluster, &format!("proof verify true.cmr --log {log}"), 0).await;
+        cybermesh(cluster, &format!("proof verify false.cmr --log {log}"), REFUSED).await;
     }
-    Ok(())
 }
 
 /// Starts the nodes, and saves the receipt of a finding. Each call uses the same producer and sequence number.
@@ -183,11 +182,13 @@ async fn start_and_decide(cluster: &mut TestCluster, number: u64, receipt: &str)
     cluster.ready().await?;
     let event = cluster.producers()?.remove(0).sign(finding(number)).map_err(io::Error::other)?;
     fs::write(cluster.local.folder.join("event.bin"), event)?;
-    cybermesh(cluster, &format!("event send event.bin --receipt {receipt}"), 0).await.map(drop)
+    cybermesh(cluster, &format!("event send event.bin --receipt {receipt}"), 0).await;
+    Ok(())
 }
 
 async fn reach(cluster: &mut TestCluster, height: u64) -> Result<(), TestError> {
-    let has_reached = async |cluster: &TestCluster| certified(cluster).await >= height;
+    let has_reached =
+        async |cluster: &TestCluster| certified(cluster).await.is_ok_and(|newest| newest >= height);
     cluster.until(&format!("height {height} is certified"), has_reached).await
 }
 
@@ -207,34 +208,29 @@ pub(super) fn log_height(cluster: &TestCluster, log: &str) -> Result<u64, TestEr
 }
 
 async fn copy(cluster: &TestCluster, from: &str, to: &str) -> Result<(), TestError> {
-    execute(cluster, Command::new("rm"), &format!("-rf {to}"), 0).await?;
-    execute(cluster, Command::new("cp"), &format!("-a {from} {to}"), 0).await.map(drop)
+    execute(cluster, "rm", &format!("-rf {to}")).await?;
+    execute(cluster, "cp", &format!("-a {from} {to}")).await.map(drop)
 }
 
 async fn expect_fork(cluster: &TestCluster, words: &str) -> Result<String, TestError> {
-    let output = cybermesh(cluster, words, REFUSED).await?;
+    let output = cybermesh(cluster, words, REFUSED).await;
     ensure(output.contains(Code::LogFork.name()), || format!("`{words}` names no fork: {output}"))?;
     Ok(output)
 }
 
-async fn cybermesh(cluster: &TestCluster, words: &str, exit: i32) -> Result<String, TestError> {
-    let mut command = Command::new(&cluster.program);
-    command.env("CYBERMESH_HOME", &cluster.local.folder).env("CYBERMESH_NODE", cluster.name(0));
-    execute(cluster, command, &format!("{words} --genesis {} --output json", cluster.local.chain), exit).await
+/// Runs a command against the first node, checks its exit code, and returns its output.
+async fn cybermesh(cluster: &TestCluster, words: &str, exit: i32) -> String {
+    let command = cluster.cli(format!("{words} --genesis {} --output json", cluster.local.chain));
+    let output = command.env("CYBERMESH_NODE", cluster.name(0)).run_async().await.exits(exit);
+    output.stdout + &output.stderr
 }
 
-/// Runs a command in the cluster's folder, checks its exit code, and returns its output.
-async fn execute(
-    cluster: &TestCluster,
-    mut command: Command,
-    words: &str,
-    exit: i32,
-) -> Result<String, TestError> {
+/// Runs another program in the cluster's folder, checks that it succeeds, and returns its output.
+async fn execute(cluster: &TestCluster, program: &str, words: &str) -> Result<String, TestError> {
+    let mut command = Command::new(program);
     let done =
         command.args(words.split(' ')).current_dir(&cluster.local.folder).kill_on_drop(true).output().await?;
     let output = String::from_utf8_lossy(&[done.stdout, done.stderr].concat()).into_owned();
-    ensure(done.status.code() == Some(exit), || {
-        format!("`{words}` ended with {}, not {exit}: {output}", done.status)
-    })?;
+    ensure(done.status.success(), || format!("`{program} {words}` ended with {}: {output}", done.status))?;
     Ok(output)
 }

@@ -19,7 +19,6 @@ use crate::control::ControlObserver;
 use crate::error::ensure;
 use crate::figures::{self, Figure};
 use crate::load::{Load, finding};
-use crate::operator::cli;
 use crate::producers::KafkaProducers;
 use crate::runbook::{self, NEWEST, Release};
 use crate::{Plan, TestCluster, TestError};
@@ -147,10 +146,8 @@ impl Scene<'_> {
     /// Waits until the chain has the validators' ranges.
     async fn await_ranges(&mut self, arguments: &str) -> Result<(), TestError> {
         let line = format!("gov upgrade {arguments} --motion -");
-        let words = Vec::from_iter(line.split(' '));
-        let lacks_only_signatures = async |cluster: &TestCluster| {
-            cli(cluster, &words).await.is_ok_and(|done| done.status.code() == Some(NEEDS_SIGNATURES))
-        };
+        let lacks_only_signatures =
+            async |cluster: &TestCluster| cluster.cli(&line).run_async().await.code == Some(NEEDS_SIGNATURES);
         self.cluster.until("the ranges are reported", lacks_only_signatures).await
     }
 
@@ -180,7 +177,8 @@ fn expect_no_penalties(cluster: &TestCluster) -> Result<(), TestError> {
 fn longest_pause(cluster: &TestCluster, load: &Load) -> Duration {
     let mut first_us: BTreeMap<_, _> = load.told.iter().map(|told| (told.height, u64::MAX)).collect();
     for line in (0..cluster.n()).flat_map(|index| cluster.log_lines(index, "\"event\":\"certified\"")) {
-        let line: serde_json::Value = serde_json::from_str(&line).unwrap_or_default();
+        // A kill can cut a line. Without it, a pause can only seem longer.
+        let Ok(line) = serde_json::from_str::<serde_json::Value>(&line) else { continue };
         let number = |name: &str| line.get(name).and_then(serde_json::Value::as_u64);
         if let Some((first, at_us)) =
             number("height").and_then(|height| first_us.get_mut(&height)).zip(number("at_us"))
@@ -192,5 +190,5 @@ fn longest_pause(cluster: &TestCluster, load: &Load) -> Duration {
     let times: Vec<_> = first_us.into_values().filter(|at_us| *at_us != u64::MAX).collect();
     let pauses =
         times.iter().zip(times.iter().skip(1)).map(|(earlier, later)| later.saturating_sub(*earlier));
-    pauses.max().map_or(Duration::MAX, Duration::from_micros)
+    Duration::from_micros(pauses.max().expect("the logs have no two certificates of the load"))
 }

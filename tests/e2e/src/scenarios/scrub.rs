@@ -111,7 +111,7 @@ async fn round(cluster: &mut TestCluster, families: &[Family]) -> Result<(), Tes
         .await?;
     cluster.until("a second pass ends", async |cluster| log(cluster).contains("scrub_clean")).await?;
     let log = log(cluster);
-    let (first, second) = log.split_once("snapshot_installed").unwrap_or_default();
+    let (first, second) = log.split_once("snapshot_installed").unwrap();
     for (store, family) in families {
         let name = match *family {
             "rows" | "entries" => "the subtree KeyParts of *".to_owned(),
@@ -166,5 +166,5 @@ pub(crate) fn damage(cluster: &TestCluster, index: usize, families: &[Family]) -
 }
 
 fn data(cluster: &TestCluster, index: usize) -> PathBuf {
-    cluster.local.nodes.get(index).map(|node| node.home.join("data")).unwrap_or_default()
+    cluster.local.nodes[index].home.join("data")
 }

@@ -3,11 +3,12 @@
 //!
 //! **Checks**: each client receives every event once and in order, with the same bytes as on Kafka.
 
-use std::fs::File;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::path::Path;
+use std::process::Command;
 
+use cybermesh_harness::Process;
 use cybermesh_kafka::scan;
+use cybermesh_proto::Digest;
 use cybermesh_proto::message::record_from_bytes;
 use sha2::{Digest as _, Sha256};
 
@@ -38,10 +39,8 @@ pub async fn run(plan: &Plan, kills: u64, events: u64) -> Result<Report, TestErr
 async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<Report, TestError> {
     let nodes: Vec<_> = cluster.local.nodes.iter().map(|node| format!("http://{}", node.plan.http)).collect();
     let folder = cluster.local.folder.clone();
-    let mut readers = [
-        Reader::start(&folder, "browser", nodes.get(..1).unwrap_or_default())?,
-        Reader::start(&folder, "kit", &nodes)?,
-    ];
+    let mut readers =
+        [Reader::start(&folder, "browser", &nodes[..1])?, Reader::start(&folder, "kit", &nodes)?];
     let mut load = Load::start(cluster, IN_FLIGHT)?;
     for reader in &mut readers {
         cluster
@@ -60,7 +59,7 @@ async fn scenario(cluster: &mut TestCluster, kills: u64, events: u64) -> Result<
     }
     load.await_events(cluster, events.saturating_sub(load.done())).await?;
     let sent = load.finish().await?;
-    let events = usize::try_from(load.done()).unwrap_or(usize::MAX);
+    let events = usize::try_from(load.done()).unwrap();
     let mut control = ControlObserver::start(cluster).await?;
     control.until(cluster, "every record is published", |control| control.has_all(events)).await?;
     let published = published(cluster)?;
@@ -101,38 +100,28 @@ fn published(cluster: &TestCluster) -> Result<Vec<String>, TestError> {
     Ok(all.into_iter().map(|(_, hash)| hash).collect())
 }
 
-/// A client process and its output file.
+/// A client process.
 struct Reader {
     name: &'static str,
-    output: PathBuf,
-    process: Child,
+    process: Process,
 }
 
 impl Reader {
     fn start(folder: &Path, name: &'static str, nodes: &[String]) -> Result<Self, TestError> {
         let python = std::env::var("KAFKA_PYTHON").map_err(|_| broker::missing())?;
-        let output = folder.join(name);
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("follow.py");
         let mut command = Command::new(python);
-        let process = command.arg(script).arg(name).args(nodes).stdout(File::create(&output)?).spawn()?;
-        Ok(Self { name, output, process })
+        command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/follow.py")).arg(name).args(nodes);
+        Ok(Self { name, process: Process::spawn_with_log(&mut command, &folder.join(format!("{name}.log"))) })
     }
 
-    /// Returns the hashes of the records that the client has received.
+    /// Returns the hashes of the records that the client has received. The log's other lines are the client's messages.
     fn received(&self) -> Vec<String> {
-        let output = std::fs::read_to_string(&self.output).unwrap_or_default();
-        output.lines().filter_map(|line| Some(line.split_once(' ')?.1.to_owned())).collect()
+        let log = self.process.log();
+        let words = log.lines().filter_map(|line| Some(line.split_once(' ')?.1));
+        words.filter(|word| Digest::from_hex(word).is_some()).map(str::to_owned).collect()
     }
 
     fn has_ended(&mut self) -> bool {
-        !matches!(self.process.try_wait(), Ok(None))
-    }
-}
-
-impl Drop for Reader {
-    fn drop(&mut self) {
-        // The process may have exited already.
-        drop(self.process.kill());
-        drop(self.process.wait());
+        self.process.exit_status().is_some()
     }
 }

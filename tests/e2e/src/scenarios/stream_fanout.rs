@@ -1,34 +1,36 @@
 //! Opens many HTTP event streams to one node, some of which are never read.
 //!
 //! **Checks**: each reading client receives every event once and in order. The node disconnects the stalled
-//! clients.
-//!
-//! The scenario also reports the delay from certification to delivery, and the cost of a stream.
+//! clients. The delay from certification to delivery, and the memory of a stream, stay within their limits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
-use cybermesh_local::processor_us;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use cybermesh_harness::Request;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::error::ensure;
+use crate::figures::{self, Figure, percentile};
 use crate::load::Load;
 use crate::operator::{memory_mb, raise_file_limit};
 use crate::{Plan, TestCluster, TestError};
 
+const ROUTE: &str = "/v1/events/stream";
+/// The limit of the p99 of the delay is that of the benchmark `speed`. A fast machine has taken 38 ms with 1,000 streams.
+const DELAY_MS_MAX: u32 = 1000;
+/// One of 1,000 streams has taken 58 KB. The difference between the nodes' other memory counts, too.
+const STREAM_KB_MAX: f64 = 250.0;
 /// The number of clients that never read.
 const STALLED: usize = 10;
 /// The receive buffer of a stalled client, small so that it fills quickly.
 const BUFFER: u32 = 4096;
 /// The maximum number of events in flight for each session.
 const IN_FLIGHT: usize = 500;
-/// The size of the read buffer.
-const READ_BYTES: usize = 64 * 1024;
 /// The time to drain a closed stream, shorter than the node's keep-alive interval of 15 s.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The log event for a newly certified height.
@@ -37,22 +39,22 @@ const CERTIFIED: &str = "\"event\":\"certified\"";
 /// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// The delays from certification to delivery, over all events and streams, sorted.
-    pub delays: Vec<Duration>,
     /// The number of stalled clients that the node disconnected.
     pub stalled: usize,
     /// The number of events that each stream delivered.
     pub events: usize,
-    /// The node's CPU time for one stream, in µs per second and in µs per event.
-    pub processor: (f64, f64),
-    /// The node's memory for one stream, in KB.
-    pub memory: f64,
 }
 
-/// Serves `streams` streams from one node for `seconds`, at `rate` events per second.
-pub async fn run(plan: &Plan, streams: usize, rate: u64, seconds: u64) -> Result<Report, TestError> {
+/// Serves `streams` streams from one node for `seconds`, at `rate` events per second. `slack` multiplies the limits.
+pub async fn run(
+    plan: &Plan,
+    streams: usize,
+    rate: u64,
+    seconds: u64,
+    slack: u32,
+) -> Result<Report, TestError> {
     raise_file_limit()?;
-    TestCluster::run(plan, async |cluster| listen(cluster, streams, rate, seconds).await).await
+    TestCluster::run(plan, async |cluster| listen(cluster, streams, rate, seconds, slack).await).await
 }
 
 async fn listen(
@@ -60,20 +62,23 @@ async fn listen(
     streams: usize,
     rate: u64,
     seconds: u64,
+    slack: u32,
 ) -> Result<Report, TestError> {
     let node = cluster.local.nodes.first().ok_or_else(|| std::io::Error::other("no nodes"))?;
     let address = node.plan.http;
-    let before = used(cluster);
+    let before = extra_memory_mb(cluster)?;
     let mut stalled = Vec::new();
     for _ in 0..STALLED {
         let socket = TcpSocket::new_v4()?;
         socket.set_recv_buffer_size(BUFFER)?;
-        stalled.push(subscribe(socket.connect(address).await?).await?);
+        let mut stream = socket.connect(address).await?;
+        stream.write_all(&Request::get(ROUTE).to_bytes()).await?;
+        stalled.push(stream);
     }
     let mut readers = JoinSet::new();
     let (connected, delivered) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     for _ in 0..streams {
-        let stream = subscribe(TcpStream::connect(address).await?).await?;
+        let stream = TcpStream::connect(address).await?;
         readers.spawn(read(stream, Arc::clone(&connected), Arc::clone(&delivered)));
     }
     cluster
@@ -82,7 +87,7 @@ async fn listen(
     let mut load = Load::paced(cluster, IN_FLIGHT, rate)?;
     load.await_events(cluster, rate * seconds).await?;
     let sent = load.finish().await?;
-    let after = used(cluster);
+    let after = extra_memory_mb(cluster)?;
     // The first node may lag behind the nodes that have reported the outcomes.
     let all = load.done() * streams as u64;
     cluster.until("all streams have all events", async |_| delivered.load(Ordering::Relaxed) >= all).await?;
@@ -112,60 +117,54 @@ async fn listen(
     cluster.start_node(0)?;
     cluster.check_invariants(&sent).await?;
 
-    let events = expected.map_or(0, |expected| expected.len());
-    let streams = streams as f64;
-    let [processor, memory] = [after[0] - before[0], after[1] - before[1]].map(|used| used / streams);
-    let processor = (processor / seconds as f64, processor / events as f64);
-    Ok(Report { delays, stalled: stalled.len(), events, processor, memory: 1000.0 * memory })
+    let memory_kb = 1000.0 * (after - before) / streams as f64;
+    let figures = [
+        Figure::ms("certificate to reader, p99", percentile(&delays, 99), DELAY_MS_MAX),
+        Figure::new("memory for each stream", memory_kb, STREAM_KB_MAX, " KB"),
+    ];
+    figures::check(figures, slack)?;
+    Ok(Report { stalled: stalled.len(), events: expected.expect("no stream was read").len() })
 }
 
-/// Returns the first node's CPU time (µs) and memory (MB) above the average of the other nodes.
-fn used(cluster: &TestCluster) -> [f64; 2] {
-    let pids: Vec<_> = cluster.local.nodes.iter().filter_map(|node| node.pid()).collect();
-    let beyond = |each: Vec<f64>| {
-        let first = each.first().copied().unwrap_or_default();
-        first - (each.iter().sum::<f64>() - first) / (each.len() as f64 - 1.0)
-    };
-    let processor = pids.iter().filter_map(|pid| Some(processor_us(&pid.to_string())? as f64));
-    let memory = pids.iter().filter_map(|pid| memory_mb(*pid, "VmRSS:").ok());
-    [beyond(processor.collect()), beyond(memory.collect())]
+/// Returns the first node's memory above the average of the other nodes.
+fn extra_memory_mb(cluster: &TestCluster) -> Result<f64, TestError> {
+    let mut each = Vec::new();
+    for node in &cluster.local.nodes {
+        each.push(memory_mb(node.pid().expect("a node is down"), "VmRSS:")?);
+    }
+    let others = &each[1..];
+    Ok(each[0] - others.iter().sum::<f64>() / others.len() as f64)
 }
 
-async fn subscribe(mut stream: TcpStream) -> Result<TcpStream, TestError> {
-    let request = b"GET /v1/events/stream HTTP/1.1\r\nhost: localhost\r\n\r\n";
-    stream.write_all(request).await?;
-    Ok(stream)
-}
-
-/// Reads until the connection closes, and returns each event ID with its arrival time.
+/// Subscribes, reads until the connection closes, and returns each event ID with its arrival time.
 async fn read(
-    mut stream: TcpStream,
+    stream: TcpStream,
     connected: Arc<AtomicU64>,
     delivered: Arc<AtomicU64>,
 ) -> Result<Vec<((u64, u64), u64)>, TestError> {
+    let (head, mut body) = Request::get(ROUTE).open(stream).await?;
+    connected.fetch_add(1, Ordering::Relaxed);
+    ensure(head.status == 200, || format!("a stream is refused: {head:?}"))?;
+
     let mut received = Vec::new();
-    let mut text = Vec::new();
-    let mut part = vec![0; READ_BYTES];
-    let mut connected = Some(connected);
-    while let Ok(count @ 1..) = stream.read(&mut part).await {
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_micros();
-        if let Some(connected) = connected.take() {
-            connected.fetch_add(1, Ordering::Relaxed);
+    let mut line = String::new();
+    // The kill of the node ends the stream, by either a close or a reset.
+    while let Ok(1..) = body.read_line(&mut line).await {
+        if let Some(position) = event_position(&line) {
+            received.push((position, u64::try_from(UNIX_EPOCH.elapsed().unwrap().as_micros()).unwrap()));
+            delivered.fetch_add(1, Ordering::Relaxed);
         }
-        text.extend_from_slice(part.get(..count).unwrap_or_default());
-        let complete = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-        for line in text.drain(..complete).collect::<Vec<_>>().split(|byte| *byte == b'\n') {
-            let id = line.strip_prefix(b"id: ").and_then(|id| std::str::from_utf8(id).ok());
-            let position = id.and_then(|id| id.split_once('-'));
-            let position =
-                position.and_then(|(height, index)| Some((height.parse().ok()?, index.parse().ok()?)));
-            // The maximum index marks progress without an event.
-            let position = position.filter(|(_, index)| *index < u64::from(u32::MAX));
-            delivered.fetch_add(position.is_some().into(), Ordering::Relaxed);
-            received.extend(position.map(|position| (position, u64::try_from(now).unwrap_or(u64::MAX))));
-        }
+        line.clear();
     }
     Ok(received)
+}
+
+/// Returns the height and the index in a complete line with the ID of an event.
+fn event_position(line: &str) -> Option<(u64, u64)> {
+    let (height, index) = line.strip_prefix("id: ")?.strip_suffix('\n')?.split_once('-')?;
+    let index = index.parse().ok()?;
+    // The maximum index marks progress without an event.
+    if index < u64::from(u32::MAX) { Some((height.parse().ok()?, index)) } else { None }
 }
 
 /// Returns the time at which a node certified each height, in µs since 1970.

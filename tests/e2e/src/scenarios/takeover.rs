@@ -102,7 +102,9 @@ async fn measure(cluster: &mut TestCluster, events: u64, rounds: u64) -> Result<
 async fn await_balance(cluster: &mut TestCluster) -> Result<usize, TestError> {
     for index in 0..BRIDGES {
         let has_share = async |cluster: &TestCluster| {
-            bridges::series(cluster, index, bridges::LAG).await.len() == bridges::SOURCES.len()
+            bridges::series(cluster, index, bridges::LAG)
+                .await
+                .is_some_and(|lags| lags.len() == bridges::SOURCES.len())
         };
         cluster.until("the bridges share the partitions", has_share).await?;
     }

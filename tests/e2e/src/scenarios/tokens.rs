@@ -9,6 +9,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use cybermesh_api::pb;
 use cybermesh_fixtures::softhsm::{PIN, SoftToken, VARIABLE};
+use cybermesh_harness::cli;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use tokio::process::Command;
 use tokio::time::timeout;
@@ -28,7 +29,7 @@ const EVENTS: u64 = 500;
 pub async fn run(plan: &Plan) -> Result<Vec<String>, TestError> {
     // The fourth argument of a node is its home, and the home's token lies beside it.
     let folder = tempfile::tempdir()?;
-    let program = folder.path().join("cybermesh");
+    let program = folder.path().join("with-token");
     let real = plan.program.display();
     fs::write(&program, format!("#!/bin/sh\n{VARIABLE}=\"$4.token/softhsm2.conf\" exec '{real}' \"$@\"\n"))?;
     fs::set_permissions(&program, fs::Permissions::from_mode(0o700))?;
@@ -84,11 +85,9 @@ async fn move_keys(cluster: &mut TestCluster, plan: &Plan) -> Result<Vec<SoftTok
     let mut tokens = Vec::new();
     for node in &cluster.local.nodes {
         let token = SoftToken::create(&node.home.with_added_extension("token"));
-        let mut keys = Command::new(&plan.program);
-        keys.args(["key", "move", "keys/validator.key", "--passphrase-command", &command]);
-        keys.args(["--pkcs11", &SoftToken::uri("validator")]);
-        let moved = keys.current_dir(&node.home).env(VARIABLE, token.settings()).output().await?;
-        ensure(moved.status.success(), || format!("`key move` has failed: {moved:?}"))?;
+        let keys = cli(&node.home, "key move keys/validator.key --passphrase-command").arg(&command);
+        let keys = keys.args(["--pkcs11", &SoftToken::uri("validator")]).env(VARIABLE, token.settings());
+        keys.binary(&plan.program).run_async().await.ok();
         tokens.push(token);
     }
     edit_settings(cluster, "[chain]", &format!("[keys]\npassphrase_command = '{command}'\n[chain]"))?;
@@ -98,29 +97,22 @@ async fn move_keys(cluster: &mut TestCluster, plan: &Plan) -> Result<Vec<SoftTok
 }
 
 async fn await_reason(cluster: &mut TestCluster, index: usize, words: &str) -> Result<String, TestError> {
-    let mut reason = String::new();
-    cluster
-        .until(&format!("a node says `{words}`"), async |cluster| {
-            let status =
-                cluster.status(index).await.filter(|status| status.state() == pb::NodeState::Waiting);
-            reason = status.map(|status| status.reason).unwrap_or_default();
-            reason.contains(words)
-        })
-        .await?;
-    Ok(reason)
+    let says_so = async |cluster: &TestCluster| {
+        let status = cluster.status(index).await?;
+        (status.state() == pb::NodeState::Waiting && status.reason.contains(words)).then_some(status.reason)
+    };
+    cluster.until_some(&format!("a node says `{words}`"), says_so).await
 }
 
 /// Starts a copy of a stopped node's home, and returns the refusal.
 async fn start_copy(cluster: &TestCluster) -> Result<String, TestError> {
     let copy = cluster.local.folder.join("copy");
-    Command::new("cp").arg("-a").arg(cluster.local.folder.join(cluster.name(0))).arg(&copy).status().await?;
+    let copied = Command::new("cp").arg("-a").arg(&cluster.local.nodes[0].home).arg(&copy).status().await?;
+    ensure(copied.success(), || "the home cannot be copied".into())?;
     SoftToken::create(&copy.with_added_extension("token"));
-    let mut start = Command::new(&cluster.program);
-    start.args(["start", "--output=table", "--home"]).arg(&copy).kill_on_drop(true);
-    let ended = timeout(TIMEOUT, start.output()).await;
-    let ended = ended.map_err(|_| TestError::Violation("the copy of a home runs".into()))??;
-    let message = String::from_utf8_lossy(&ended.stderr);
-    let because = message.lines().find(|line| line.contains("the token lacks the key"));
-    let because = because.filter(|_| ended.status.code() == Some(3)).map(|line| line.trim().to_owned());
+    let start = cluster.cli_in(&cluster.local.folder, "start --output=table --home").arg(&copy);
+    let ended = timeout(TIMEOUT, start.run_async()).await.expect("the copy of a home runs").exits(3);
+    let because = ended.stderr.lines().find(|line| line.contains("the token lacks the key"));
+    let because = because.map(|line| line.trim().to_owned());
     because.ok_or_else(|| TestError::Violation(format!("the copy has ended otherwise: {ended:?}")))
 }

@@ -94,7 +94,7 @@ async fn recreate_unnoticed(
     records: u64,
 ) -> Result<(), TestError> {
     let topic = Topic::new(connection)?;
-    let resets = bridges::total(cluster, RESETS).await;
+    let resets = bridges::total(cluster, RESETS).await?;
     bridges::signal_all(cluster, Signal::STOP)?;
     // These records answer the fetches in flight, which would otherwise report the deletion.
     broker::write(connection, topic.used()?.into_iter().map(|tp| (tp, vec![7])).collect())?;
@@ -174,7 +174,7 @@ impl Topic {
     async fn expire(&self, partition_list: &[TopicPartition]) -> Result<(), TestError> {
         let mut list = TopicPartitionList::new();
         for tp in partition_list {
-            let partition = tp.partition.try_into().unwrap_or(i32::MAX);
+            let partition = tp.partition.try_into().unwrap();
             let added = list.add_partition_offset(&tp.topic, partition, Offset::End);
             added.map_err(std::io::Error::other)?;
         }
@@ -187,7 +187,7 @@ impl Topic {
     async fn recreate(&self) -> Result<(), TestError> {
         check_results(self.admin.delete_topics(&[TOPIC], &AdminOptions::new()).await)?;
         self.await_partitions(0).await?;
-        let partitions = i32::try_from(PARTITIONS).unwrap_or(i32::MAX);
+        let partitions = i32::try_from(PARTITIONS).unwrap();
         let new = NewTopic::new(TOPIC, partitions, TopicReplication::Fixed(1))
             .set("compression.type", "uncompressed");
         check_results(self.admin.create_topics(&[new], &AdminOptions::new()).await)?;

@@ -3,7 +3,6 @@
 //! A delay begins when the first node logs the certificate, and ends when a probe has shown the drop.
 
 use std::net::IpAddr;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use cybermesh_model::rows::RuleAction;
@@ -14,7 +13,7 @@ use super::site::{self, AGENT, DAY_MS, GROUP, PATH, Site, now, request};
 use super::{Table, readers};
 use crate::cluster::TIMEOUT;
 use crate::error::ensure;
-use crate::figures::{self, Figure};
+use crate::figures::{self, Figure, percentile};
 use crate::machines::shell;
 use crate::operator::memory_mb;
 use crate::{Plan, TestError};
@@ -23,15 +22,12 @@ use crate::{Plan, TestError};
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 /// The number of changes that are measured among many rules.
 const CHANGES: u64 = 10;
+/// An agent with 100,000 rules has needed 265 MB.
+const MANY_RULES_MB_MAX: f64 = 400.0;
 
 /// Returns an outside address for each number below 2^17. The families alternate, so no two addresses form a prefix.
 pub(super) fn address(number: u64) -> IpAddr {
     if number.is_multiple_of(2) { v4(number as u32) } else { v6(number.into()) }
-}
-
-/// Returns the value below which this share of the sorted times lies.
-pub(super) fn percentile(sorted: &[Duration], percent: usize) -> Duration {
-    sorted.get((sorted.len() * percent).div_ceil(100).saturating_sub(1)).copied().unwrap_or(Duration::MAX)
 }
 
 /// Denies an address. Returns the height of the rule, and the time of the first dropped packet.
@@ -120,11 +116,9 @@ pub async fn many_rules(plan: &Plan, rules: u64, slack: u32) -> Result<Table, Te
                 250,
             ));
         }
-        figures::check(figures, slack)?;
-        Ok(vec![(
-            "peak memory of the agent",
-            format!("{:.0} MB", memory_mb(site.programs.pid(AGENT)?, "VmHWM:")?),
-        )])
+        let peak = memory_mb(site.programs.pid(AGENT)?, "VmHWM:")?;
+        figures.push(Figure::new("peak memory of the agent", peak, MANY_RULES_MB_MAX, " MB"));
+        figures::check(figures, slack).map(|()| Vec::new())
     })
     .await
 }
@@ -136,11 +130,11 @@ pub async fn footprint(plan: &Plan, rules: u64) -> Result<Table, TestError> {
             (plan.program.with_file_name("cybermesh-agent"), site.file("cybermesh-agent"));
         shell(&format!("strip -o '{}' '{}'", stripped.display(), program.display()))?;
         fill(site, rules).await?;
-        site.start_agent_as(Command::new(&stripped), PATH, &["--nftables"])?;
+        site.start_agent_as(site.host_cli("").binary(&stripped), PATH, &["--nftables"])?;
         await_enforcement(site, rules, Instant::now()).await?;
         deny(site, address(rules)).await?;
         site.until("the agent has stored the change", async |site| {
-            Ok(readers::stored(&site.file(AGENT))?.rows.len() as u64 > rules)
+            Ok(readers::stored(&site.file(AGENT))?.is_some_and(|stored| stored.rows.len() as u64 > rules))
         })
         .await?;
         let size = std::fs::metadata(&stripped)?.len() as f64 / 1e6;

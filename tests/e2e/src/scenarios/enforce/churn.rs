@@ -167,7 +167,7 @@ async fn check_agents(site: &mut Site<'_>, subjects: u64) -> Result<(), TestErro
     for (path, _) in AGENTS {
         let proven = readers::state(&mut site.cluster.client().await?, path).await?;
         site.until(&format!("{path} has stored and acknowledged the proven rules"), async |site| {
-            let stored = readers::stored(&site.file(name(path)))?;
+            let Some(stored) = readers::stored(&site.file(name(path)))? else { return Ok(false) };
             let last = site.agent(path).await?.and_then(|agent| agent.last).map(|last| last.enforcement);
             let is_acknowledged =
                 last.is_some_and(|last| last.height.get() >= stored.height && last.failed == 0);

@@ -1,7 +1,5 @@
 //! Fills a large cluster for the console, and runs the tests of `tests/console/` that need a scenario's cluster.
 
-use std::time::Instant;
-
 use cybermesh_model::rows::RuleAction;
 use cybermesh_proto::message::pb::event::v1::{Event, Label};
 use tokio::process::Command;
@@ -36,12 +34,11 @@ pub(super) async fn in_browser(plan: &Plan, name: &str, variables: &[(&str, &str
 /// Makes `events` findings and `rules` rules of an operator, and measures each page.
 pub async fn scale(plan: &Plan, rules: u64, events: u64) -> Result<Table, TestError> {
     site::run(&Plan { captures: false, ..plan.clone() }, async |site| {
-        let started = Instant::now();
         site.set_periods(LONG_QUIET_MS).await?;
         site.apply(rules, |number| request(RuleAction::Deny, address(number), TENANT, DAY_MS)).await?;
         site.report_each("anomalies", events, attack).await?;
         site.enrol(&["--nftables"]).await?;
-        let filled = format!("{rules} rules and {events} events in {:.0?}", started.elapsed());
+        let filled = format!("{rules} rules and {events} events");
 
         let folder = site.cluster.local.folder.display().to_string();
         let key = site.key_file(0)?.display().to_string();
@@ -54,7 +51,7 @@ pub async fn scale(plan: &Plan, rules: u64, events: u64) -> Result<Table, TestEr
 }
 
 fn attack(number: u64) -> Event {
-    let name = ATTACKS.get(number as usize % ATTACKS.len()).copied().unwrap_or_default();
+    let name = ATTACKS[number as usize % ATTACKS.len()];
     Event {
         title: format!("{name}, variant {}", number % VARIANTS),
         labels: vec![Label { name: "target".into(), value: format!("10.0.0.{}", 1 + number % TARGETS) }],

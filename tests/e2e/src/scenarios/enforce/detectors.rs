@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use cybermesh_harness::{Cli, cli};
 use cybermesh_support::Wait;
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -18,8 +19,9 @@ use tokio::time::timeout;
 use super::console::in_browser;
 use super::network::Network;
 use super::{Table, violation};
-use crate::cluster::TIMEOUT;
+use crate::cluster::{TIMEOUT, keep_for_inspection};
 use crate::error::ensure;
+use crate::logs::read_log;
 use crate::programs::{Programs, command_in, unpacked};
 use crate::{Plan, TestError};
 
@@ -82,6 +84,16 @@ struct Host {
     /// The unpacked detectors.
     tree: PathBuf,
     folder: PathBuf,
+    /// Deletes the folder. The programs must end first, so this field comes last.
+    scratch: TempDir,
+}
+
+impl Drop for Host {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            keep_for_inspection(&mut self.scratch);
+        }
+    }
 }
 
 /// Runs a scenario, and keeps its folder after a failure.
@@ -96,42 +108,36 @@ async fn run(
         cybermesh: plan.program.canonicalize()?,
         tree: unpacked("detectors")?,
         folder: folder.path().to_owned(),
+        scratch: folder,
     };
     let ended = async {
         host.start("dev", "cybermesh rule explain").await?;
         scenario(&mut host).await
     };
-    let ended = ended.await;
-    drop(host);
-    ended.inspect_err(|_| println!("the logs are in {}", folder.keep().display()))
+    ended.await.inspect_err(|_| keep_for_inspection(&mut host.scratch))
 }
 
 impl Host {
-    fn command(&self, words: &str) -> Command {
-        let mut command = Command::new(&self.cybermesh);
-        command
-            .args(words.split(' '))
-            .env("XDG_STATE_HOME", self.folder.join("state"))
-            .current_dir(&self.folder);
-        command
+    fn cli(&self, words: &str) -> Cli {
+        cli(&self.folder, words).binary(&self.cybermesh).env("XDG_STATE_HOME", self.folder.join("state"))
     }
 
     /// Starts a command of `cybermesh`, and waits for a text in its output.
     async fn start(&mut self, words: &str, ready: &str) -> Result<(), TestError> {
         let name = words.split(' ').next().unwrap_or(words);
-        self.programs.spawn(name, &self.command(words), Signal::TERM)?;
+        self.programs.spawn(name, &self.cli(words).command(), Signal::TERM);
         self.await_text(&format!("{name}.log"), ready).await
     }
 
     /// Starts a script in a mount namespace of its own, with the unpacked folder as `$1`.
-    fn start_script(&mut self, name: &str, script: &str) -> Result<(), TestError> {
+    fn start_script(&mut self, name: &str, script: &str) {
         let mut command = command_in(&self.tree, "unshare");
         command.args(["-m", "sh", "-ec", script, name]).arg(&self.tree);
-        self.programs.spawn(name, &command, Signal::TERM)
+        self.programs.spawn(name, &command, Signal::TERM);
     }
 
     fn read(&self, file: &str) -> String {
-        String::from_utf8_lossy(&fs::read(self.folder.join(file)).unwrap_or_default()).into_owned()
+        read_log(&self.folder.join(file))
     }
 
     async fn until(
@@ -147,7 +153,10 @@ impl Host {
     }
 
     async fn await_text(&mut self, file: &str, text: &str) -> Result<(), TestError> {
-        self.until(&format!("{file} has `{text}`"), |host| Ok(host.read(file).contains(text))).await
+        self.until(&format!("{file} has `{text}`"), |host| {
+            Ok(host.folder.join(file).exists() && host.read(file).contains(text))
+        })
+        .await
     }
 
     /// Runs the second and the third command.
@@ -164,9 +173,10 @@ impl Host {
         ensure(connected.is_err(), || "the host still answers the attacker's connections".into())?;
         let expected = [title, &format!("policy */{policy}"), "(enforcing)"];
         self.until(&format!("explain.log has {expected:?}"), |host| {
-            let output = host.command(&format!("rule explain {ATTACKER}")).output()?;
-            fs::write(host.folder.join("explain.log"), [output.stdout, output.stderr].concat())?;
-            Ok(output.status.success() && expected.iter().all(|text| host.read("explain.log").contains(text)))
+            let output = host.cli(&format!("rule explain {ATTACKER}")).run();
+            let printed = output.to_string();
+            fs::write(host.folder.join("explain.log"), &printed)?;
+            Ok(output.is_ok() && expected.iter().all(|text| printed.contains(text)))
         })
         .await?;
         ensure(self.network.passes(NEIGHBOUR)?, || "the neighbour is blocked".into())?;
@@ -175,8 +185,7 @@ impl Host {
 
     /// Calls the attack a false positive, and waits until its packets pass again.
     async fn take_back(&mut self) -> Result<(), TestError> {
-        let done = self.command(&format!("rule lift {ATTACKER} --false-positive")).output()?;
-        ensure(done.status.success(), || format!("the lift has failed: {done:?}"))?;
+        self.cli(&format!("rule lift {ATTACKER} --false-positive")).ok();
         self.until("the packets pass again", |host| host.network.passes(ATTACKER)).await
     }
 
@@ -196,7 +205,7 @@ impl Host {
         let rule = format!("alert http any any -> $HOME_NET any (msg:\"{SIGNATURE}\"; {RULE_OPTIONS})\n");
         fs::write(self.folder.join("local.rules"), rule)?;
         fs::create_dir(self.folder.join("logs"))?;
-        self.start_script("suricata", SURICATA)?;
+        self.start_script("suricata", SURICATA);
         self.await_text("suricata.log", "Engine started").await?;
         self.protect("--suricata logs/eve.json", FOLLOWING).await?;
         self.browse(NEIGHBOUR, "Mozilla/5.0").await?;
@@ -205,9 +214,9 @@ impl Host {
     }
 
     async fn start_sshd(&mut self, options: &str) -> Result<(), TestError> {
-        self.start_script("rsyslog", RSYSLOG)?;
+        self.start_script("rsyslog", RSYSLOG);
         self.until("rsyslog listens", |host| Ok(host.folder.join("syslog").exists())).await?;
-        self.start_script("sshd", &format!("{SSHD} {options}"))?;
+        self.start_script("sshd", &format!("{SSHD} {options}"));
         self.await_text("auth.log", "Server listening").await
     }
 
@@ -341,7 +350,7 @@ pub async fn crowdsec(plan: &Plan) -> Result<Table, TestError> {
         let credentials = log.split(['=', '"', ' ']).find(|word| word.ends_with(".crowdsec.yaml"));
         let credentials = credentials.ok_or_else(|| violation("the gateway names no credentials file"))?;
         fs::copy(credentials, host.folder.join("local_api_credentials.yaml"))?;
-        host.start_script("crowdsec", CROWDSEC)?;
+        host.start_script("crowdsec", CROWDSEC);
         host.await_text("crowdsec.log", "Starting processing data").await?;
         let table = host.guess_passwords("crowdsec", "crowdsecurity/ssh-bf").await?;
         ensure(!host.read("crowdsec.log").contains("while pushing"), || "CrowdSec rejects an answer".into())?;

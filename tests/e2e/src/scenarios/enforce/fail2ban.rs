@@ -74,8 +74,7 @@ pub async fn run(plan: &Plan) -> Result<Table, TestError> {
 
         // The second agent starts only now, which shows that the first one does not drop the mail server's packets.
         ensure(reaches_mail(site, ATTACKER)?, || "the mail server is behind the web server".into())?;
-        let mut agent = site.network.command_inside();
-        agent.arg(&site.cluster.program).arg("agent");
+        let agent = site.host_cli("agent").through(site.network.enter_inside());
         site.start_agent_as(agent, &format!("{GROUP}/mail-1"), &["--nftables"])?;
         site.until("the mail server drops the attacker", async |site| Ok(!reaches_mail(site, ATTACKER)?))
             .await?;
@@ -94,7 +93,7 @@ pub async fn run(plan: &Plan) -> Result<Table, TestError> {
 /// Starts nginx, and each server's fail2ban and gateway.
 async fn start_servers(site: &mut Site<'_>) -> Result<(), TestError> {
     let mut nginx = command_in(&unpacked("enforcers")?, "sh");
-    site.programs.spawn("nginx", nginx.args(["-ec", NGINX]), Signal::KILL)?;
+    site.programs.spawn("nginx", nginx.args(["-ec", NGINX]), Signal::KILL);
     site.until("nginx serves", async |site| log_in(site, NEIGHBOUR, "secret")).await?;
 
     let tree = unpacked("detectors")?;
@@ -105,14 +104,12 @@ async fn start_servers(site: &mut Site<'_>) -> Result<(), TestError> {
         let log = format!("{folder}/fail2ban.log");
         let mut fail2ban = command_in(&tree, "sh");
         fail2ban.args(["-ec", FAIL2BAN, "sh"]).arg(&tree).arg(&folder).arg(jails);
-        site.programs.spawn(&folder, &fail2ban, Signal::TERM)?;
+        site.programs.spawn(&folder, &fail2ban, Signal::TERM);
         await_text(site, &log, "' started").await?;
 
-        let mut gateway = Command::new("unshare");
-        gateway.args(["-u", "sh", "-ec", r#"hostname "$0"; exec "$@""#, name]).arg(&site.cluster.program);
-        gateway.args(["gateway", "--fail2ban", &log, "--key", &format!("producers/{name}.key")]);
-        gateway.env("CYBERMESH_HOME", &site.cluster.local.folder);
-        site.programs.spawn(&format!("gateway-{name}"), &gateway, Signal::KILL)?;
+        let gateway = site.cluster.cli(format!("gateway --fail2ban {log} --key producers/{name}.key"));
+        let gateway = gateway.through(["unshare", "-u", "sh", "-ec", r#"hostname "$0"; exec "$@""#, name]);
+        site.programs.spawn(&format!("gateway-{name}"), &gateway.command(), Signal::KILL);
         await_text(site, &format!("gateway-{name}.log"), FOLLOWING).await?;
     }
     Ok(())

@@ -31,17 +31,20 @@ use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{interval, timeout};
 
-use super::benchmarks::{address, percentile};
+use super::benchmarks::address;
 use super::site::{self, ACK_MIN_MS, DAY_MS, GROUP, LONG_QUIET_MS, now, request};
 use super::{Table, readers, violation};
 use crate::cluster::TIMEOUT;
 use crate::error::ensure;
-use crate::figures::{self, Figure};
+use crate::figures::{self, Figure, percentile};
 use crate::operator::raise_file_limit;
 use crate::{Plan, TestError};
 
 /// The number of measured changes without acknowledgements, and again with them.
 const CHANGES: u64 = 10;
+/// The limit of a change's delay without acknowledgements, and with them. The agents' signatures and handshakes fill the
+/// nodes' processors, so a change has then taken 7.3 s to reach 1,000 agents.
+const DELAYS_MS_MAX: [(&str, u32); 2] = [("without", 1000), ("with", 25_000)];
 /// At most 32 agents sign and log in at once.
 const STARTING_MAX: usize = 32;
 /// An agent waits up to 10 s in each request for a receipt.
@@ -200,7 +203,6 @@ pub async fn run(plan: &Plan, agents: usize, slack: u32) -> Result<Table, TestEr
         });
         let (sender, mut changes) = mpsc::channel(agents);
         let mut fleet = JoinSet::new();
-        let started = now();
         for (number, node) in (0..agents).zip(site.cluster.local.endpoints().nodes.into_iter().cycle()) {
             let (ticket, shared, sender) = (Arc::clone(&ticket), Arc::clone(&shared), sender.clone());
             fleet.spawn(async move {
@@ -216,44 +218,31 @@ pub async fn run(plan: &Plan, agents: usize, slack: u32) -> Result<Table, TestEr
             });
         }
         await_all(&mut fleet, &mut changes, agents).await?;
-        let seconds = |time: Duration| format!("{:.1} s", time.as_secs_f64());
-        let mut table = vec![("all enrolled and logged in", seconds(now().saturating_sub(started)))];
 
         let mut figures = Vec::new();
-        let halves = [("without", "slowest round trip, without"), ("with", "slowest round trip, with")];
-        for (first, (half, label)) in [0, CHANGES].into_iter().zip(halves) {
-            let (mut arrivals, mut slowest) = (Vec::new(), Duration::ZERO);
+        for (first, (half, limit_ms)) in [0, CHANGES].into_iter().zip(DELAYS_MS_MAX) {
+            let mut arrivals = Vec::new();
             // Each change follows as soon as all agents have the previous one, and so meets its acknowledgements.
             for number in first..first + CHANGES {
-                let sent = now();
                 let height =
                     site.apply(1, move |_| request(RuleAction::Deny, address(number), GROUP, DAY_MS)).await?;
                 for time in await_all(&mut fleet, &mut changes, agents).await? {
-                    slowest = slowest.max(time.saturating_sub(sent));
                     arrivals.push((height, time));
                 }
             }
             let delays = site.since_certificates(&arrivals)?;
-            let [median, last] = [50, 100].map(|percent| percentile(&delays, percent));
-            if first == 0 {
-                for (name, delay) in [("median", median), ("last", last)] {
-                    let name = format!("certificate to {name} of {agents} agents, {half} acknowledgements");
-                    figures.push(Figure::ms(name, delay, 1000));
-                }
-            } else {
-                // The agents' signatures and handshakes fill the nodes' processors, so these delays have no limit.
-                let delays = format!("median {}, last {}", seconds(median), seconds(last));
-                table.push(("from the certificate, with", delays));
+            for (name, percent) in [("median", 50), ("last", 100)] {
+                let name = format!("certificate to {name} of {agents} agents, {half} acknowledgements");
+                figures.push(Figure::ms(name, percentile(&delays, percent), limit_ms));
             }
-            table.push((label, format!("{} from the request to the last agent", seconds(slowest))));
         }
         site.until("all agents have the receipt for the last change", async |_| {
             fleet.try_join_next().transpose().map_err(violation)?.transpose()?;
             Ok(shared.finished.load(Ordering::SeqCst) == agents)
         })
         .await?;
-        table.push(("acknowledgements", format!("{}, all applied", shared.applied.load(Ordering::SeqCst))));
-        figures::check(figures, slack).map(|()| table)
+        figures::check(figures, slack)?;
+        Ok(vec![("acknowledgements", format!("{}, all applied", shared.applied.load(Ordering::SeqCst)))])
     })
     .await
 }

@@ -1,7 +1,6 @@
 //! Syncs a large list with the real command, and probes every entry in the kernel.
 
 use std::ops::Range;
-use std::process::Command;
 use std::time::Instant;
 
 use cybermesh_client::next_seq;
@@ -77,10 +76,8 @@ async fn commands(site: &Site<'_>) -> Result<u64, TestError> {
 /// Starts a sync, and kills it when its first commands are decided.
 async fn interrupt(site: &mut Site<'_>, sync: &str) -> Result<(), TestError> {
     let before = commands(site).await?;
-    let mut command = Command::new(&site.cluster.program);
-    command.args(sync.split(' ')).arg("--key").arg(site.key_file(0)?);
-    command.env("CYBERMESH_HOME", &site.cluster.local.folder);
-    site.programs.spawn("sync", &command, Signal::KILL)?;
+    let command = site.cluster.cli(sync).arg("--key").arg(site.key_file(0)?).command();
+    site.programs.spawn("sync", &command, Signal::KILL);
     site.until("the sync has begun", async |site| Ok(commands(site).await? > before)).await?;
     site.programs.kill("sync");
     ensure(commands(site).await? < before + FURTHER, || "the sync ended before it was killed".into())

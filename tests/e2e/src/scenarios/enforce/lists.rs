@@ -3,9 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use axum::body::{Body, to_bytes};
-use axum::http::Request;
-use cybermesh_client::Channels;
+use cybermesh_harness::Request;
 use cybermesh_model::subject::{Net, Subject};
 use serde_json::Value;
 
@@ -24,11 +22,10 @@ pub(super) const FORMATS: [&str; 4] = ["plain", "nginx", "rpz", "json"];
 
 /// Returns the body of an answer of the agent. Every status but 200 is an error.
 pub(super) async fn get(path: &str, key: &str) -> Result<String, TestError> {
-    let request = Request::get(path).header("x-api-key", key).body(Body::empty()).map_err(violation)?;
-    let (head, body) = Channels::default().request("the agent", LISTEN, request).await?.into_parts();
-    ensure(head.status == 200, || format!("the agent answers {path} with {}", head.status))?;
-    String::from_utf8(to_bytes(Body::new(body), usize::MAX).await.map_err(violation)?.into())
-        .map_err(violation)
+    let request = Request::get(path).header("host", LISTEN).header("x-api-key", key);
+    let response = request.try_send_async(LISTEN.parse().unwrap()).await?;
+    ensure(response.status == 200, || format!("the agent answers {path} with {response:?}"))?;
+    String::from_utf8(response.body).map_err(violation)
 }
 
 /// Parses an address or a prefix.
@@ -47,7 +44,9 @@ pub(super) fn covered(nets: &BTreeSet<Net>, addresses: &[IpAddr]) -> Result<Vec<
 pub(super) async fn list(format: &str) -> Result<BTreeSet<Net>, TestError> {
     let text = get(&format!("/lists/{format}"), "").await?;
     match format {
-        "nginx" => text.lines().map(|line| net(line.strip_suffix(" 1;").unwrap_or_default())).collect(),
+        "nginx" => {
+            text.lines().map(|line| net(line.strip_suffix(" 1;").expect("a line has no value"))).collect()
+        }
         "rpz" => text.lines().filter_map(|line| line.strip_suffix(".rpz-ip CNAME .")).map(trigger).collect(),
         "json" => values(&serde_json::from_str::<Value>(&text).map_err(violation)?["blocks"]),
         _ => text.lines().map(net).collect(),
@@ -56,7 +55,7 @@ pub(super) async fn list(format: &str) -> Result<BTreeSet<Net>, TestError> {
 
 /// Parses the labels of an address trigger, such as `24.0.2.0.192` or `48.zz.db8.2001`.
 fn trigger(labels: &str) -> Result<Net, TestError> {
-    let (length, address) = labels.split_once('.').unwrap_or_default();
+    let (length, address) = labels.split_once('.').expect("a trigger has no length");
     let groups: Vec<_> = address.rsplit('.').collect();
     if groups.len() == 4 && !groups.contains(&"zz") {
         return net(&format!("{}/{length}", groups.join(".")));
@@ -69,11 +68,12 @@ fn trigger(labels: &str) -> Result<Net, TestError> {
 }
 
 fn values(list: &Value) -> Result<BTreeSet<Net>, TestError> {
-    list.as_array()
-        .into_iter()
-        .flatten()
-        .map(|item| net(item["value"].as_str().unwrap_or_default()))
-        .collect()
+    // CrowdSec writes an empty list as `null`.
+    if list.is_null() {
+        return Ok(BTreeSet::new());
+    }
+    let items = list.as_array().expect("the decisions are no list");
+    items.iter().map(|item| net(item["value"].as_str().expect("a decision has no value"))).collect()
 }
 
 /// Returns whether a bouncer that asks about each request would block the address.

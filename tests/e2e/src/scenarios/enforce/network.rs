@@ -11,14 +11,16 @@
 //! only, so it passes exactly one hook of the host.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Read as _};
+use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream, UdpSocket};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::time::Duration;
+
+use cybermesh_harness::Process;
 
 use crate::TestError;
 use crate::error::ensure;
-use crate::machines::{is_isolated, shell};
+use crate::machines::{hold_namespaces, in_network_of, is_isolated, shell};
 
 /// A receive buffer of the default size has room for 64 probes.
 const BURST: usize = 64;
@@ -64,17 +66,13 @@ pub(super) fn gateway(like: IpAddr) -> IpAddr {
     on_link(78, 2, like)
 }
 
-/// A network namespace that is linked to the host. It vanishes when its helper's input closes.
-struct Namespace(Child);
+/// A network namespace that is linked to the host. It vanishes with its process.
+struct Namespace(Process);
 
 impl Namespace {
     fn new(link: u8, setup: &str) -> Result<Self, TestError> {
-        let mut command = Command::new("unshare");
-        command.args(["-n", "sh", "-c", "echo && exec cat"]).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut namespace = Self(command.spawn()?);
-        let created = namespace.0.stdout.as_mut().is_some_and(|output| output.read_exact(&mut [0]).is_ok());
-        ensure(created, || "`unshare -n` cannot create a network namespace".into())?;
-        let id = namespace.0.id();
+        let namespace = Self(hold_namespaces("-n", ""));
+        let id = namespace.0.pid();
         // The detection of duplicate addresses would delay IPv6 by seconds.
         let configure = |device: &str, machine: u8| {
             format!(
@@ -95,17 +93,10 @@ impl Namespace {
 
     /// Runs `open` in this namespace. A socket stays in the namespace in which it was opened.
     fn enter<T: Send>(&self, open: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-        let namespace = File::open(format!("/proc/{}/ns/net", self.0.id()))?;
+        let namespace = File::open(format!("/proc/{}/ns/net", self.0.pid()))?;
         let inside = || move_thread(&namespace).and_then(|()| open());
         std::thread::scope(|scope| scope.spawn(inside).join())
             .map_err(|_| io::Error::other("a thread panicked"))?
-    }
-}
-
-impl Drop for Namespace {
-    fn drop(&mut self) {
-        // Waiting closes the helper's input, which ends the helper.
-        drop(self.0.wait());
     }
 }
 
@@ -212,7 +203,7 @@ impl Network {
     /// Links the inside machine directly with the nodes' bridge, and for IPv4 with the outside. The host's firewall then
     /// no longer sees these packets.
     pub(super) fn bypass_host(&self) -> Result<(), TestError> {
-        let (outside, inside) = (self.outside.0.id(), self.inside.0.id());
+        let (outside, inside) = (self.outside.0.pid(), self.inside.0.pid());
         shell(&format!(
             "ip link add name inside type veth peer name eth1 netns {inside}; ip link set inside master lan up
              nsenter -n -t {inside} sh -ec 'ip address add 10.77.0.200/24 dev eth1; ip link set eth1 up
@@ -223,11 +214,9 @@ impl Network {
         ))
     }
 
-    /// Returns a command that runs its arguments on the inside machine.
-    pub(super) fn command_inside(&self) -> Command {
-        let mut command = Command::new("nsenter");
-        command.args(["-n", "-t", &self.inside.0.id().to_string()]);
-        command
+    /// Returns the words that run a command on the inside machine.
+    pub(super) fn enter_inside(&self) -> [String; 4] {
+        in_network_of(self.inside.0.pid())
     }
 
     /// Runs a program in the outside namespace, and waits for its end.

@@ -2,10 +2,10 @@
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, TcpStream};
-use std::process::Command;
 use std::time::Duration;
 
 use cybermesh_proto::message::pb::event::v1::{Event, Label};
+use serde_json::Value;
 
 use super::network::{gateway, v4, v6};
 use super::site::{self, AGENT, GROUP, LONG_QUIET_MS, PATH, Site, now};
@@ -111,14 +111,14 @@ async fn false_positives_pass_again(site: &mut Site<'_>) -> Result<(), TestError
 /// Checks the metrics of an agent that has acknowledged two rules.
 async fn check_metrics(site: &mut Site<'_>) -> Result<(), TestError> {
     let address = METRICS.parse().map_err(violation)?;
-    let read = async |name: &str| metric_at::<u64>(address, &format!("cybermesh_agent_{name}")).await;
+    let read = async |name: &str| metric_at(address, &format!("cybermesh_agent_{name}")).await;
     site.until("the agent has counted the receipts of two acknowledgements", async |_| {
         Ok(read(r#"acknowledgements_total{code="agent.applied"}"#).await? >= Some(2))
     })
     .await?;
     let rules = site.rules().await?;
-    let height = rules.iter().map(|rule| rule.height.get()).max().unwrap_or_default();
-    let made_s = rules.iter().map(|rule| rule.made_ms / 1000).max().unwrap_or_default();
+    let height = rules.iter().map(|rule| rule.height.get()).max().expect("the chain has no rule");
+    let made_s = rules.iter().map(|rule| rule.made_ms / 1000).max().expect("the chain has no rule");
     // The upper bounds leave room for the blocks that follow during the check.
     let expected = [
         ("rules", 2..=2),
@@ -160,11 +160,10 @@ pub async fn refused_rule(plan: &Plan) -> Result<Table, TestError> {
             site.rule(&format!("deny {address}")).await?;
         }
         let (folder, path) = (site.cluster.local.folder.display(), std::env::var("PATH").map_err(violation)?);
-        let mut command = Command::new(&site.cluster.program);
-        command.arg("agent").env("PATH", format!("{folder}:{path}"));
-        site.start_agent_as(command, PATH, &["--nftables"])?;
+        let agent = site.host_cli("agent").env("PATH", format!("{folder}:{path}"));
+        site.start_agent_as(agent, PATH, &["--nftables"])?;
 
-        let cause = site.await_coverage(refused, "failed").await?;
+        let cause = cause_in(&site.await_coverage(refused, "failed").await?);
         ensure(cause == format!("nftables, ip {refused}: nft: No buffer space available"), || {
             format!("the coverage names the cause `{cause}`")
         })?;
@@ -175,9 +174,17 @@ pub async fn refused_rule(plan: &Plan) -> Result<Table, TestError> {
             expect(site, false, &[address])?;
         }
         expect(site, true, &[refused])?;
-        Ok(vec![("cause", site.await_coverage(refused, "failed").await?)])
+        Ok(vec![("cause", cause_in(&site.await_coverage(refused, "failed").await?))])
     })
     .await
+}
+
+/// Describes the failure in an agent's coverage.
+fn cause_in(coverage: &Value) -> String {
+    let [output, kind, value, reason] = ["output", "kind", "value", "reason"].map(|name| {
+        coverage["failure"][name].as_str().unwrap_or_else(|| panic!("the failure has no {name}: {coverage}"))
+    });
+    format!("{output}, {kind} {value}: {reason}")
 }
 
 /// Ends the only exception with `command` while the agent is dead, and starts the agent again.

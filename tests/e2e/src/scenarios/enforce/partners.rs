@@ -39,12 +39,8 @@ pub async fn run(plan: &Plan) -> Result<Table, TestError> {
         for ((source, loner), key) in SOURCES.into_iter().zip(loners).zip(3..) {
             let log = format!("{source}-auth.log");
             site.write(&log, "")?;
-            let mut gateway = Command::new(&site.cluster.program);
-            gateway
-                .args(["gateway", "--sshd", &log, "--key"])
-                .arg(site.key_file(key)?)
-                .env("CYBERMESH_HOME", site.file(""));
-            site.programs.spawn(source, &gateway, Signal::KILL)?;
+            let gateway = site.cluster.cli(format!("gateway --sshd {log} --key")).arg(site.key_file(key)?);
+            site.programs.spawn(source, &gateway.command(), Signal::KILL);
             site.until("the gateway follows its log", async |site| {
                 Ok(fs::read_to_string(site.file(&format!("{source}.log")))?.contains(FOLLOWING))
             })

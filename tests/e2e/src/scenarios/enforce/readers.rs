@@ -45,7 +45,7 @@ impl Replica {
         self.height =
             document["height"].as_u64().ok_or_else(|| violation(format!("no height in {document}")))?;
         for scope in document["scopes"].as_array().into_iter().flatten() {
-            let subtree = keys::subtree(Space::Rules, scope["scope"].as_str().unwrap_or_default());
+            let subtree = keys::subtree(Space::Rules, scope["scope"].as_str().expect("a scope has no name"));
             self.begin(subtree, scope["full"] == true, begun);
             self.put_json(&scope["rules"])?;
         }
@@ -53,7 +53,9 @@ impl Replica {
     }
 
     fn put_json(&mut self, rows: &Value) -> Result<(), TestError> {
-        let bytes = |text: &Value| STANDARD.decode(text.as_str().unwrap_or_default()).map_err(violation);
+        let bytes = |text: &Value| {
+            STANDARD.decode(text.as_str().expect("a row lacks its key or its value")).map_err(violation)
+        };
         for row in rows.as_array().into_iter().flatten() {
             self.put(bytes(&row["key"])?, bytes(&row["value"])?);
         }
@@ -109,7 +111,7 @@ pub(super) async fn http(
     node: &Endpoint,
     request: Result<Request<Body>, axum::http::Error>,
 ) -> Result<Response<Body>, TestError> {
-    let address = node.http.as_deref().unwrap_or_default();
+    let address = node.http.as_deref().expect("the node has no HTTP port");
     Ok(channels.request(&node.name, address, request.map_err(violation)?).await?.map(Body::new))
 }
 
@@ -150,14 +152,14 @@ struct Stored {
     rules: Vec<Vec<u8>>,
 }
 
-/// Reads the rules in an agent's home. The file ends with a checksum of 32 bytes.
-pub(super) fn stored(home: &Path) -> Result<Replica, TestError> {
+/// Reads the rules in an agent's home, or `None` before the agent has stored any. The file ends with a checksum of 32 bytes.
+pub(super) fn stored(home: &Path) -> Result<Option<Replica>, TestError> {
     let bytes = match std::fs::read(home.join("rules")) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Replica::default()),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         bytes => bytes?,
     };
     let Stored { height, rules } =
         Stored::decode(bytes.split_at(bytes.len().saturating_sub(32)).0).map_err(violation)?;
     let row = |value: Vec<u8>| Ok((decode_canonical::<RuleRow>(&value).map_err(violation)?.key(), value));
-    Ok(Replica { height, rows: rules.into_iter().map(row).collect::<Result<_, TestError>>()? })
+    Ok(Some(Replica { height, rows: rules.into_iter().map(row).collect::<Result<_, TestError>>()? }))
 }

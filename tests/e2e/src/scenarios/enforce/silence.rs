@@ -35,7 +35,8 @@ pub async fn nodes_down(plan: &Plan) -> Result<Table, TestError> {
         }
         await_all(site, false, &blocked).await?;
         site.until("the agent has stored its rules", async |site| {
-            Ok(super::readers::stored(&site.file(AGENT))?.rows.len() == blocked.len())
+            Ok(super::readers::stored(&site.file(AGENT))?
+                .is_some_and(|stored| stored.rows.len() == blocked.len()))
         })
         .await?;
         site.cluster.kill_all()?;
@@ -93,6 +94,7 @@ pub async fn stopped_agent(plan: &Plan) -> Result<Table, TestError> {
 
         let entries = audit_entries(site).await?;
         let last_heard = entries.iter().rposition(|(_, to)| *to == Reachability::Healthy as i32);
+        // An agent that has never been silent before has no entry for its health.
         let silence = entries.split_at(last_heard.map_or(0, |index| index + 1)).1;
         let expected = [Reachability::Stale, Reachability::Unreachable].map(|to| to as i32);
         ensure(silence.iter().map(|(_, to)| *to).eq(expected), || format!("the audit log has {entries:?}"))?;
@@ -113,10 +115,7 @@ async fn await_alert(site: &mut Site<'_>, fires: bool) -> Result<(), TestError> 
     let seen = if fires { "agents are stale or unreachable" } else { "no agent is silent" };
     site.until(&format!("all nodes report that {seen}"), async |site| {
         for (index, node) in site.cluster.local.nodes.iter().enumerate() {
-            let (mut lines, mut is_shown) = (get(node.plan.admin, "/v1/health").await?, false);
-            while let Some(line) = lines.next_line().await? {
-                is_shown |= line.contains(seen);
-            }
+            let is_shown = get(node.plan.admin, "/v1/health").await?.text().contains(seen);
             if !is_shown || metric(site.cluster, index, "cybermesh_agents_silent").await? != u64::from(fires)
             {
                 return Ok(false);

@@ -3,9 +3,9 @@
 use std::fmt::Display;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
+use cybermesh_harness::Cli;
 use cybermesh_local::produce::{Producer, SignatureMode};
 use cybermesh_model::rows::{AgentRow, RuleAction, RuleRow};
 use cybermesh_proto::Code;
@@ -110,6 +110,11 @@ impl<'a> Site<'a> {
         self.cluster.local.folder.join(name)
     }
 
+    /// Prepares a command of a host that knows the cluster only by a ticket.
+    pub(super) fn host_cli(&self, line: &str) -> Cli {
+        self.cluster.cli_in(&self.cluster.local.folder, line)
+    }
+
     /// Waits until `condition` is true. The call fails after a timeout, or when a node or another program exits.
     pub(super) async fn until(
         &mut self,
@@ -144,21 +149,20 @@ impl<'a> Site<'a> {
 
     /// Starts `cybermesh agent` with the ticket of its group. The last segment of the path names the process and its home.
     pub(super) fn start_agent(&mut self, path: &str, outputs: &[&str]) -> Result<(), TestError> {
-        let mut command = Command::new(&self.cluster.program);
-        command.arg("agent");
-        self.start_agent_as(command, path, outputs)
+        self.start_agent_as(self.host_cli("agent"), path, outputs)
     }
 
-    /// Works like [`Self::start_agent`] with another program.
+    /// Works like [`Self::start_agent`] with another command.
     pub(super) fn start_agent_as(
         &mut self,
-        mut command: Command,
+        agent: Cli,
         path: &str,
         outputs: &[&str],
     ) -> Result<(), TestError> {
         let (group, name) = path.rsplit_once('/').ok_or_else(|| violation("an agent's path has no name"))?;
-        command.args(["--home", name, "--name", name, "--join"]).arg(self.ticket_file(group)).args(outputs);
-        self.programs.spawn(name, &command, Signal::KILL)
+        let agent = agent.args(["--home", name, "--name", name, "--join"]).arg(self.ticket_file(group));
+        self.programs.spawn(name, &agent.args(outputs).command(), Signal::KILL);
+        Ok(())
     }
 
     /// Sets the periods of acknowledgements, which are minutes by default.
@@ -202,7 +206,7 @@ impl<'a> Site<'a> {
             Ok(expiry_ms.is_some())
         })
         .await?;
-        Ok(expiry_ms.unwrap_or_default())
+        Ok(expiry_ms.unwrap())
     }
 
     /// Runs `cybermesh rule` with these words, as the operator.
@@ -216,25 +220,23 @@ impl<'a> Site<'a> {
         run_cli(self.cluster, &Vec::from_iter(line.split(' ').chain(["--key", &key]))).await.map(drop)
     }
 
-    /// Waits until `cybermesh rule explain --coverage` names the agent [`PATH`] with this state, and returns the cause.
+    /// Waits until `cybermesh rule explain --coverage` names the agent [`PATH`] with this state, and returns its coverage.
     pub(super) async fn await_coverage(
         &mut self,
         subject: impl Display,
         state: &str,
-    ) -> Result<String, TestError> {
-        let mut cause = String::new();
+    ) -> Result<Value, TestError> {
+        let mut coverage = Value::Null;
         let words = ["rule", "explain", "--coverage", &subject.to_string(), "--output", "json"];
         self.until(&format!("the coverage of {subject} is `{state}`"), async |site| {
             let answer: Value =
                 serde_json::from_str(&run_cli(site.cluster, &words).await?).map_err(violation)?;
             let agent = &answer["agents"][0];
-            let [output, kind, value, reason] = ["output", "kind", "value", "reason"]
-                .map(|name| agent["coverage"]["failure"][name].as_str().unwrap_or_default());
-            cause = format!("{output}, {kind} {value}: {reason}");
-            Ok(agent["path"] == PATH && agent["coverage"]["state"] == state.replace(' ', "_"))
+            coverage = agent["coverage"].clone();
+            Ok(agent["path"] == PATH && coverage["state"] == state.replace(' ', "_"))
         })
         .await?;
-        Ok(cause)
+        Ok(coverage)
     }
 
     pub(super) fn key_file(&self, index: usize) -> Result<&Path, TestError> {
@@ -267,7 +269,7 @@ impl<'a> Site<'a> {
         let applied = [Code::EventApplied, Code::EventAppliedLate].map(|code| u32::from(code.number()));
         let refused = load.told.iter().find(|told| !applied.contains(&told.outcome));
         ensure(refused.is_none(), || format!("an event was not applied: {refused:?}"))?;
-        Ok(load.told.iter().map(|told| told.height).max().unwrap_or_default())
+        Ok(load.told.iter().map(|told| told.height).max().expect("the load has sent no event"))
     }
 
     /// Sends `count` requests of the operator, and returns the height at which the last one was applied.
@@ -322,5 +324,5 @@ impl<'a> Site<'a> {
 
 /// Returns the time since 1970, on the clock of the nodes' logs.
 pub(super) fn now() -> Duration {
-    std::time::UNIX_EPOCH.elapsed().unwrap_or_default()
+    std::time::UNIX_EPOCH.elapsed().unwrap()
 }

@@ -3,9 +3,9 @@
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
 
+use cybermesh_harness::Request;
 use cybermesh_service::time::now_ms;
 use rustix::process::Signal;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::Table;
 use super::lists::{KEYS, LISTEN, STREAM_KEY};
@@ -92,7 +92,8 @@ six 0 AAAA 2001:db8::9
 /// Starts a program of `scripts/unpack.sh enforcers`. SIGTERM also ends its workers.
 fn start(site: &mut Site<'_>, program: &str, arguments: &[&str]) -> Result<(), TestError> {
     let mut command = command_in(&unpacked("enforcers")?, program);
-    site.programs.spawn(program, command.args(arguments), Signal::TERM)
+    site.programs.spawn(program, command.args(arguments), Signal::TERM);
+    Ok(())
 }
 
 /// Denies an address and a /29 of IPv4, and an address and a /125 of IPv6, and lifts them again. `blocks` tells
@@ -189,15 +190,11 @@ async fn enrol_with_file(site: &mut Site<'_>, format: &str, reload: &str) -> Res
 
 /// Returns whether the web server answers a source with 403 instead of 200.
 async fn is_forbidden(site: &Site<'_>, source: IpAddr) -> Result<Option<bool>, TestError> {
-    let mut status = [0; 12];
-    let asked = async {
-        let mut connection = site.network.connect(source, WEB_PORT).await?;
-        connection.write_all(b"GET / HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n").await?;
-        Ok::<_, TestError>(connection.read_exact(&mut status).await?)
-    };
-    Ok(match (asked.await, &status) {
-        (Ok(_), b"HTTP/1.1 200") => Some(false),
-        (Ok(_), b"HTTP/1.1 403") => Some(true),
+    // The server may be starting or reloading.
+    let Ok(connection) = site.network.connect(source, WEB_PORT).await else { return Ok(None) };
+    Ok(match Request::get("/").exchange_async(connection).await.map(|response| response.status) {
+        Ok(200) => Some(false),
+        Ok(403) => Some(true),
         _ => None,
     })
 }

@@ -27,7 +27,7 @@ pub(super) struct Observations {
     /// The time at which `cybermesh status` first reported an unhealthy cluster.
     pub(super) status_failed: Option<Duration>,
     /// The exit code of `cybermesh status` after the recovery.
-    pub(super) final_status: Option<i32>,
+    pub(super) final_status: i32,
     /// The samples of each node.
     pub(super) samples: Vec<Vec<Sample>>,
     pub(super) told: Vec<Told>,
@@ -73,7 +73,7 @@ fn nodes<'a>(scenario: &Scenario, seen: &'a Observations, stranded: bool) -> Vec
 
 fn between(samples: &[Sample], start: Duration, end: Duration) -> &[Sample] {
     let position = |time| samples.partition_point(|sample| sample.at < time);
-    samples.get(position(start)..position(end)).unwrap_or_default()
+    &samples[position(start)..position(end)]
 }
 
 /// Returns the latest of the nodes' times, or `None` if a node has no time.
@@ -113,8 +113,11 @@ fn during_fault(scenario: &Scenario, seen: &Observations) -> Vec<Figure> {
     }
     // The views of a stranded leader must fail, and lost packets wait for TCP longer than a view lasts.
     if stranded.is_empty() && !matches!(scenario.fault, Fault::Loss(_)) {
-        let (blocks, views) = seen.chain.blocks_and_views(adapted, repaired);
-        figures.push(share("failed views, from 5 s after the fault", views.saturating_sub(blocks), views));
+        let name = "failed views, from 5 s after the fault";
+        figures.push(match seen.chain.blocks_and_views(adapted, repaired) {
+            Some((blocks, views)) => share(name, views.saturating_sub(blocks), views),
+            None => Figure::new(name, f64::INFINITY, PERCENT_MAX, " %"),
+        });
     }
     figures
 }
@@ -123,7 +126,7 @@ fn during_fault(scenario: &Scenario, seen: &Observations) -> Vec<Figure> {
 fn longest_pause(samples: &[Sample], start: Duration, end: Duration) -> Duration {
     let mut longest = Duration::ZERO;
     let mut since = start;
-    let mut newest = 0;
+    let mut newest = None;
     for sample in samples {
         if height(sample) > newest {
             longest = longest.max(sample.at.saturating_sub(since));
@@ -134,8 +137,9 @@ fn longest_pause(samples: &[Sample], start: Duration, end: Duration) -> Duration
     longest.max(end.saturating_sub(since))
 }
 
-fn height(sample: &Sample) -> u64 {
-    sample.newest.as_ref().map_or(0, |newest| newest.height.get())
+/// A sample without an answer has no height, and `None` is below every height.
+fn height(sample: &Sample) -> Option<u64> {
+    sample.newest.as_ref().map(|newest| newest.height.get())
 }
 
 fn after_repair(scenario: &Scenario, seen: &Observations) -> Vec<Figure> {
@@ -146,9 +150,9 @@ fn after_repair(scenario: &Scenario, seen: &Observations) -> Vec<Figure> {
     let stranded = nodes(scenario, seen, true);
     if !stranded.is_empty() {
         let samples = stranded.iter().copied().flatten();
-        let stalled =
-            samples.clone().filter(|sample| sample.at < repaired).map(height).max().unwrap_or_default();
-        let first = samples.filter(|sample| height(sample) > stalled).map(|sample| sample.at).min();
+        let stalled = samples.clone().filter(|sample| sample.at < repaired).filter_map(height).max();
+        let stalled = stalled.expect("no node reported a height before the repair");
+        let first = samples.filter(|sample| height(sample) > Some(stalled)).map(|sample| sample.at).min();
         figures.push(figure("first decision on a node that had no quorum", first, FIRST_DECISION_MAX));
     }
     let all_since = |condition: &dyn Fn(&Sample) -> bool| {
@@ -157,7 +161,7 @@ fn after_repair(scenario: &Scenario, seen: &Observations) -> Vec<Figure> {
     let working = all_since(&|sample| sample.works_since(repaired));
     figures.push(figure("every node is ready, with a new block", working, RETURN_MAX));
     figures.push(figure("every node has all its links", all_since(&|sample| sample.linked), RETURN_MAX));
-    let code = seen.final_status.and_then(|code| usize::try_from(code).ok());
-    figures.push(Figure::count("exit code of `status` at the end", code.unwrap_or(usize::from(u8::MAX))));
+    figures
+        .push(Figure::count("exit code of `status` at the end", usize::try_from(seen.final_status).unwrap()));
     figures
 }

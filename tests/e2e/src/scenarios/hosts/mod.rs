@@ -8,13 +8,13 @@ mod timeline;
 
 use std::time::Duration;
 
+use cybermesh_support::Need;
 use tokio::time::{interval, timeout};
 
 use self::checker::Observations;
 use self::timeline::{Timeline, now};
 use crate::load::Load;
 use crate::machines::Machines;
-use crate::operator::cli;
 use crate::{Plan, TestCluster, TestError};
 
 /// The highest rate in events per second, which is rounded down to equal shares for the nodes. Seven debug builds
@@ -60,6 +60,14 @@ pub struct Scenario {
     seconds: u64,
     /// The nodes that the fault leaves without a quorum.
     stranded: &'static [u8],
+}
+
+impl Scenario {
+    /// Returns what the fault needs beside network namespaces.
+    #[must_use]
+    pub fn needs(&self) -> &'static [Need] {
+        if matches!(self.fault, Fault::Delay(_)) { &[Need::Delay] } else { &[] }
+    }
 }
 
 const fn scenario(
@@ -132,10 +140,7 @@ async fn observe(
     let began = now();
     let duration = Duration::from_secs(scenario.seconds);
     let mut status_failed = None;
-    if !scenario.stranded.is_empty()
-        && let Ok(result) = timeout(duration, await_unhealthy_status(cluster)).await
-    {
-        result?;
+    if !scenario.stranded.is_empty() && timeout(duration, await_unhealthy_status(cluster)).await.is_ok() {
         status_failed = Some(now());
     }
     pass_time(cluster, began + duration).await?;
@@ -145,7 +150,7 @@ async fn observe(
     let has_recovered =
         async |_: &TestCluster| timeline.is_calm(repaired, CALM) || now() > repaired + RECOVERY_MAX;
     cluster.until("the nodes recover", has_recovered).await?;
-    let final_status = cli(cluster, &["status"]).await?.status.code();
+    let final_status = cluster.cli("status").run_async().await.code.expect("a signal has ended `status`");
 
     let samples = timeline.finish();
     let sent = load.finish().await?;
@@ -185,10 +190,9 @@ async fn pass_time(cluster: &mut TestCluster, end: Duration) -> Result<(), TestE
     cluster.until("the fault has lasted long enough", async |_| now() >= end).await
 }
 
-async fn await_unhealthy_status(cluster: &TestCluster) -> Result<(), TestError> {
+async fn await_unhealthy_status(cluster: &TestCluster) {
     let mut ticks = interval(STATUS_INTERVAL);
-    while cli(cluster, &["status"]).await?.status.code() != Some(UNHEALTHY) {
+    while cluster.cli("status").run_async().await.code != Some(UNHEALTHY) {
         ticks.tick().await;
     }
-    Ok(())
 }

@@ -19,10 +19,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the time since the Unix epoch. Blocks carry the same time, because all machines share one clock.
 pub(super) fn now() -> Duration {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap()
 }
 
-/// One answer of one node.
+/// One answer of one node. The default stands for no answer: not ready, not linked, and without a decision.
 #[derive(Clone, Default)]
 pub(super) struct Sample {
     pub(super) at: Duration,

@@ -85,6 +85,7 @@ impl Usage {
     }
 
     fn sample_processes(&mut self, name: &str, pids: Vec<u32>, at: Duration) -> Result<(), TestError> {
+        let is_down = pids.is_empty();
         let mut memory = 0.0;
         let mut descriptors = 0;
         for pid in &pids {
@@ -97,8 +98,10 @@ impl Usage {
         if self.pids.insert(name.to_owned(), pids.clone()) != Some(pids) {
             self.series.retain(|(resource, process), _| *resource == Resource::Stores || process != name);
         }
-        self.add(Resource::Memory, name, at, memory);
-        self.add(Resource::Descriptors, name, at, descriptors as f64);
+        if !is_down {
+            self.add(Resource::Memory, name, at, memory);
+            self.add(Resource::Descriptors, name, at, descriptors as f64);
+        }
         Ok(())
     }
 
@@ -110,7 +113,7 @@ impl Usage {
     pub(super) fn newest(&self) -> String {
         let mut sums = BTreeMap::<Resource, f64>::new();
         for ((resource, _), samples) in &self.series {
-            *sums.entry(*resource).or_default() += samples.last().map_or(0.0, |(_, amount)| *amount);
+            *sums.entry(*resource).or_default() += samples.last().unwrap().1;
         }
         let sums =
             sums.iter().map(|(resource, sum)| format!("{} {sum:.0}{}", resource.name(), resource.unit()));

@@ -9,7 +9,7 @@ use std::fmt::Debug;
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::ops::Range;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use cybermesh_kafka::scan;
 use serde_json::Value;
@@ -66,6 +66,7 @@ fn compare(name: &str, found: &BTreeSet<String>, expected: &BTreeSet<String>) ->
     ]
 }
 
+/// Only some topics have each field. A wrongly empty field makes its record a stray, or fails a comparison.
 fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
@@ -148,12 +149,9 @@ impl Day<'_> {
     /// Reads the auditor's folder with the offline verifier, which demands every record from height 1 on.
     fn read_history(&mut self, ledger: &mut Ledger) -> Result<(), TestError> {
         self.site.programs.kill(&Part::Auditor.name());
-        let mut verifier = Command::new(&self.site.cluster.program)
-            .args(["proof", "verify", "--records", "--print", "--genesis"])
-            .arg(self.site.cluster.local.chain.to_string())
-            .arg(self.site.file(HISTORY))
-            .stdout(Stdio::piped())
-            .spawn()?;
+        let line =
+            format!("proof verify --records --print --genesis {} {HISTORY}", self.site.cluster.local.chain);
+        let mut verifier = self.site.host_cli(&line).command().stdout(Stdio::piped()).spawn()?;
 
         for line in BufReader::new(verifier.stdout.take().ok_or_else(|| violation("no pipe"))?).lines() {
             ledger.add_record(&serde_json::from_str(&line?).map_err(violation)?);
@@ -173,6 +171,7 @@ impl Day<'_> {
 
     /// Returns the inputs that the bridges and the gateways have refused.
     fn dead_letters(&self) -> Result<BTreeSet<Vec<u8>>, TestError> {
+        // A dead letter without a value matches no input, and so becomes a stray.
         let of_bridges =
             self.control.dead_letters.iter().map(|record| record.value.clone().unwrap_or_default());
         let mut values = BTreeSet::from_iter(of_bridges);

@@ -91,13 +91,11 @@ pub async fn run(plan: &Plan, seconds: u64) -> Result<Table, TestError> {
         let mut day = Day::begin(Site::new(cluster, Network::new()?), &machines, plan.seed).await?;
         let lived = day.live(length).await;
         println!("faults in {} s: {:?}", day.started.elapsed().as_secs(), day.faults);
-        let growth = day.usage.report(day.started.elapsed());
+        let growth = if is_judged { day.usage.report(day.started.elapsed()) } else { Vec::new() };
 
         let mut figures = vec![ledger::step("the run", lived)];
         figures.extend(day.account().await);
-        if is_judged {
-            figures.extend(growth);
-        }
+        figures.extend(growth);
         figures::check(figures, 1)?;
         Ok(vec![("growth", if is_judged { "has stopped" } else { "not judged at this size" }.into())])
     })
@@ -141,7 +139,7 @@ impl<'a> Day<'a> {
         }
         self.pass(length.saturating_sub(self.started.elapsed())).await?;
 
-        let has_pruned = async |day: &Self| Ok(day.oldest_height().await > 1);
+        let has_pruned = async |day: &Self| Ok(day.oldest_height().await > Some(1));
         self.watch(Wait::at_most(FIRST_PRUNING_MAX), "each node has pruned", has_pruned).await
     }
 
@@ -199,11 +197,11 @@ impl<'a> Day<'a> {
         if minutes > self.reported_minutes {
             self.reported_minutes = minutes;
             println!(
-                "minute {minutes}: {} inputs, {} events, heights {} to {}, written {}, {} faults; {}",
+                "minute {minutes}: {} inputs, {} events, heights {:?} to {:?}, written {:?}, {} faults; {}",
                 self.feeder.inputs(),
                 self.control.events.len(),
                 self.oldest_height().await,
-                certified(self.site.cluster).await,
+                certified(self.site.cluster).await.ok(),
                 self.written_height().await,
                 self.faults.values().sum::<u64>(),
                 self.usage.newest(),
@@ -211,22 +209,22 @@ impl<'a> Day<'a> {
         }
     }
 
-    /// Returns the newest height that a running bridge has written to `control.*`.
-    async fn written_height(&self) -> u64 {
+    /// Returns the newest height that a bridge has written to `control.*`, or `None` if no bridge reports one.
+    async fn written_height(&self) -> Option<u64> {
         let mut heights = Vec::new();
         for index in bridges::running(self.site.cluster) {
             heights.extend(bridges::series(self.site.cluster, index, "cybermesh_forward_height{").await);
         }
-        heights.into_iter().max().unwrap_or_default()
+        heights.into_iter().flatten().max()
     }
 
-    /// Returns the oldest height whose events a running node keeps, or 0 if such a node gives no answer.
-    async fn oldest_height(&self) -> u64 {
+    /// Returns the oldest height whose events a running node keeps, or `None` if such a node gives no answer.
+    async fn oldest_height(&self) -> Option<u64> {
         let name = r#"cybermesh_storage_oldest_height{window="events"}"#;
-        let mut oldest = u64::MAX;
+        let mut heights = Vec::new();
         for index in self.site.cluster.running() {
-            oldest = oldest.min(metric(self.site.cluster, index, name).await.unwrap_or_default());
+            heights.push(metric(self.site.cluster, index, name).await.ok()?);
         }
-        oldest
+        heights.into_iter().min()
     }
 }

@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::inputs::{POLICY, Role, TENANTS, source};
 use super::{Day, NODES};
 use crate::TestError;
-use crate::machines::Machines;
+use crate::machines::{Machines, in_network_of};
 use crate::operator::{administer, path};
 use crate::scenarios::enforce::site::Site;
 use crate::scenarios::enforce::violation;
@@ -94,26 +94,18 @@ impl Part {
             }
             Self::Auditor => format!("audit follow {HISTORY} --records --every 5s"),
             Self::Agent(tenant) => {
-                let mut command = on_host_of(machines, tenant)?;
-                command.arg(&site.cluster.program).arg("agent");
-                return site.start_agent_as(command, &format!("{}/{name}", TENANTS[tenant]), &["--nftables"]);
+                let agent = site.host_cli("agent").through(on_host_of(machines, tenant));
+                return site.start_agent_as(agent, &format!("{}/{name}", TENANTS[tenant]), &["--nftables"]);
             }
         };
-        spawn(site, &name, &line)
+        site.programs.spawn(&name, &site.cluster.cli(line).command(), Signal::KILL);
+        Ok(())
     }
 }
 
-fn spawn(site: &mut Site<'_>, name: &str, line: &str) -> Result<(), TestError> {
-    let mut command = Command::new(&site.cluster.program);
-    command.args(line.split(' ')).env("CYBERMESH_HOME", &site.cluster.local.folder);
-    site.programs.spawn(name, &command, Signal::KILL)
-}
-
-/// Returns a command that runs its arguments on the machine that a tenant's agent protects.
-fn on_host_of(machines: &Machines, tenant: usize) -> Result<Command, TestError> {
-    let mut command = Command::new("nsenter");
-    command.args(["-n", "-t", &machines.namespace(NODES + 1 + tenant as u8)?.to_string()]);
-    Ok(command)
+/// Returns the words that run a command on the machine that a tenant's agent protects.
+fn on_host_of(machines: &Machines, tenant: usize) -> [String; 4] {
+    in_network_of(machines.namespace(NODES + 1 + tenant as u8))
 }
 
 /// Returns the keys of the genesis. The operator comes first, as [`Site::operate`] expects.
@@ -188,7 +180,8 @@ impl Day<'_> {
     pub(super) async fn interrupt_sync(&mut self, tenant: usize) -> Result<(), TestError> {
         self.edition += 1;
         let sync = self.write_list(tenant)?;
-        spawn(&mut self.site, "sync", &format!("{sync} --key producers/operator.key"))?;
+        let command = self.site.cluster.cli(format!("{sync} --key producers/operator.key")).command();
+        self.site.programs.spawn("sync", &command, Signal::KILL);
         await_random_moment(self.site.cluster, SYNC_KILL_DELAY_MAX).await;
         self.site.programs.kill("sync");
         self.site.operate(&sync).await
@@ -197,8 +190,8 @@ impl Day<'_> {
     /// Returns the elements of all sets in the kernel of a tenant's machine. An element that blocks anything but one IPv4
     /// address begins with the name of its set.
     pub(super) fn kernel_set(&self, tenant: usize) -> Result<BTreeSet<String>, TestError> {
-        let listed =
-            on_host_of(self.machines, tenant)?.args(["nft", "--json", "list", "ruleset"]).output()?;
+        let [program, words @ ..] = on_host_of(self.machines, tenant);
+        let listed = Command::new(program).args(words).args(["nft", "--json", "list", "ruleset"]).output()?;
         let ruleset: Value = serde_json::from_slice(&listed.stdout).map_err(violation)?;
 
         let mut elements = BTreeSet::new();

@@ -1,0 +1,86 @@
+//! Commands ask a node that lies, or whose chain advances between their calls.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use cybermesh_harness::cli;
+use insta::assert_snapshot;
+use tempfile::TempDir;
+
+use super::{ProxiedClient, node_with_blocks};
+use crate::api::test_node::Node;
+use crate::cli::queries::{detector_keys, folder};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rule_explain_reads_one_height_while_the_chain_advances() {
+    let mut node = Node::new();
+    node.decide(Vec::new());
+    let chain = node.chain_id().to_string();
+    let event = node.event(1);
+    let proxied = ProxiedClient::new(&node).await;
+    let node = Mutex::new(node);
+    let answers = AtomicUsize::new(0);
+    // The chain creates a rule right after the client has fetched the genesis and the tenants.
+    proxied.forge(move |_| {
+        if answers.fetch_add(1, Ordering::SeqCst) == 1 {
+            node.lock().unwrap().decide(vec![event.clone()]);
+        }
+    });
+
+    let directory = TempDir::new().unwrap();
+    let line = format!("rule explain 203.0.113.7 --node {} --genesis {chain}", proxied.address);
+    let output = cli(&directory, line).run_async().await;
+    assert!(output.stdout.contains("height 1,"), "{output:?}");
+    assert_snapshot!(output.masked(), @"
+    ip 203.0.113.7 is not blocked
+      because  no operator and no policy blocks the subject now
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  every tenant
+    ");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshot_with_a_forged_row_is_not_saved() {
+    let node = node_with_blocks();
+    let proxied = ProxiedClient::new(&node).await;
+    // The first reply is the genesis, which stays true.
+    let replies = AtomicUsize::new(0);
+    proxied.forge(move |bytes| {
+        *bytes.last_mut().unwrap() ^= u8::from(replies.fetch_add(1, Ordering::Relaxed) > 0)
+    });
+
+    let directory = TempDir::new().unwrap();
+    let line = format!("node backup backup --node {} --genesis {}", proxied.address, node.chain_id());
+    assert_snapshot!(cli(&directory, line).run_async().await.masked(), @"
+    --- stderr
+    error: the reply of 127.0.0.1:[PORT] failed verification and was discarded
+      code  snapshot.false (490)
+      meaning  A piece of a snapshot does not match its certified decision, or does not answer the request.
+      because  the rows of a part do not match its proof
+      do  query another node, and investigate this node, its release and its network
+    --- exit code 6
+    ");
+    assert_eq!(std::fs::read_dir(&directory).unwrap().count(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_that_lies_about_a_used_number_gets_only_one_signed_command() {
+    let node = node_with_blocks();
+    let proxied = ProxiedClient::new(&node).await;
+    let home = folder(&proxied.address, node.chain_id());
+    let passphrase = "four words at least";
+    cybermesh_keys::write_key_file(&home.path().join("own.key"), &detector_keys(), passphrase).unwrap();
+    std::fs::write(home.path().join("words"), passphrase).unwrap();
+
+    let line = "rule deny 198.51.100.7 --reason test --key own.key --passphrase-file words";
+    assert_snapshot!(cli(&home, line).run_async().await.masked(), @"
+    --- stderr
+    error: node-1 refused the request
+      code  event.seq_used (2)
+      meaning  The event's sequence number is already used in its stream, either by this event or too long ago to compare.
+      because  made up
+      do  If the event was sent twice, no action is needed. A producer that lost its counter must continue above its highest seq.
+    --- exit code 1
+    ");
+    assert_eq!(proxied.withheld.lock().unwrap().len(), 1);
+}
