@@ -8,10 +8,13 @@ override ONLY := $(value ONLY)
 export ONLY
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help demo install up up-local quick test format check gate nightly coverage bench bless release-check release
+.PHONY: help setup demo install up up-local quick test format check gate nightly coverage bench bless release-check release
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
+
+setup: ## install what is missing, and build the console's verifier; then cargo and rust-analyzer work
+	@bash -c '. scripts/steps.sh; begin setup; step verifier sh scripts/wasm.sh; finish'
 
 demo: ## run a local cluster and show it at work (DEMO_EXIT=1: end after the last step)
 	@bash scripts/demo.sh
@@ -29,7 +32,7 @@ up-local: ## run that cluster without containers and Grafana, until Ctrl-C (PROF
 quick: ## after every edit: run the repository's lints and the fast tests of the changed crates (BASE=HEAD)
 	@bash scripts/quick.sh
 
-test: ## run the tests that need no server (ONLY=pattern: any other tests; LIST=1 FULL=1 SEED=7)
+test: ## run the tests that need only Rust (ONLY=pattern: any other tests; LIST=1 FULL=1 SEED=7)
 	@bash scripts/test.sh
 
 format: ## format Rust, JavaScript and Python
@@ -38,7 +41,7 @@ format: ## format Rust, JavaScript and Python
 check: ## check format, clippy, documentation, alert rules and supply chain
 	@bash scripts/check.sh
 
-gate: ## before every landing: check, test, and meet Kafka, a browser, nftables and a split network
+gate: ## before every landing: check, test, and meet more clusters, Python, Go, Kafka, a browser and nftables
 	@$(MAKE) test PROFILE=gate
 
 nightly: ## run the tests at full size with the seed of the day, for hours; an interrupted run resumes (ONLY=pattern)

@@ -10,9 +10,9 @@ for name in ${ONLY:=$all}; do
     [[ " $all " = *" $name "* ]] || give_up "$name is not among: $all"
 done
 
-# All benchmarks select the whole workspace, so they share one optimised build.
-bench() { optimised bench --quiet --workspace $LOCKED --bench "$1" -- "${@:2}" "${options[@]}"; }
-tool() { optimised build --quiet --release --workspace $LOCKED --bin "$1" --bench tree && "$CARGO_TARGET_DIR/release/$1" "${options[@]}"; }
+# All benchmarks select the whole workspace, so they share one cargo build.
+bench() { cargo bench --quiet --workspace $LOCKED --bench "$1" -- "${@:2}" "${options[@]}"; }
+tool() { cargo build --quiet --release --workspace $LOCKED --bin "$1" --bench tree && "$CARGO_TARGET_DIR/release/$1" "${options[@]}"; }
 
 for name in $ONLY; do
     case $name in

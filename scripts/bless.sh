@@ -24,5 +24,5 @@ step commands write_commands
 step costs "$tools/cybermesh-sim" costs --write
 BLESS=1 step 'pages and alerts' run_nextest test
 step 'stored chain' bash tests/conformance/fixtures/store-chain.sh "$tools"
-step 'files of the clone' copy_back
+[ -z "$CYBERMESH_BUILD" ] || step 'files of the clone' copy_back
 finish

@@ -23,7 +23,9 @@ check_all() {
     local promtool unmet
     unmet=$(sh scripts/setup.sh lints python npm cargo-deny mdbook 8>&-) && [ -z "$unmet" ] || give_up "${unmet:-the setup did not finish}"
     step format format_all --check
-    step clippy cargo clippy --workspace --all-targets $LOCKED -- -D warnings
+    step clippy cargo clippy --workspace --features gate --all-targets $LOCKED -- -D warnings
+    # The gate runs the tests only with that feature, so this step shows that they also compile without it.
+    step 'clippy of cargo test' cargo clippy --workspace --exclude cybermesh-e2e --all-targets $LOCKED -- -D warnings
     step docs env RUSTDOCFLAGS=-Dwarnings cargo doc --workspace --no-deps $LOCKED
     step book "$PY" deploy/release/book.py "$LOGS"
     if promtool=$(command -v promtool) || promtool=$(bash scripts/unpack.sh prometheus)/usr/bin/promtool; then

@@ -1,4 +1,5 @@
-# Bash functions that let all clones on a machine build in one copy of the sources.
+# Bash functions that let all clones on a machine build in one copy of the sources, if CYBERMESH_BUILD names its
+# directory. `.ci/run` does that. Otherwise the targets build in the clone, as cargo does.
 #
 # cargo judges freshness by file times, which say nothing after a change of clone. In the copy, exactly the files with a
 # new content get a new time. A fresh clone of a built commit therefore compiles nothing, and no clone gets the products
@@ -31,6 +32,7 @@ leave_copy() { exec 8>&- && cd "$CLONE"; }
 # Runs a command, whose output then names the files of the clone. A server that it leaves behind does not keep the lock.
 in_copy() (
     set -o pipefail
+    [ -n "$CYBERMESH_BUILD" ] || { "$@" 2>&1; exit; }
     exec 8>&-
     quoted() { sed 's/[][\\|&.*^$]/\\&/g' <<<"$1"; }
     "$@" 2>&1 | env --ignore-signal=INT sed -u "s|$(quoted "$CYBERMESH_BUILD/sources")|$(quoted "$CLONE")|g"

@@ -1,11 +1,14 @@
 #!/usr/bin/env bash
-# `make coverage` runs the Rust tests of `make test` with counters, and prints the line coverage of each crate's `src`.
+# `make coverage` runs the Rust tests that need no server, and prints the line coverage of each crate's `src`.
 # PACKAGE runs only the tests of one package. A process that a test kills reports no lines.
 #
 # The instrumented build has a target directory of its own. LLVM_COV and LLVM_PROFDATA name LLVM's tools, if they do not
 # come from rustup.
 . "$(dirname "$0")/steps.sh"
-begin coverage cargo-nextest cargo-llvm-cov python age softhsm
+. scripts/suites.sh
+PROVIDED_NEEDS='python age softhsm'
+# shellcheck disable=SC2086 # a list of words
+begin coverage cargo-nextest cargo-llvm-cov $PROVIDED_NEEDS
 export CARGO_TARGET_DIR=$CARGO_TARGET_DIR/coverage CARGO_LLVM_COV_TARGET_DIR=$CARGO_TARGET_DIR/coverage
 report=$LOGS/lcov.info
 
@@ -27,10 +30,12 @@ table() {
 
 [ -n "${LLVM_COV:-}" ] || step tools rustup component add llvm-tools || finish
 step verifier sh scripts/wasm.sh || finish
-packages=(--workspace)
-[ -z "${PACKAGE:-}" ] || packages=(-p "$PACKAGE")
+filter="package(${PACKAGE:-*})"
+while read -r name need; do
+    is_provided "$need" || filter+=" - test(/(^|::)$name\$/)"
+done < <(needs_in_sources .)
 # By default the report would omit every crate below tests/.
-step tests cargo llvm-cov nextest "${packages[@]}" $LOCKED --no-default-ignore-filename-regex \
-    --profile test -E 'not (kind(test) & test(/^(conformance|kit|sim)::/))' --lcov --output-path "$report" || finish
+step tests cargo llvm-cov nextest "${EVERYTHING[@]}" --exclude cybermesh-e2e $LOCKED --no-default-ignore-filename-regex \
+    --profile test -E "$filter" --lcov --output-path "$report" || finish
 step crates table || finish
 finish "$(awk 'END { print $4 " % of " $2 " lines" }' "$LOGS/crates.log") (report: $report)"

@@ -1,14 +1,14 @@
 # Defines the cache locations. Every script sources this file.
 #
 # CYBERMESH_CACHE   tools, downloads and logs, outside the clone so that clones share them
-# CYBERMESH_BUILD   the copy of the sources in which the targets build, and its products
+# CYBERMESH_BUILD   when set, the targets build in a copy of the clone in this directory (see copy.sh)
 # CHROMIUM          the browser of the tests
 # CI                when set, a Cargo.lock that would have to change and a test that cannot run are errors
 
 [ "$(uname)" = Linux ] || { echo 'CyberMesh builds and runs only on Linux. Elsewhere, run: docker compose up' >&2; exit 1; }
 
 CYBERMESH_CACHE=$(realpath -m "${CYBERMESH_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/cybermesh}")
-CYBERMESH_BUILD=$(realpath -m "${CYBERMESH_BUILD:-$CYBERMESH_CACHE/build}")
+CYBERMESH_BUILD=${CYBERMESH_BUILD:+$(realpath -m "$CYBERMESH_BUILD")}
 LOCKED=${CI:+--locked}
 export PY=$CYBERMESH_CACHE/venv-python/bin/python
 KEYCLOAK_VERSION=26.7.3

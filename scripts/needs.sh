@@ -1,5 +1,5 @@
-# The needs of targets and tests beyond a compiler. setup.sh sources this file (POSIX shell), and suites.sh says which
-# test has which need.
+# The needs of targets and tests beyond a compiler. setup.sh sources this file (POSIX shell), and each test
+# declares its own needs: see tests/support/src/needs.rs.
 
 # `lacking <program>[:<package>]…` prints the Debian package of each missing program.
 lacking() { for entry in "$@"; do have "${entry%:*}" || echo "${entry#*:}"; done; }
@@ -7,12 +7,12 @@ lacking() { for entry in "$@"; do have "${entry%:*}" || echo "${entry#*:}"; done
 # Prints the missing Debian packages of a need.
 packages_of() {
     case $1 in
-        install) lacking patchelf ;;
+        install | optimised) lacking patchelf ;;
         python) have python3 && python3 -c 'import ensurepip, venv' 2>/dev/null || echo python3-venv ;;
         age) lacking age ;;
         witnesses) lacking ssh-agent:openssh-client ;;
         softhsm) lacking softhsm2-util:softhsm2 ;;
-        java | kafka | keycloak) lacking mvn:maven openssl ;;
+        java | kafka | broker | keycloak) lacking mvn:maven openssl ;;
         network) lacking ip:iproute2 nft:nftables ;;
         delay) lacking vde_switch:vde-switch wirefilter:vde-wirefilter ;;
         guides) lacking curl jq openssl python3 ping:iputils-ping ;;
@@ -41,8 +41,9 @@ provide() {
     no_download="a download failed; look at $log"
     no_namespaces='allow user namespaces; on Ubuntu, run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0'
     case $1 in
-        cargo-* | mdbook | helm | etcd | kube-apiserver | kubectl | grpcurl) sh scripts/tool.sh "$1" >&2 || echo "put $1 on the PATH" ;;
-        release) provide mdbook ;;
+        cargo-* | mdbook) get_tools "$1" ;;
+        release) get_tools mdbook ;;
+        clients) get_tools grpcurl ;;
         lints)
             { logged cargo clippy --version && logged cargo fmt --version; } || logged rustup component add clippy rustfmt ||
                 echo 'install clippy and rustfmt' ;;
@@ -50,7 +51,8 @@ provide() {
             [ -d "$(rustc --print target-libdir --target wasm32-unknown-unknown)" ] || logged rustup target add wasm32-unknown-unknown ||
                 echo "install Rust's target wasm32-unknown-unknown (Debian: libstd-rust-dev-wasm32)" ;;
         python) make_venv python tests/support/requirements.txt ;;
-        forward | openapi | chart) make_venv "$1" "tests/e2e/$1/requirements.txt" ;;
+        forward | openapi) make_venv "$1" "tests/e2e/$1/requirements.txt" ;;
+        chart) get_tools helm etcd kube-apiserver kubectl; make_venv chart tests/e2e/chart/requirements.txt ;;
         aws) make_venv aws tests/e2e/forward/requirements-aws.txt ;;
         go)
             if ! logged go list -C deploy/kits/go -m; then
@@ -62,7 +64,7 @@ provide() {
             # litewitness needs a newer Go than the kit, and Go fetches that version as a module.
             logged env GOTOOLCHAIN=auto GOBIN="$CYBERMESH_CACHE/tools/bin" go install -C tests/e2e/witnesses -buildvcs=false . tool ||
                 echo "put Go on the PATH; if it is there, $no_download" ;;
-        kafka) logged scripts/kafka.sh fetch || echo "$no_download" ;;
+        kafka | broker) logged scripts/kafka.sh fetch || echo "$no_download" ;;
         keycloak) [ -f "$KEYCLOAK" ] || logged fetch_keycloak || echo "$no_download" ;;
         prometheus | enforcers | detectors)
             have apt-get || no_download='this system has no apt-get'
@@ -80,9 +82,17 @@ provide() {
                 echo 'run as root, with a writable cgroup2 file system'
             fi ;;
         root) logged unshare --pid --fork --mount-proc --net true || echo 'run as root, with the right to make namespaces' ;;
-        install | age | softhsm | java | delay | guides | clients | journal | plots | packages) ;;
+        install | age | softhsm | java | delay | guides | journal | plots | packages) ;;
+        # scripts/suites.sh builds these.
+        demo | optimised | simulator) ;;
         *) die "$1 is not a need" 'look at the names in scripts/needs.sh' ;;
     esac
+}
+
+get_tools() {
+    for tool in "$@"; do
+        sh scripts/tool.sh "$tool" >&2 || { echo "put $tool on the PATH"; return; }
+    done
 }
 
 make_venv() { # make_venv <name> <pins beside the kit's>

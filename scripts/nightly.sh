@@ -13,7 +13,8 @@ export FULL=1
 
 commit=$(git -C "$CLONE" rev-parse --short=12 HEAD) || give_up 'git cannot name the commit'
 if [ -n "$(git -C "$CLONE" status --porcelain)" ]; then
-    commit+=-edited-$(find . -type f -print0 | sort -z | xargs -0 sha256sum | sha256sum | cut -c 1-8)
+    edits=$(cd "$CLONE" && git diff --binary HEAD && git ls-files -z --others --exclude-standard | xargs -0r sha256sum)
+    commit+=-edited-$(sha256sum <<<"$edits" | cut -c 1-8)
 fi
 records=$CYBERMESH_CACHE/passed/$commit
 unfinished=$records/unfinished-$target-$(cksum <<<"${ONLY:-}" | cut -d ' ' -f 1)

@@ -150,5 +150,5 @@ for need in "$@"; do
         *chromium*) remedy="$CHROMIUM is missing; name your Chromium in CHROMIUM, or $(advice "$packages")" ;;
         *) remedy="a package is missing; $(advice "$packages")" ;;
     esac
-    [ -z "$remedy" ] || echo "$need: $remedy"
+    [ -z "$remedy" ] || echo "$need: $remedy" | paste -s -d " "
 done

@@ -1,7 +1,7 @@
 # Bash functions that run the steps of a make target, and print a table of their results and times.
 #
 #   announce <product> <minutes>   say how long the first run takes, unless that product is built
-#   begin <target> [<need>…]       install what is missing (needs: see needs.sh), and enter the copy of the clone
+#   begin <target> [<need>…]       install what is missing (needs: see needs.sh), and enter the copy, if there is one
 #   step <name> <command…>         run the command and record its result; later steps run even after a failure
 #   not_run <name> <remedy>        record a step that this machine cannot run, which is a failure in CI
 #   finish [<words>]               print the table and the result line, and exit
@@ -12,12 +12,21 @@ cd -P "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
 . scripts/copy.sh
 . deploy/release/stage.sh
 
-target='' rows=() failed=0 passed=0 skipped=''
+target='' rows=() failed=0 passed=0 skipped='' epilogue=''
 # nextest handles Ctrl-C itself, after which Bash would go on with the next step.
 trap 'give_up interrupted' INT
 
+# Prints the directory of cargo's products. A machine without Rust has none yet.
+target_directory() {
+    if [ -n "$CYBERMESH_BUILD" ]; then
+        echo "$CYBERMESH_BUILD/target"
+    else
+        cargo metadata --no-deps --format-version 1 2>/dev/null | sed -n 's/.*"target_directory":"\([^"]*\)".*/\1/p'
+    fi
+}
+
 announce() {
-    [ -e "$CYBERMESH_BUILD/target/$1" ] ||
+    [ -e "$(target_directory)/$1" ] ||
         echo "The first run installs what is missing and compiles some 400 crates: about $2 minutes on 2 cores. Later runs reuse them."
 }
 
@@ -38,14 +47,15 @@ begin() {
     . scripts/env.sh # The setup may have installed Rust.
     # In the copy, a change of Cargo.lock would be lost.
     cargo update --quiet --workspace $LOCKED || give_up 'cargo cannot resolve the dependencies'
-    enter_copy && configure_rocksdb || give_up "the clone cannot be copied to $CYBERMESH_BUILD"
+    if [ -n "$CYBERMESH_BUILD" ]; then
+        enter_copy && configure_rocksdb || give_up "the clone cannot be copied to $CYBERMESH_BUILD"
+    else
+        CLONE=$PWD CARGO_TARGET_DIR=$(target_directory)
+        export CLONE CARGO_TARGET_DIR
+    fi
     row pass "$SECONDS s" setup
 
     export PYTHONPATH=$PWD/deploy/kits/python:$PWD/tests/support
-    # librdkafka ignores cargo's profile, and would take two minutes. The other C libraries compute, and also read HOST_CFLAGS.
-    export CFLAGS='-O0 -g0' HOST_CFLAGS='-O1 -g0'
-    # The kernel then seeds the random numbers. Measuring the processor's jitter would delay each short command.
-    export AWS_LC_SYS_NO_JITTER_ENTROPY=1
     # The tests with real nodes wait half of their time, so each core runs two. The blocks of ports suffice for 32.
     export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) < 16 ? 2 * $(nproc) : 32))}
     # Each run has its own log folder, because clones share the cache. Logs are kept for a week.
@@ -83,13 +93,11 @@ finish() {
     rm -rf "$LOGS/.python"
     printf '\n'
     printf '%s\n' "${rows[@]}"
+    [ -z "$epilogue" ] || printf '\n%s\n' "$epilogue"
     [ "$failed" = 0 ] || give_up "$words, $SECONDS s (logs: $LOGS)"
     echo "result: pass $target: $words, $SECONDS s"
     exit 0
 }
-
-# Runs cargo for an optimised build.
-optimised() { env -u AWS_LC_SYS_NO_JITTER_ENTROPY -u HOST_CFLAGS CFLAGS=-g0 cargo "$@"; }
 
 # `build_program dev|release` builds the demo's program or those of a release, and names their folder in $programs.
 # BINARIES names a folder with prebuilt release programs.
@@ -105,7 +113,7 @@ build_program() {
 
 build_trial() {
     sh scripts/wasm.sh &&
-        cargo build -p cybermesh -p cybermesh-features --no-default-features --config .cargo/trial.toml $LOCKED &&
+        cargo build -p cybermesh -p cybermesh-features --no-default-features $LOCKED &&
         # A build of the tests replaces the program in `debug`.
         mkdir -p "$programs" && ln -f "$CARGO_TARGET_DIR/debug/cybermesh" "$programs/"
 }

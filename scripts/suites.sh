@@ -1,103 +1,100 @@
 # Bash functions that choose tests from nextest's list, provide their needs, and run them.
 #
-# $chosen has one line for each test, `<test program> <name>`. The suites of other languages and the scenarios are tests
-# of the program `e2e`, and tests/e2e/tests/harness.rs explains the tags in their names.
+# $chosen has one line for each test, `<test binary> <name>`. The scenarios and the suites of other languages are tests
+# of the binary `e2e`. Each test declares its own needs: see tests/support/src/needs.rs.
 
-E2E='^cybermesh-e2e::e2e '
-TAG="$E2E(.*::)?"
-SHARE_A_BROKER='^cybermesh-(kafka|gateway)::[a-z]+ broker::'
-COMPOSE='::node documents::pages::compose_'
-SECURE_KAFKA='::node documents::pages::operating::secure_kafka_'
-# Each need of scripts/needs.sh, with the pattern of its tests.
-declare -A NEEDS=(
-    [python]="$TAG(conformance|kit|kafka|forward|console|api|deploy)::|^cybermesh(-forward)? .*ocsf| audit::queries_and_exports|$COMPOSE"
-    [go]="${TAG}go::"
-    [witnesses]="${TAG}witnesses::|::node documents::pages::.*witnesses"
-    [age]="::node dev::backups::"
-    [softhsm]="${TAG}softhsm::|::node (dev::)?tokens::|::operating::.*_token_"
-    [wasm]="$TAG(console|deploy)::|::node access::console::"
-    [kafka]="${TAG}install|$TAG(kafka|forward)::|$SHARE_A_BROKER|$SECURE_KAFKA|$COMPOSE"
-    [clients]="$COMPOSE"
-    [grpcurl]=$COMPOSE
-    [browser]="$TAG(console|chromium)::"
-    [forward]="${TAG}forward::"
-    [aws]="${TAG}forward::release::"
-    [journal]="${TAG}forward::.*journal"
-    [namespaces]="${TAG}namespaces::|::node documents::pages::"
-    [network]="$TAG(hosts|enforce|detectors|isolated|deploy)::|::node documents::pages::"
-    [delay]="${TAG}hosts::.*delay"
-    [guides]='::node documents::pages::'
-    [prometheus]="${TAG}prometheus::"
-    [enforcers]="${TAG}stock::"
-    [detectors]="${TAG}detectors::"
-    [keycloak]="${TAG}keycloak"
-    [openapi]="${TAG}openapi"
-    [root]="${TAG}root::"
-    [install]="${TAG}release::"
-    [release]="$TAG(packages|install|chart)"
-    [packages]="${TAG}packages"
-    [machines]="${TAG}install"
-    [helm]="${TAG}chart"
-    [etcd]="${TAG}chart"
-    [kube-apiserver]="${TAG}chart"
-    [kubectl]="${TAG}chart"
-    [chart]="${TAG}chart"
-)
-# With one selection for all builds, every crate has one set of features.
-selection=(--workspace --tests) with_programs=--bins
+# The options of cargo for `make test`. These crates have the same features as in a plain `cargo test`.
+EVERYDAY=(--workspace --exclude cybermesh-e2e --exclude cybermesh-checker)
+# The options for all tests.
+EVERYTHING=(--workspace --features gate)
+
+# The crates and the targets that `choose` compiles. Scenarios run the binaries of the test crates too.
+crates=("${EVERYTHING[@]}") targets=(--tests) binaries=--bins
 # The tests start their own brokers, and must not write to the user's.
 unset KAFKA_BOOTSTRAP KAFKA_CLIENT
+export PROVIDED_NEEDS=''
 
 has() { grep -qE -e "$1" <<<"$chosen"; }
-keep() { chosen=$(grep -E -e "$1" <<<"$chosen"); }
-drop() { chosen=$(grep -vE -e "$1" <<<"$chosen"); }
 
 # `choose <options of nextest…>` compiles the tests, and chooses those that the options and the patterns in ONLY select.
 choose() {
-    step compile cargo build "${selection[@]}" $with_programs $LOCKED || finish
-    chosen=$(cargo nextest list --cargo-quiet "${selection[@]}" --color never --message-format oneline "$@") ||
-        give_up 'nextest cannot list the tests'
-    keep "$(patterns)" || give_up "no test matches ONLY=${ONLY:-}; \`make test ONLY=. LIST=1\` lists all"
+    step compile cargo build --profile test "${crates[@]}" "${targets[@]}" $binaries $LOCKED || finish
+    chosen=$(nextest list --message-format oneline "$@") || give_up 'nextest cannot list the tests'
+    chosen=$(grep -E -e "$(patterns)" <<<"$chosen") ||
+        give_up "no test matches ONLY=${ONLY:-}; \`make test ONLY=. LIST=1\` lists all"
 }
+
+nextest() { cargo nextest "$1" --cargo-quiet --color never "${crates[@]}" "${targets[@]}" "${@:2}"; }
+
+# Prints `<function> <need>` for each `Need::…` in the Rust files of a directory.
+needs_in_sources() {
+    grep -rlZ --include '*.rs' --exclude-dir target --exclude-dir e2e 'Need::' "$1" | xargs -0r awk '
+        match($0, /fn [a-z0-9_]+/) { name = substr($0, RSTART + 3, RLENGTH - 3) }
+        {
+            for (rest = $0; match(rest, /Need::[A-Za-z]+/); rest = substr(rest, RSTART + RLENGTH))
+                print name, tolower(substr(rest, RSTART + 6, RLENGTH - 6))
+        }'
+}
+
+# Reads the lines `<name> <need>`, and prints `<need> <test binary> <name>` for the chosen tests. The name of a function
+# stands for the test whose name ends with it.
+needs_of_chosen() {
+    awk 'FILENAME == "-" { needs[$1] = needs[$1] " " $2; next }
+        {
+            name = $2
+            if ($1 != "cybermesh-e2e::e2e") sub(/.*::/, "", name)
+            for (at = split(needs[name], own, " "); at > 0; at--) print own[at], $1, $2
+        }' - <(echo "$chosen") | sort -u
+}
+
+declared_needs() {
+    needs_in_sources . || return
+    ! has '^cybermesh-e2e::e2e ' || cargo test --quiet "${crates[@]}" --test e2e -- --needs
+}
+
+needs_in() { cut -d ' ' -f 1 <<<"$1" | uniq | xargs; }
+is_provided() { [[ " $PROVIDED_NEEDS " = *" $1 "* ]]; }
 
 # Installs and builds what the chosen tests need, and drops those that this machine cannot run.
 provide_needs() {
-    local need remedy needs=() unmet at=$SECONDS
-    # At full size, each scenario gets the release program, and so the forwarder its AWS sink.
-    [ "${FULL:-}" != 1 ] || NEEDS[install]=$E2E NEEDS[aws]=${NEEDS[forward]}
-    for need in "${!NEEDS[@]}"; do
-        ! has "${NEEDS[$need]}" || needs+=("$need")
-    done
-    unmet=$(sh scripts/setup.sh "${needs[@]}" 8>&-) || give_up 'the setup did not finish'
+    local wanted unmet need remedy blocked at=$SECONDS
+    wanted=$(declared_needs | needs_of_chosen) || give_up 'the needs of the tests cannot be read'
+    [ -n "$wanted" ] || return 0
+
+    # shellcheck disable=SC2046 # a list of words
+    unmet=$(sh scripts/setup.sh $(needs_in "$wanted") 8>&-) || give_up 'the setup did not finish'
     row pass "$((SECONDS - at)) s" 'needs of the tests'
     while IFS=': ' read -r need remedy; do
-        [ -n "$need" ] && has "${NEEDS[$need]}" || continue
+        [ -n "$need" ] || continue
+        blocked=$(sed -n "s/^$need //p" <<<"$wanted")
+        [ -n "$blocked" ] || continue
         not_run "the tests that need $need" "$remedy"
-        grep -E -e "${NEEDS[$need]}" <<<"$chosen" | sed 's/^/    /'
-        drop "${NEEDS[$need]}"
+        sed 's/^/    /' <<<"$blocked"
+        chosen=$(grep -vxF -e "$blocked" <<<"$chosen")
+        wanted=$(awk 'FILENAME == "-" { is_blocked[$0]; next } !(($2 " " $3) in is_blocked)' - <(echo "$wanted") <<<"$blocked")
     done <<<"$unmet"
+    PROVIDED_NEEDS=$(needs_in "$wanted")
 
     # Tests that begin together would each compile the dependencies, beside their waiting clusters.
-    ! has "${NEEDS[go]}" || step 'Go kit' go build -C deploy/kits/go -buildvcs=false ./...
-    ! has "${TAG}demo" || build_program dev || finish
-    if has "${TAG}release::" || { [ "${FULL:-}" = 1 ] && has "$E2E(cluster|kafka|hosts|enforce|detectors|forward|console|kit|api|deploy)::"; }; then
+    ! is_provided go || step 'Go kit' go build -C deploy/kits/go -buildvcs=false ./...
+    ! is_provided demo || build_program dev || finish
+    if is_provided optimised; then
         build_program release || finish
         export BINARIES=$programs
     fi
-    if [ "${FULL:-}" = 1 ] && has "${TAG}sim::"; then
-        step 'optimised simulator' optimised build --release -p cybermesh-sim -p cybermesh-checker $LOCKED || finish
+    if is_provided simulator; then
+        step 'optimised simulator' cargo build --release -p cybermesh-sim -p cybermesh-checker $LOCKED || finish
     fi
 }
 
 run_nextest() ( # run_nextest <profile> [<options…>]
-    if has "$SHARE_A_BROKER"; then
+    if is_provided broker; then
         broker=$(scripts/kafka.sh start) || exit
         trap 'scripts/kafka.sh stop "$broker"' EXIT
         SHARED_KAFKA=$(cat "$broker/bootstrap") && export SHARED_KAFKA
     fi
     mapfile -t filters < <(sed -E 's/^([^ ]+) (.*)/--filterset=test(=\2) \& binary_id(=\1)/' <<<"$chosen")
-    cargo nextest run --cargo-quiet "${selection[@]}" --color never --ignore-default-filter \
-        --profile "$@" "${filters[@]}"
+    nextest run --ignore-default-filter --profile "$@" "${filters[@]}"
 )
 
 # Turns the output of nextest into lines of the form `<status> <seconds> <test program> <name>`.

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # `build.sh <sources> <cache> <image>` compiles the program, and collects all files of the image in the folder <image>.
 # The Dockerfile runs this script.
-export CYBERMESH_CACHE=$2 CI=true
+# The sources are read-only, so the build needs a copy.
+export CYBERMESH_CACHE=$2 CYBERMESH_BUILD=$2/build CI=true
 . "$1/scripts/steps.sh"
 trap '[ $? = 0 ] || cat "$CYBERMESH_CACHE/setup.log"' EXIT
 begin image install wasm

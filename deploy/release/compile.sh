@@ -25,8 +25,8 @@ if [ -e "$rocksdb_dir/rocksdb.so" ]; then
 fi
 # The time of the commit would rebuild the C libraries after each commit.
 export SOURCE_DATE_EPOCH=1 CARGO_INCREMENTAL=0 LC_ALL=C
-unset RUSTFLAGS CARGO_ENCODED_RUSTFLAGS HOST_CFLAGS CXXFLAGS CPPFLAGS LDFLAGS AWS_LC_SYS_NO_JITTER_ENTROPY
-# librdkafka would otherwise spend a third of its time on debug information, which the release strips.
-export CFLAGS=-g0
+unset RUSTFLAGS CARGO_ENCODED_RUSTFLAGS CFLAGS HOST_CFLAGS CXXFLAGS CPPFLAGS LDFLAGS MAKEFILES
+# Beside the kernel, the processor's jitter seeds the random numbers of a release.
+export AWS_LC_SYS_NO_JITTER_ENTROPY=0
 flags=$(sh scripts/remap.sh "$build" "${options[@]}")
 cargo build --release "${options[@]}" --target-dir "$build" --config "target.$(rustc --print host-tuple).rustflags = [$flags]"

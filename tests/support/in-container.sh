@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the image's program with the current folder mounted:
 #
-#   PROGRAM_UNDER_TEST=$PWD/tests/support/in-container.sh cargo test --workspace --test node operators_home
+#   PROGRAM_UNDER_TEST=$PWD/tests/support/in-container.sh cargo test --test node operations::home
 #
 # `docker compose build` builds the image. The container inherits the variables that tests set.
 set -euo pipefail

@@ -12,7 +12,8 @@ trap 'rm -rf "$other"' EXIT
 
 cargo_home=${CARGO_HOME:-$HOME/.cargo}
 mkdir -p "$other"/{cache,crates/registry}
-cp -r . "$other/sources"
+rsync --archive --exclude .git --exclude-from .gitignore ./ "$other/sources/"
+cp .cargo/rocksdb.toml "$other/sources/.cargo/"
 ln -s "$cargo_home"/registry/{cache,index} "$other/crates/registry/"
 find "$cargo_home" -maxdepth 1 -name 'config*' -exec ln -s {} "$other/crates/" \;
 find "$CYBERMESH_CACHE" -maxdepth 1 -name 'rocksdb-*' -exec cp -r {} "$other/cache/" \;
