@@ -112,6 +112,9 @@ pub enum Fault {
     ReducerPanics,
 }
 
+/// Whether this build has the planted faults.
+pub const COMPILED: bool = cfg!(feature = "planted-faults");
+
 /// The number of rule counters. Indexes 1 to 18 belong to R1 to R18.
 pub const RULES: usize = 19;
 

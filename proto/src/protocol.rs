@@ -122,6 +122,9 @@ pub fn check_not_too_new(version: u32) -> Result<(), Refusal> {
 
 pub use for_tests::support_in_this_thread;
 
+/// Whether this build has the protocol versions that exist only for tests.
+pub const HAS_TEST_VERSIONS: bool = cfg!(feature = "test-versions");
+
 /// Versions 2 and 3 exist only to test upgrades. A program supports them only on request.
 #[cfg(feature = "test-versions")]
 mod for_tests {

@@ -4,6 +4,7 @@ use cybermesh_model::history::{ChangeKind, ChangedRule};
 use cybermesh_model::rows::{Budget, Due, Offer, PendingRule, RuleRow, Space, keys};
 use cybermesh_model::view::{Result, ViewError};
 use cybermesh_proto::message::pb::control::v1::RuleEnding;
+use cybermesh_proto::planted;
 
 use super::{command, pending, rule, shared};
 use crate::context::BlockContext;
@@ -39,8 +40,8 @@ fn expire(ctx: &mut BlockContext<'_>, key: &[u8]) -> Result<()> {
             ctx.changed_rules.push(ChangedRule::new(ChangeKind::Expired, &found.rule, Some(found.held)));
             pending::delete(ctx, &found.rule)
         }
-        // The scenario `all-halt` plants a fault by changing this text in a copy of a debug build.
-        _ if cfg!(debug_assertions) && std::hint::black_box("planted expiry fault: 0").ends_with('1') => {
+        // The scenario `all-halt` plants a fault by changing this text in a copy of the tests' binary.
+        _ if planted::COMPILED && std::hint::black_box("planted expiry fault: 0").ends_with('1') => {
             Err(ViewError::Bound("a planted fault"))
         }
         _ => {

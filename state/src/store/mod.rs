@@ -40,6 +40,7 @@ mod versions;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
+use cybermesh_proto::protocol::HAS_TEST_VERSIONS;
 use cybermesh_proto::{ChainId, Height};
 
 use crate::db::{Access, Db, DbSpec, Migration, WaitForSpace};
@@ -107,17 +108,16 @@ pub(crate) const SPEC: DbSpec = DbSpec {
     after: Failpoint::StateAfter,
 };
 
-const MIGRATIONS: &[Migration] = &[
-    // Protocol version 2 exists only for tests. Its layout has a copy of each header among the marks.
-    #[cfg(debug_assertions)]
-    Migration {
-        format: 2,
-        protocol: 2,
-        family: HEADERS,
-        batch_rows: 64,
-        change: |batch, key, header| batch.put(&MARKS, &keys::key(&[&[2], key]), header),
-    },
-];
+const MIGRATIONS: &[Migration] = if HAS_TEST_VERSIONS { &[TEST_MIGRATION] } else { &[] };
+
+/// Protocol version 2 exists only for tests. Its layout has a copy of each header among the marks.
+const TEST_MIGRATION: Migration = Migration {
+    format: 2,
+    protocol: 2,
+    family: HEADERS,
+    batch_rows: 64,
+    change: |batch, key, header| batch.put(&MARKS, &keys::key(&[&[2], key]), header),
+};
 
 /// The single write handle of the state store. Blocks execute on this handle, because it caches their rows.
 pub struct StateStore {

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use crate::manifest::{default_members, members};
-use crate::tree::{assert_no_findings, root};
+use crate::tree::{assert_no_findings, files, root};
 
 /// The features of our crates that a default build may have. Any other one counts as a test hook.
 const PRODUCT_FEATURES: [&str; 6] = ["", "default", "jemalloc", "aws", "redis", "schema"];
@@ -51,9 +51,9 @@ fn package(line: &str) -> Option<Package> {
 }
 
 /// Returns `crate/feature` for each test hook in the build that these options of cargo select.
-fn hooks_in(selection: &str) -> Vec<String> {
+fn hooks_in(selection: &str, edges: &str) -> Vec<String> {
     let mut hooks = Vec::new();
-    for package in tree(format!("{selection} -e normal,build").trim()) {
+    for package in tree(format!("{selection} -e {edges}").trim()) {
         if package.name.starts_with("cybermesh") {
             let of_tests =
                 package.features.iter().filter(|feature| !PRODUCT_FEATURES.contains(&feature.as_str()));
@@ -70,7 +70,7 @@ fn no_test_hook_is_in_a_default_build_or_in_a_release() {
     // Without options, cargo builds the default members together.
     for selection in ["", "-p cybermesh -p cybermesh-agent --features cybermesh/aws"] {
         assert_no_findings(
-            &hooks_in(selection),
+            &hooks_in(selection, "normal,build"),
             "Only dev-dependencies and the test crates may ask for a hook, and no such crate is a default member.",
         );
     }
@@ -79,7 +79,7 @@ fn no_test_hook_is_in_a_default_build_or_in_a_release() {
 /// This test also shows that the lint above can see hooks.
 #[test]
 fn version_can_name_every_hook_of_the_workspace() {
-    let hooks = hooks_in("--workspace");
+    let hooks = hooks_in("--workspace", "normal,build,dev");
     let expected = [
         "cybermesh-consensus/planted-faults",
         "cybermesh-proto/planted-faults",
@@ -88,6 +88,20 @@ fn version_can_name_every_hook_of_the_workspace() {
         "cybermesh-state/fixtures",
     ];
     assert_eq!(hooks, expected, "add a new hook to its crate's TEST_HOOKS, which `--version` prints");
+}
+
+/// `cargo build` and `make install` hand a debug build to users, so no hook may depend on the profile.
+#[test]
+fn only_the_version_depends_on_debug_assertions() {
+    let versions = ["proto/service/src/process.rs", "node/api/src/program.rs"];
+    let mut findings = Vec::new();
+    for file in files("", ".rs") {
+        let is_test = file.path.split('/').any(|part| part == "tests");
+        if !is_test && !versions.contains(&file.path.as_str()) && file.text.contains("debug_assertions") {
+            findings.push(file.path);
+        }
+    }
+    assert_no_findings(&findings, "Put a test hook behind a feature that `--version` names.");
 }
 
 #[test]
