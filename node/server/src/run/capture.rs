@@ -27,7 +27,10 @@ impl Capture {
     /// Opens the file `capture` in the node's home, if a test has created it.
     pub(super) fn open(home: &Path) -> Option<Self> {
         let file = OpenOptions::new().append(true).open(home.join("capture")).ok()?;
-        tracing::warn!(event = "capture_started", note = "remove the file `capture` from the home to end it");
+        tracing::warn!(
+            event = "capture_started",
+            note = "to end it, remove the file `capture` from the home, and restart the node"
+        );
         Some(Self { file: Some(file), remaining: BYTES_MAX })
     }
 
