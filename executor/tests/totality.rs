@@ -1,6 +1,7 @@
 //! Tests that no item can abort a block. A failing item gets an outcome code and affects no other item.
 
 use std::collections::BTreeSet;
+use std::sync::Once;
 
 use cybermesh_effects::chain::BEGIN_MS;
 use cybermesh_effects::items::{event, signed, transactions};
@@ -20,7 +21,7 @@ use cybermesh_proto::consensus::{Evidence, Item, ItemKind, Pair, Signed, VoteSta
 use cybermesh_proto::keys::ValidatorSignature;
 use cybermesh_proto::message::pb::control::v1::RuleRecord;
 use cybermesh_proto::message::pb::event::v1::Event;
-use cybermesh_proto::planted::{Fault, plant};
+use cybermesh_proto::planted::{Fault, plant, planted};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{BlockId, Code, Digest, Epoch, Height, ValidatorIndex, View};
 
@@ -34,15 +35,23 @@ fn panicking(account: &Account, seq: u64) -> Event {
     }
 }
 
-/// Runs `work` with the panic fault planted. The panic hook tolerates only panics inside items.
+/// Runs `work` with the panic fault planted. In this thread, the panic hook then tolerates only panics inside items.
 fn with_planted_panics<T>(work: impl FnOnce() -> T) -> T {
+    // The hook belongs to the process, in which other tests run too.
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let report = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |info| {
+            if planted(Fault::ReducerPanics) {
+                assert!(cybermesh_executor::is_executing_item(), "a panic outside of any item: {info}");
+            } else {
+                report(info);
+            }
+        }));
+    });
+
     plant(Some(Fault::ReducerPanics));
-    let before = std::panic::take_hook();
-    std::panic::set_hook(Box::new(|info| {
-        assert!(cybermesh_executor::is_executing_item(), "a panic outside of any item: {info}");
-    }));
     let out = work();
-    std::panic::set_hook(before);
     plant(None);
     out
 }

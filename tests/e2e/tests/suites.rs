@@ -156,6 +156,9 @@ fn deploy() -> Vec<Test> {
     let products = size("verifier", "cybermesh cybermesh-agent");
     vec![
         suite(&[Deploy], "demo", demo).needing(&[Need::Demo]),
+        // nextest gives each test a process, so only this test notices tests that disturb each other's threads. It
+        // replaces the binary under test, and therefore runs alone.
+        suite(&[Deploy, Timed], "cargo-test", "env -u FULL -u SEED -u PROVIDED_NEEDS cargo test $LOCKED"),
         suite(&[Deploy, Root], "chart", "bash tests/e2e/chart/check.sh")
             .needing(&[Need::Release, Need::Chart]),
         suite(&[Deploy, Root, Release], "packages", "bash tests/e2e/release/packages.sh")
