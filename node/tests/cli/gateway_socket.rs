@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::Shutdown;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -109,6 +110,19 @@ fn signed_event_verifies_and_refused_requests_use_no_number() {
     }
     assert_eq!(signer.request(&" ".repeat(6 * 64 * 1024 + 1)).status, 413);
     assert_eq!(signer.sign(), (0, 2));
+}
+
+#[test]
+fn client_that_closes_its_half_before_it_reads_gets_an_answer() {
+    let workspace = workspace();
+    let signer = Signer::start(&workspace, "", FROM_ONE);
+    let mut socket = UnixStream::connect(&signer.socket).unwrap();
+    socket.write_all(&Request::post("/v1/sign", finding(json!({}))).to_bytes()).unwrap();
+    socket.shutdown(Shutdown::Write).unwrap();
+
+    let mut status = String::new();
+    BufReader::new(socket).read_line(&mut status).unwrap();
+    assert_eq!(status, "HTTP/1.0 200 OK\r\n");
 }
 
 #[test]

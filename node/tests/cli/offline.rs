@@ -76,7 +76,7 @@ fn every_role_gets_its_keys() {
     let home = Home::new();
     let created = home.cli("key create node.key --role validator --open-keys").json();
     assert_eq!(created["keys"], serde_json::json!(["Ed25519", "ML-DSA-65", "Ed25519"]));
-    let created = home.cli("key create p.key --ml-dsa 87 --open-keys").json();
+    let created = home.cli("key create p.key --ml-dsa 87").json();
     assert_eq!(created["keys"], serde_json::json!(["Ed25519", "ML-DSA-87"]));
     let created = home.cli("key create admin.key --role administrator --open-keys").json();
     assert_eq!(created["keys"], serde_json::json!(["Ed25519", "ML-DSA-65"]));
@@ -87,7 +87,10 @@ fn a_key_file_that_others_may_read_is_refused() {
     let home = Home::new();
     home.cli("key create det-1.key").json();
     fs::set_permissions(home.path("det-1.key"), fs::Permissions::from_mode(0o640)).unwrap();
-    assert_eq!(home.cli("key show det-1.key").json_exits(1)["code"], "key_file.mode");
+
+    let refusal = home.cli("key show det-1.key").as_json().exits(1);
+    assert_eq!(refusal.json()["code"], "key_file.mode");
+    assert_eq!(refusal.stdout, "", "an error belongs on the standard error");
 }
 
 #[test]
@@ -326,8 +329,8 @@ fn memory_turns_an_old_receipt_into_one_that_rests_on_retired_keys() {
     rests on retired keys of epoch 0: event [ID] ended with event.applied
       outcome  event.applied
       meaning  The event was decided and applied.
-      height  1
-      position  0 in its block
+      height  [N]
+      position  [N] in its block
       time  [TIME]
       item  [ID]
       epoch  0

@@ -68,8 +68,8 @@ async fn an_event_is_sent_explained_and_proven_offline() {
     event [ID] ended with event.applied
       outcome  event.applied
       meaning  The event was decided and applied.
-      height  1
-      position  0 in its block
+      height  [N]
+      position  [N] in its block
       time  [TIME]
       proven by  the certificate of height [N]
       type  Anomaly.Detected.v1

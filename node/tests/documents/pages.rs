@@ -27,8 +27,7 @@ fn follow_part(reader: &mut Reader, page: &str, text: &str) {
 
 /// Returns a reader for whom `make` only looks its target up.
 ///
-/// `make test` starts the tests, and holds the lock of the build that `make demo` needs too, so no test can run
-/// either. The test `deploy::demo` runs the demo's program.
+/// `make test` would start this test again, and `make demo` would replace the binary under test. The test `deploy::demo` runs the demo's program.
 fn reader_of_the_readme() -> Reader {
     let mut reader = Reader::on_own_machine();
     reader.run(&format!(r#"make() {{ command make --dry-run -C '{ROOT}' "$@"; }}"#));

@@ -7,7 +7,7 @@ mod volumes;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
-use cybermesh_harness::{Output, Workspace, cli, until};
+use cybermesh_harness::{Cli, Output, Workspace, cli, start_dev, start_node, until};
 use cybermesh_keys::{KeyRole, KeySet, write_key_file};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;
@@ -20,14 +20,15 @@ const CHECK: &str = "node config --check --home cluster/node-1";
 /// Returns the failure of `node config --check` on node 1. `start` and `node doctor` must report the same failure.
 #[track_caller]
 fn failure_of(workspace: &Workspace, variable: Option<(&str, &str)>) -> Output {
-    let command = |line| match variable {
-        Some((name, value)) => workspace.cli(line).env(name, value),
-        None => workspace.cli(line),
+    let with_variable = |command: Cli| match variable {
+        Some((name, value)) => command.env(name, value),
+        None => command,
     };
-    let failure = command(CHECK).run();
-    assert_eq!(command("start --with-parent --home cluster/node-1").run().to_string(), failure.to_string());
+    let failure = with_variable(workspace.cli(CHECK)).run();
+    let start = start_node(&workspace.folder, "cluster/node-1").arg("--with-parent");
+    assert_eq!(with_variable(start).run().to_string(), failure.to_string());
 
-    let home = &command("node doctor --home cluster/node-1").json_exits(3)["checks"][0];
+    let home = &with_variable(workspace.cli("node doctor --home cluster/node-1")).json_exits(3)["checks"][0];
     let error = failure.stderr.lines().next().unwrap().trim_start_matches("error: ");
     assert!(home["state"] == "FAILED" && home["seen"].as_str().unwrap().starts_with(error), "{home}");
     failure
@@ -282,7 +283,7 @@ fn a_public_listener_without_tls_fails_the_check_as_it_fails_the_start() {
 #[test]
 fn the_folder_of_a_cluster_is_not_taken_for_a_home() {
     let workspace = Workspace::new();
-    let refused = workspace.cli("start --home cluster").run();
+    let refused = start_node(&workspace.folder, "cluster").run();
     assert_snapshot!(refused, @"
     --- stderr
     error: the folder `cluster` is not the home of a node: it has no config.toml
@@ -308,7 +309,7 @@ fn the_folder_of_a_cluster_is_not_taken_for_a_home() {
 
 #[test]
 fn dev_refuses_the_cluster_of_init() {
-    assert_snapshot!(Workspace::new().cli("dev --dir cluster").exits(2).masked(), @"
+    assert_snapshot!(start_dev(&Workspace::new().folder, "--dir cluster").exits(2).masked(), @"
     --- stderr
     error: `dev` cannot resume the cluster in cluster: it has no dev.json
       do  choose a new --dir, or run its nodes with `cybermesh start`

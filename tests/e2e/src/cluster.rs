@@ -172,6 +172,11 @@ impl TestCluster {
         cybermesh_harness::cli(directory, line).binary(&self.program)
     }
 
+    /// Prepares the start of a node that the scenario expects to be refused.
+    pub(crate) fn refused_start(&self, home: &Path) -> Cli {
+        cybermesh_harness::start_node(&self.local.folder, home).binary(&self.program)
+    }
+
     /// Returns the number of nodes.
     #[must_use]
     pub fn n(&self) -> usize {

@@ -198,7 +198,7 @@ impl Load {
 /// The interval between sends.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The time without any outcome after which a session moves to the next node.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+pub const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// The maximum number of new events in one tick, about 100 KiB, and of bundles in one request.
 const PER_MESSAGE: usize = 256;
 /// The sizes of a session's bundles, in turn. A bundle is smaller if the pace allows no more events.

@@ -256,7 +256,8 @@ fn bus_attacks() -> Vec<Test> {
             forged_records::run(&plan, slack()).await
         }),
         scenario(&[Kafka, Release, Timed], "event-flood", async |plan| {
-            Ok(vec![("events still waiting", event_flood::run(&plan, 50_000, slack()).await?.to_string())])
+            event_flood::run(&plan, 50_000, slack()).await?;
+            Ok(Vec::new())
         }),
         scenario(&[Kafka, Release, Timed], "quotas", async |plan| {
             quotas::run(&Plan { producers: 50, ..plan }, size(30, 60)).await

@@ -119,7 +119,12 @@ impl Cli {
     /// Runs the command, which must end with this exit code, and returns its answer or its error as JSON.
     #[track_caller]
     pub fn json_exits(&self, code: i32) -> Value {
-        self.clone().as_json().exits(code).json()
+        let output = self.clone().as_json().exits(code);
+        assert!(
+            code != 0 || !output.stdout.is_empty(),
+            "the answer is not on the standard output: {output:?}"
+        );
+        output.json()
     }
 
     /// Repeats the command until its output meets the condition.

@@ -28,7 +28,7 @@ pub fn plan(nodes: u16, settings: &[(&str, &str)]) -> ClusterPlan {
 
 /// Prepares the start of one node, for a home that a command has made, or for a start with further options.
 pub fn start_node(directory: impl AsRef<Path>, home: impl AsRef<Path>) -> Cli {
-    cli(directory, format!("start --set storage.reserve_mib={RESERVE_MIB} --home")).arg(home.as_ref())
+    cli(directory, format!("start --set=storage.reserve_mib={RESERVE_MIB} --home")).arg(home.as_ref())
 }
 
 /// A cluster in a temporary directory. [`LocalCluster`] has the methods that start and kill its nodes and bridges.

@@ -1,7 +1,7 @@
 //! The cluster of `cybermesh dev`.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use cybermesh_client::Endpoints;
 use cybermesh_local::produce::Producer;
@@ -12,6 +12,11 @@ use tempfile::TempDir;
 
 use crate::cluster::govern;
 use crate::{Cli, Process, cli};
+
+/// Prepares `cybermesh dev`, for a test that watches it start or fail. `state` is the user's state directory.
+pub fn start_dev(state: impl AsRef<Path>, options: impl AsRef<str>) -> Cli {
+    cli(state, format!("dev {}", options.as_ref()))
+}
 
 /// A cluster that `cybermesh dev` runs: four nodes, and by default the embedded broker and four bridges.
 pub struct Dev {
@@ -53,7 +58,7 @@ impl Dev {
 
     fn run(state: &TempDir, options: &str, variables: &[(&str, &str)]) -> Process {
         let directory = state.path().join("cluster");
-        let mut command = cli(state, format!("dev {options} --dir")).arg(directory);
+        let mut command = start_dev(state, options).arg("--dir").arg(directory);
         for (name, value) in variables {
             command = command.env(name, value);
         }

@@ -41,7 +41,7 @@ mod workspace;
 pub use cli::{Cli, cli};
 pub use cluster::{Cluster, RESERVE_MIB, TWO_KEYS, plan, start_node};
 pub use cybermesh_support::{Need, TIMEOUT, Wait, needs, reserve_ports, until};
-pub use dev::Dev;
+pub use dev::{Dev, start_dev};
 pub use http::{Request, Response, metric, metric_in};
 pub use output::{Output, mask};
 pub use process::Process;

@@ -106,7 +106,8 @@ static VOLATILE: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
         (r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d(:\d\d(\.\d+)?)?(Z| UTC)?", "[TIME]"),
         (r"\b[0-9a-f]{12,}\b", "[ID]"),
         (r"\b(127\.0\.0\.1|localhost):\d{4,5}\b", "$1:[PORT]"),
-        (r"\b(height|heights|view) \d+", "$1 [N]"),
+        (r"\b(height|heights|view)( +)\d+", "$1$2[N]"),
+        (r"\b\d+ in its block", "[N] in its block"),
         (r"\b(\d+(\.\d+)? (ms|s|min|h|d|days) )+ago\b", "[AGE] ago"),
         // The widths of a table's columns follow the values that were just replaced.
         (r"(\S) {3,}", "$1  "),

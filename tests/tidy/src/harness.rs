@@ -9,7 +9,7 @@ use crate::tree::{assert_no_findings, files, root};
 fn lines_with(signs: &[&str]) -> Vec<String> {
     let mut findings = Vec::new();
     for file in files("", ".rs") {
-        let is_test = file.path.split('/').any(|part| part == "tests" || part == "benches");
+        let is_test = file.path.split('/').any(|part| matches!(part, "tests" | "tests.rs" | "benches"));
         if !is_test || file.path.starts_with("tests/harness/") || file.path == file!() {
             continue;
         }
@@ -35,8 +35,11 @@ fn test_that_locates_the_binary_is_refused() {
 
 #[test]
 fn test_that_starts_its_own_cluster_is_refused() {
-    let signs = ["LocalCluster::make", r#"["start", "#, r#"["dev", "#];
-    assert_no_findings(&lines_with(&signs), "Use `Cluster`, `Dev` or `start_node` of tests/harness.");
+    let signs = ["LocalCluster::make", r#"["start", "#, r#"["dev", "#, r#""start --"#, r#""dev --"#];
+    assert_no_findings(
+        &lines_with(&signs),
+        "Use `Cluster`, `Dev`, `start_node` or `start_dev` of tests/harness.",
+    );
 }
 
 #[test]

@@ -135,9 +135,39 @@ fn each_tampering_is_named(cluster: &Cluster, first_report: &str) {
     };
 
     let changed = verify_after(|lines| lines[4] = lines[4].replace("local", "other"));
-    assert_snapshot!(changed.masked(), @"line 4 was changed");
-    assert_snapshot!(verify_after(|lines| drop(lines.remove(4))).masked(), @"line 4 was removed");
-    assert_snapshot!(verify_after(|lines| lines.swap(4, 6)).masked(), @"line 4 was removed or moved");
+    assert_snapshot!(changed.masked(), @"
+    audit.changed: node-1: line 4 was changed, or else its hash in line 5
+      reports up to  height [N], [TIME] ([AGE] ago)
+
+      log  state  lines  deleted  reports  unprotected  unprotected since  root
+      node-1  changed
+
+      log  note
+      node-1  line 4 was changed, or else its hash in line 5
+    --- exit code 6
+    ");
+    assert_snapshot!(verify_after(|lines| drop(lines.remove(4))).masked(), @"
+    audit.changed: node-1: line 4 was removed or moved: line 5 stands at its position
+      reports up to  height [N], [TIME] ([AGE] ago)
+
+      log  state  lines  deleted  reports  unprotected  unprotected since  root
+      node-1  changed
+
+      log  note
+      node-1  line 4 was removed or moved: line 5 stands at its position
+    --- exit code 6
+    ");
+    assert_snapshot!(verify_after(|lines| lines.swap(4, 6)).masked(), @"
+    audit.changed: node-1: line 4 was removed or moved: line 6 stands at its position
+      reports up to  height [N], [TIME] ([AGE] ago)
+
+      log  state  lines  deleted  reports  unprotected  unprotected since  root
+      node-1  changed
+
+      log  note
+      node-1  line 4 was removed or moved: line 6 stands at its position
+    --- exit code 6
+    ");
 
     // These messages name the size of the report, which differs from run to run.
     let cut = verify_after(|lines| lines.truncate(4));

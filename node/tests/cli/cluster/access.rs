@@ -111,7 +111,11 @@ fn agent_reads_rules_without_their_events(cluster: &Cluster) {
     assert_eq!(as_firewall("rule list").json()["rules"][0]["value"], "198.51.100.7");
     assert_eq!(as_firewall("rule list --scope acme").json()["rules"][0]["value"], "198.51.100.7");
     cluster.govern("auth register other --role agent --tenant globex");
-    assert_snapshot!(cluster.cli("rule list --token-file other/client.token").ok().masked(), @"0 active rules; tenant globex");
+    assert_snapshot!(cluster.cli("rule list --token-file other/client.token").ok().masked(), @"
+    0 active rules
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  tenant globex
+    ");
     assert_denied(
         &cluster.cli("rule list --scope acme --token-file other/client.token"),
         "authz.deny.limits",
@@ -135,7 +139,20 @@ fn ticket_takes_an_agent_through_tls(cluster: &Cluster) {
         foreign += &format!("$ {line}\n{}", command.ok().masked());
         assert_denied(&command.args(["--scope", "acme/edge"]), "authz.deny.limits");
     }
-    assert_snapshot!(foreign, @"0 agents; 0 tickets; 0 active rules");
+    assert_snapshot!(foreign, @"
+    $ agent list
+    0 agents
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  tenant globex
+    $ agent list --tickets
+    0 tickets
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  tenant globex
+    $ rule list
+    0 active rules
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  tenant globex
+    ");
     assert_denied(
         &cluster.cli("agent list acme/edge/fra --token-file other/client.token"),
         "authz.deny.limits",

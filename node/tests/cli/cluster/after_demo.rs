@@ -1,8 +1,6 @@
 //! Runs the commands that a new user tries after the demo, all on one cluster.
 
-use std::process::Command;
-
-use cybermesh_harness::{Dev, Output, Request, TIMEOUT, Wait};
+use cybermesh_harness::{Dev, Need, Output, Request, TIMEOUT, Wait, needs};
 use insta::assert_snapshot;
 use serde_json::json;
 
@@ -37,16 +35,11 @@ pub(super) fn report(dev: &Dev, producer: &str, tenant: &str) -> String {
 
 #[test]
 fn operator_creates_rules_and_reviews_findings_after_demo() {
+    // Without a network namespace, the demo would show only the agent's list.
+    needs(&[Need::Network]);
     let dev = Dev::start_with("--demo");
-    // The demo shows connections where this machine allows a network namespace, and otherwise the agent's list.
-    let setup =
-        "PATH=$PATH:/usr/sbin:/sbin; unshare -Urn sh -ec 'ip link set lo up; nft add table inet test'";
-    let has_namespaces = Command::new("sh").args(["-c", setup]).output().unwrap().status.success();
-    let blocks = if has_namespaces {
-        ["203.0.113.66 → 192.168.0.5:80  no connection", "203.0.113.99 → 192.168.0.5:80  no connection"]
-    } else {
-        ["cat denied.txt\n    203.0.113.66\n", "203.0.113.66\n    203.0.113.99\n"]
-    };
+    let blocks =
+        ["203.0.113.66 → 192.168.0.5:80  no connection", "203.0.113.99 → 192.168.0.5:80  no connection"];
     let story =
         ["suricata on fw-1, key sensor", "policy */suricata", "acme/dev (enforcing)", "takes part again"];
     let printed = dev.process.log();
@@ -89,24 +82,105 @@ fn suggested_commands_have_an_answer(dev: &Dev) {
 }
 
 fn rules_are_created_and_lifted(dev: &Dev) {
-    assert_snapshot!(dev.cli("rule deny --quarantine eve --kind user --scope * --ttl 2d --reason theft").run().masked_with(VOLATILE), @"created");
+    assert_snapshot!(dev.cli("rule deny --quarantine eve --kind user --scope * --ttl 2d --reason theft").run().masked_with(VOLATILE), @"
+    rule created: quarantine user eve, for all tenants, expires in 2 days
+      outcome  event.applied
+      meaning  The event was decided and applied.
+      height  [N]
+      position  [N] in its block
+      time  [TIME]
+      proven by  the certificate of height [N]
+      event id  [ID]
+    ");
     let eve = "eve --kind user --scope globex";
-    assert_snapshot!(explanation(dev, eve), @"in quarantine|theft");
+    assert_snapshot!(explanation(dev, eve), @"
+    user eve is in quarantine
+      rule  quarantine user eve, for all tenants
+      made by  operator
+      reason  theft
+      since  [TIME]
+      until  [TIME] (in [DURATION])
+      agents  none is bound
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  tenant globex
+
+      event  title  sensor  severity  decided at
+      [ID]  Rule.Quarantine.v1  key operator  unknown  [TIME]
+    ");
     assert_eq!(lifetime_ms(&dev.cli(format!("rule explain {eve}")).json()["rule"]), 2 * 86_400_000);
-    assert_snapshot!(dev.cli("rule lift eve --kind user --scope * --reason done").run().masked_with(VOLATILE), @"lifted: quarantine");
+    assert_snapshot!(dev.cli("rule lift eve --kind user --scope * --reason done").run().masked_with(VOLATILE), @"
+    rule lifted: quarantine user eve, for all tenants
+      outcome  event.applied
+      meaning  The event was decided and applied.
+      height  [N]
+      position  [N] in its block
+      time  [TIME]
+      proven by  the certificate of height [N]
+      event id  [ID]
+    ");
 }
 
 /// The demo has already created an automatic rule for its attacker.
 fn priority_and_scope_decide_between_rules(dev: &Dev) {
-    assert_snapshot!(dev.cli("rule lift 203.0.113.66 --scope acme/edge --reason ours").run().masked_with(VOLATILE), @"has no rule");
-    assert_snapshot!(dev.cli("rule allow 203.0.113.66 --reason ours").run().masked_with(VOLATILE), @"created|NOT overridden by");
-    assert_snapshot!(dev.cli("rule deny 203.0.113.66 --priority 499 --reason weaker").run().masked_with(VOLATILE), @"allow ip");
+    assert_snapshot!(dev.cli("rule lift 203.0.113.66 --scope acme/edge --reason ours").run().masked_with(VOLATILE), @"
+    --- stderr
+    error: 203.0.113.66 has no rule for scope acme/edge that a lift ends
+      do  `cybermesh rule explain` shows the rules that cover it; name a rule's prefix instead, or its scope with --scope
+    --- exit code 5
+    ");
+    assert_snapshot!(dev.cli("rule allow 203.0.113.66 --reason ours").run().masked_with(VOLATILE), @"
+    rule created: allow ip 203.0.113.66, for tenant acme, expires in 60 min
+      outcome  event.applied
+      meaning  The event was decided and applied.
+      height  [N]
+      position  [N] in its block
+      time  [TIME]
+      proven by  the certificate of height [N]
+      event id  [ID]
+    ");
+    assert_snapshot!(dev.cli("rule deny 203.0.113.66 --priority 499 --reason weaker").run().masked_with(VOLATILE), @"
+    warning: rule created, but overridden; to make it win, repeat the command with --priority 500
+      outcome  event.applied
+      meaning  The event was decided and applied.
+      height  [N]
+      position  [N] in its block
+      time  [TIME]
+      proven by  the certificate of height [N]
+      event id  [ID]
+      your rule  deny ip 203.0.113.66, for tenant acme, expires in 60 min
+      overridden by  allow ip 203.0.113.66, for tenant acme, priority 500
+    ");
     assert_eq!(status_of(dev, "203.0.113.66 --scope globex"), "ip 203.0.113.66 is not blocked");
-    assert_snapshot!(dev.cli("rule deny 203.0.113.66 --scope globex --priority 1 --reason theirs").run().masked_with(VOLATILE), @"created");
+    assert_snapshot!(dev.cli("rule deny 203.0.113.66 --scope globex --priority 1 --reason theirs").run().masked_with(VOLATILE), @"
+    rule created: deny ip 203.0.113.66, for tenant globex, expires in 60 min
+      outcome  event.applied
+      meaning  The event was decided and applied.
+      height  [N]
+      position  [N] in its block
+      time  [TIME]
+      proven by  the certificate of height [N]
+      event id  [ID]
+      warning  the scope globex binds no agent; compare it with `cybermesh agent list`
+    ");
     assert_eq!(status_of(dev, "203.0.113.66"), "ip 203.0.113.66 is allowed, but not for globex");
     assert_eq!(status_of(dev, "203.0.113.66 --scope globex"), "ip 203.0.113.66 is blocked");
-    assert_snapshot!(dev.cli("rule lift 203.0.113.66 --reason done").run().masked_with(VOLATILE), @"--action");
-    assert_snapshot!(dev.cli("rule lift 203.0.113.66 --action allow --reason done").run().masked_with(VOLATILE), @"priority 499");
+    assert_snapshot!(dev.cli("rule lift 203.0.113.66 --reason done").run().masked_with(VOLATILE), @"
+    --- stderr
+    error: 203.0.113.66 has several rules: deny, allow
+      do  choose one with --action
+    --- exit code 2
+    ");
+    assert_snapshot!(dev.cli("rule lift 203.0.113.66 --action allow --reason done").run().masked_with(VOLATILE), @"
+    rule lifted: allow ip 203.0.113.66, for tenant acme
+      outcome  event.applied
+      meaning  The event was decided and applied.
+      height  [N]
+      position  [N] in its block
+      time  [TIME]
+      proven by  the certificate of height [N]
+      event id  [ID]
+      still in force  deny ip 203.0.113.66, for tenant acme, priority 499
+    ");
     assert_eq!(status_of(dev, "203.0.113.66"), "ip 203.0.113.66 is blocked");
 }
 
@@ -123,10 +197,58 @@ fn mistakes_are_explained(dev: &Dev) {
     ] {
         transcript += &format!("$ {line}\n{}", dev.cli(line).run().masked_with(VOLATILE));
     }
-    assert_snapshot!(transcript, @"not a valid address|event sign|at least 8 hex digits|exit code 5|ended with rule.protected|at most 30 days|reason");
+    assert_snapshot!(transcript, @"
+    $ rule explain 203.0.113.300
+    --- stderr
+    error: 203.0.113.300 is not a valid address, prefix or host name
+      do  correct the subject, or set its kind with --kind
+    --- exit code 2
+    $ event send endpoints.json
+    --- stderr
+    error: endpoints.json is JSON, not a signed event
+      do  send one line or file from `cybermesh event sign`
+    --- exit code 2
+    $ event show 09db243
+    --- stderr
+    error: 09db243: No such file or directory (os error 2)
+      do  give at least 8 hex digits of the id, or the file of the signed event
+    --- exit code 5
+    $ event show 09db24380a14cc9e
+    --- stderr
+    error: no block and no dead letter contains event [ID]
+    --- exit code 5
+    $ rule deny 127.0.0.1 --reason test
+    event [ID] ended with rule.protected
+      outcome  rule.protected
+      meaning  The subject is protected, so no rule may deny or quarantine it.
+      height  [N]
+      position  [N] in its block
+      time  [TIME]
+      proven by  the certificate of height [N]
+      do  Choose a narrower subject that contains no protected subject.
+    --- exit code 1
+    $ rule deny 192.0.2.1 --reason test --ttl 31d
+    --- stderr
+    error: a rule on this chain can last at most 30 days
+      do  choose a shorter --ttl
+    --- exit code 2
+    $ rule deny 192.0.2.1 --reason=
+    --- stderr
+    error: invalid rule request: reason
+      do  give a --reason of one line and 1 to 256 bytes, and a --ttl above 0
+    --- exit code 2
+    ");
 
     let detector = refusal(dev, "rule deny 192.0.2.1 --reason test --key producers/edge-1.key");
-    assert_snapshot!(detector.masked_with(VOLATILE), @"authz.deny.type");
+    assert_snapshot!(detector.masked_with(VOLATILE), @"
+    --- stderr
+    error: [NODE] refused the request
+      code  authz.deny.type (92)
+      meaning  The key may not sign this type of event.
+      because  the key may not sign this type
+      do  Ask the administrators to add the type to the key, or sign with another key.
+    --- exit code 4
+    ");
 }
 
 fn concurrent_commands_all_take_effect(dev: &Dev) {
@@ -145,7 +267,15 @@ fn findings_of_two_producers_of_one_tenant_make_a_rule(dev: &Dev) -> [String; 2]
     let subject = format!("{SUBJECT} --scope acme");
     let first = report(dev, "edge-1", "acme");
     let after_one = explanation(dev, &subject);
-    assert_snapshot!(after_one, @"is not blocked|producers  1");
+    assert_snapshot!(after_one, @"
+    ip 203.0.113.7 is not blocked
+      because  no operator and no policy blocks the subject now
+      score  [SCORE]
+      producers  1
+      score of  tenant acme
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  tenant acme
+    ");
 
     // The command reports a reused sequence number immediately, despite a long timeout and one unreachable
     // node.
@@ -161,7 +291,24 @@ fn findings_of_two_producers_of_one_tenant_make_a_rule(dev: &Dev) -> [String; 2]
     let second = report(dev, "edge-2", "acme");
     let confirmed = dev.cli(format!("event judge {second} confirm")).json();
     assert_eq!(confirmed["result"], format!("finding {second} is confirmed; nothing else changed"));
-    assert_snapshot!(explanation(dev, &subject), @"policy */score|producers  2");
+    assert_snapshot!(explanation(dev, &subject), @"
+    ip 203.0.113.7 is blocked
+      rule  deny ip 203.0.113.7, for tenant acme
+      made by  policy */score
+      reason  policy */score revision 11, clause address: 1 event at a score of [SCORE] by 2 producers, offence 1
+      since  [TIME]
+      until  [TIME] (in [DURATION])
+      score  [SCORE]
+      producers  2
+      score of  tenant acme
+      agents  acme/dev ([STATE])
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  tenant acme
+
+      event  title  sensor  severity  decided at
+      [ID]  Anomaly.Detected.v1  key edge-2  critical  [TIME]
+      [ID]  Anomaly.Detected.v1  key edge-1  critical  [TIME]
+    ");
     [first, second]
 }
 
@@ -171,10 +318,36 @@ fn false_positive_ends_the_rule_and_leaves_the_score(dev: &Dev, [first, second]:
     assert_eq!(judged["result"], format!("finding {first} is a false positive"));
     assert!(judged["now"].as_str().unwrap().contains("is not blocked"), "{judged}");
     assert_eq!(judge.json()["result"], format!("finding {first} is a false positive; nothing else changed"));
-    assert_snapshot!(dev.cli(format!("event show {first}")).ok().masked_with(VOLATILE), @"weighs  nothing");
+    assert_snapshot!(dev.cli(format!("event show {first}")).ok().masked_with(VOLATILE), @"
+    event [ID] ended with event.applied
+      outcome  event.applied
+      meaning  The event was decided and applied.
+      height  [N]
+      position  [N] in its block
+      time  [TIME]
+      proven by  the certificate of height [N]
+      type  Anomaly.Detected.v1
+      subject  ip 203.0.113.7
+      producer  edge-1 ([ID])
+      proven  height [N], [TIME] ([AGE] ago)
+      weighs  nothing in its subject's score, which has each producer's strongest unrefuted finding
+    ");
 
     let explained = dev.cli(format!("rule explain {SUBJECT} --scope acme")).ok();
-    assert_snapshot!(explained.masked_with(VOLATILE), @"a verdict has refuted its event");
+    assert_snapshot!(explained.masked_with(VOLATILE), @"
+    ip 203.0.113.7 is not blocked
+      because  no operator and no policy blocks the subject now; a rule or pending rule was lifted at [TIME]
+      score  [SCORE]
+      producers  1
+      score of  tenant acme
+      counts from  [TIME]; a lift has made earlier events void
+      last rule  deny ip 203.0.113.7, for tenant acme; lifted by operator at [TIME]: a verdict has refuted its event (the word of [NODE])
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  tenant acme
+
+      policy  clause  counted  within  last rule ended
+      */score  address  0 of 1  [TIME]
+    ");
     let state = Request::get(format!("/v1/state/ip/{SUBJECT}?tenant=acme")).send(dev.http(0)).json();
     assert_eq!(column(&state["score"], "findings", "event"), [second]);
 

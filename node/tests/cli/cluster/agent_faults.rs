@@ -5,9 +5,8 @@ mod proxy;
 use std::fs;
 
 use cybermesh_agent::Ticket;
-use cybermesh_harness::{Dev, Process, Signal, Wait, mask};
+use cybermesh_harness::{Dev, Need, Process, Signal, Wait, mask, needs};
 use insta::assert_snapshot;
-use rustix::process::geteuid;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
@@ -127,13 +126,15 @@ fn agent_needs_no_node_to_start_or_pause_and_ends_only_when_the_nodes_refuse_it(
     let agent = site.agent();
     site.deny("198.51.100.1");
     site.until_covered("198.51.100.1", "enforcing");
-    assert_snapshot!(site.dev.cli(RUN).exits(1).masked(), @"another process has locked");
+    assert_snapshot!(site.dev.cli(RUN).exits(1).masked(), @"
+    --- stderr
+    error: another process has locked [DIR]/cluster/fra
+      do  stop the other agent, or give this one its own --home
+    --- exit code 1
+    ");
     broken_output_is_logged_and_fails_the_status(&site);
     agent_follows_an_epoch_change(&site);
     terminate(agent);
-    if geteuid().is_root() {
-        root_pauses_only_nftables_in_the_home_of_another_user(&site);
-    }
     pause_needs_neither_a_node_nor_an_agent(&site);
 
     fs::write(site.dev.path("fra/rules"), "damaged").unwrap();
@@ -187,7 +188,15 @@ fn agent_follows_an_epoch_change(site: &Site) {
 }
 
 /// Only root can give a home to another user.
-fn root_pauses_only_nftables_in_the_home_of_another_user(site: &Site) {
+#[test]
+fn root_pauses_only_nftables_in_the_home_of_another_user() {
+    needs(&[Need::Root, Need::Network]);
+    let site = Site::start();
+    let agent = site.agent();
+    site.deny("198.51.100.1");
+    site.until_covered("198.51.100.1", "enforcing");
+    terminate(agent);
+
     let script = r#"cp -r fra foreign; echo "$1" >foreign/outputs.json; chown -R "$SUDO_UID" foreign
         "$0" agent pause --ttl 15m --home foreign; echo "exit $?"
         "$0" agent status --home foreign; nft list set inet cybermesh wait4_32; rm -r foreign"#;
@@ -217,9 +226,9 @@ fn pause_needs_neither_a_node_nor_an_agent(site: &Site) {
     site.until_logged(0, &["agent_left_node"]);
     until_listed(&site.dev, "fra", "198.51.100.1", false);
     let status = site.dev.cli("agent status --home fra").as_json();
-    assert_snapshot!(status.run().json()["result"].as_str().map(mask).unwrap(), @"is paused");
+    assert_snapshot!(status.run().json()["result"].as_str().map(mask).unwrap(), @"acme/fra-7 is paused");
     site.dev.cli("agent resume --home fra").ok();
     until_listed(&site.dev, "fra", "198.51.100.1", true);
-    assert_snapshot!(status.run().json()["result"].as_str().map(mask).unwrap(), @"without a fresh proof");
+    assert_snapshot!(status.run().json()["result"].as_str().map(mask).unwrap(), @"acme/fra-7 is running without a fresh proof");
     terminate(agent);
 }

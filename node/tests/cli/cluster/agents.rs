@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use cybermesh_harness::{Dev, Process, TWO_KEYS, Wait};
 use insta::assert_snapshot;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::after_demo::report;
 use super::column;
@@ -61,7 +61,11 @@ fn ticket_waits_for_its_quorum(dev: &Dev) {
     let shown = dev.cli("gov show edge.gov").as_json().run().json();
     assert!(shown["result"].to_string().contains("issue a ticket for 2 agents below acme/edge"), "{shown}");
     assert_eq!((&shown["peers"], &shown["ticket_id"]), (&json!(true), &proposed["ticket_id"]));
-    assert_snapshot!(dev.cli("agent list --tickets --scope acme/edge").run().masked_with(VOLATILE), @"0 tickets");
+    assert_snapshot!(dev.cli("agent list --tickets --scope acme/edge").run().masked_with(VOLATILE), @"
+    0 tickets
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  scope acme/edge
+    ");
     dev.cli("gov sign edge.gov --key administrators/admin-2.key").ok();
     let list =
         dev.cli("agent list --tickets --scope acme/edge").until_json(|list| list["result"] == "1 ticket");
@@ -80,10 +84,35 @@ fn refused_ticket_leaves_no_file(dev: &Dev) {
         (2, "--scope acme --key operator.key"),
     ] {
         let issue = dev.cli(format!("agent ticket --count 1 --ttl 1h --out no.ticket {TWO_KEYS} {options}"));
-        transcript += &format!("$ {options}\n{}", issue.exits(exit).masked());
+        let refusal = issue.env("CYBERMESH_NODE", "node-1").exits(exit);
+        transcript += &format!("$ {options}\n{}", refusal.masked());
         assert!(!dev.path("no.ticket").exists());
     }
-    assert_snapshot!(transcript, @"no tenant acne|no node node-9|needs the nodes' CA|contains producer keys");
+    assert_snapshot!(transcript, @"
+    $ --scope acne/edge
+    --- stderr
+    error: node-1 refused the request
+      code  api.not_found (530)
+      meaning  The node has no entry with this id, name or height.
+      because  the chain has no tenant acne; a tenant exists from its first key or grant
+      do  Check the spelling. If the item was sent just now, retry in a moment.
+    --- exit code 5
+    $ --scope acme --node-address node-9=127.0.0.1:1,127.0.0.1:2
+    --- stderr
+    error: endpoints.json has no node node-9
+      do  use one of node-1, node-2, node-3, node-4, or add the node to that file
+    --- exit code 2
+    $ --scope acme --node-address node-1=192.0.2.1:1,192.0.2.1:2
+    --- stderr
+    error: no agent could use this ticket: node-1 is not on loopback, so the ticket needs the nodes' CA
+      do  correct endpoints.json or --node-address; nodes on other machines need TLS, and their CA as --tls-authority
+    --- exit code 2
+    $ --scope acme --key operator.key
+    --- stderr
+    error: operator.key contains producer keys
+      do  use the key file of an administrator
+    --- exit code 2
+    ");
 }
 
 fn rule_of_a_path_binds_only_its_agents(dev: &Dev) {
@@ -94,7 +123,14 @@ fn rule_of_a_path_binds_only_its_agents(dev: &Dev) {
     );
     assert!(created["warning"].is_null(), "{created}");
     let covered = dev.cli("rule explain --coverage 198.51.100.7 --scope acme/edge --wait 120s").json();
-    assert_snapshot!(explanation(dev, "--coverage 198.51.100.7 --wait 120s"), @"acme/edge/fra-7");
+    assert_snapshot!(explanation(dev, "--coverage 198.51.100.7 --wait 120s"), @"
+    ip 198.51.100.7 is blocked by 1 of 1 bound agent
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  every tenant
+
+      agent  state  since  outputs  cause  acknowledgement
+      acme/edge/fra-7  enforcing  [TIME]  file-plain  deny ip 198.51.100.7, for scope acme/edge  [ID]
+    ");
     assert!(
         covered["agents"][0]["coverage"]["state"] == "enforcing"
             && covered["as_of"]["height"].as_u64() > created["height"].as_u64(),
@@ -119,7 +155,17 @@ fn rule_of_a_path_binds_only_its_agents(dev: &Dev) {
 }
 
 fn queries_select_the_rules_of_a_path(dev: &Dev) {
-    assert_snapshot!(dev.cli("rule deny 198.51.100.8 --scope acme/edge-2 --reason typo").run().masked_with(VOLATILE), @"binds no agent");
+    assert_snapshot!(dev.cli("rule deny 198.51.100.8 --scope acme/edge-2 --reason typo").run().masked_with(VOLATILE), @"
+    rule created: deny ip 198.51.100.8, for scope acme/edge-2, expires in 60 min
+      outcome  event.applied
+      meaning  The event was decided and applied.
+      height  [N]
+      position  [N] in its block
+      time  [TIME]
+      proven by  the certificate of height [N]
+      event id  [ID]
+      warning  the scope acme/edge-2 binds no agent; compare it with `cybermesh agent list`
+    ");
     dev.cli("rule explain --coverage 198.51.100.8 --wait 1s").exits(3);
     let both = ["acme/edge", "acme/edge-2"];
     for (scope, expected) in
@@ -137,7 +183,16 @@ fn queries_select_the_rules_of_a_path(dev: &Dev) {
     let wider = dev.cli("rule explain 198.51.100.7 --scope acme").json();
     assert_eq!(wider["summary"], "ip 198.51.100.7 is blocked only for scope acme/edge");
     assert_eq!(wider["blocked"], false);
-    assert_snapshot!(dev.cli("rule lift 198.51.100.8 --scope acme/edge-2 --reason typo").run().masked_with(VOLATILE), @"lifted");
+    assert_snapshot!(dev.cli("rule lift 198.51.100.8 --scope acme/edge-2 --reason typo").run().masked_with(VOLATILE), @"
+    rule lifted: deny ip 198.51.100.8, for scope acme/edge-2
+      outcome  event.applied
+      meaning  The event was decided and applied.
+      height  [N]
+      position  [N] in its block
+      time  [TIME]
+      proven by  the certificate of height [N]
+      event id  [ID]
+    ");
 }
 
 fn kill_switch_suspends_automatic_rules_of_its_scope(dev: &Dev) {
@@ -152,12 +207,54 @@ fn kill_switch_suspends_automatic_rules_of_its_scope(dev: &Dev) {
     dev.cli("agent status --home fra")
         .until_json(|status| status["kill_switch"].to_string().contains("acme/edge"));
     until_listed(dev, "fra", "198.51.100.7", true);
-    assert_snapshot!(explanation(dev, "--coverage 203.0.113.7 --wait 120s"), @"by 1 of 1|enforcing|suspended");
-    assert_snapshot!(explanation(dev, "203.0.113.7 --scope acme/edge"), @"a kill switch suspends");
+    assert_snapshot!(explanation(dev, "--coverage 203.0.113.7 --wait 120s"), @"
+    ip 203.0.113.7 is blocked by 1 of 1 bound agent; 1 suspended
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  every tenant
+
+      agent  state  since  outputs  cause  acknowledgement
+      acme/dev  enforcing  [TIME]  file-plain  deny ip 203.0.113.7, for tenant acme  [ID]
+      acme/edge/fra-7  suspended  –  file-plain  a kill switch suspends deny ip 203.0.113.7, for tenant acme  [ID]
+    ");
+    assert_snapshot!(explanation(dev, "203.0.113.7 --scope acme/edge"), @"
+    ip 203.0.113.7 is not blocked
+      because  a kill switch suspends its automatic rule
+      score  [SCORE]
+      producers  2
+      score of  tenant acme
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  scope acme/edge
+
+      policy  clause  counted  within  last rule ended
+      */score  address  0 of 1  –
+
+      other rule  action  for  priority  made by  until  reason  suspended for
+      ip 203.0.113.7  deny  tenant acme  100  policy */score  [TIME]  policy */score revision 11, clause address: 1 event at a score of [SCORE] by 2 producers, offence 1  acme/edge
+
+      suspended by  reason
+      the kill switch for scope acme/edge, until [TIME] (in [DURATION])  not given
+    ");
     let wider = dev.cli("rule explain 203.0.113.7 --scope acme").json();
     assert_eq!(wider["summary"], "ip 203.0.113.7 is blocked, but not for acme/edge");
     assert_eq!(wider["blocked"], false);
-    assert_snapshot!(explanation(dev, "203.0.113.7 --scope acme/dev"), @"is blocked|NOT kill switch");
+    assert_snapshot!(explanation(dev, "203.0.113.7 --scope acme/dev"), @"
+    ip 203.0.113.7 is blocked
+      rule  deny ip 203.0.113.7, for tenant acme
+      made by  policy */score
+      reason  policy */score revision 11, clause address: 1 event at a score of [SCORE] by 2 producers, offence 1
+      since  [TIME]
+      until  [TIME] (in [DURATION])
+      score  [SCORE]
+      producers  2
+      score of  tenant acme
+      agents  acme/dev ([STATE])
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  scope acme/dev
+
+      event  title  sensor  severity  decided at
+      [ID]  Anomaly.Detected.v1  key edge-2  critical  [TIME]
+      [ID]  Anomaly.Detected.v1  key edge-1  critical  [TIME]
+    ");
     let list = dev.cli("rule list").json();
     assert_eq!(column(&list, "kill_switches", "scope"), ["acme/edge"]);
     assert_eq!(
@@ -168,7 +265,17 @@ fn kill_switch_suspends_automatic_rules_of_its_scope(dev: &Dev) {
 
 fn kill_switches_are_lifted_one_by_one(dev: &Dev) {
     dev.cli("rule suspend --scope * --reason everywhere").ok();
-    assert_snapshot!(dev.cli("rule resume --scope acme/edge").run().masked_with(VOLATILE), @"the kill switch for all tenants");
+    assert_snapshot!(dev.cli("rule resume --scope acme/edge").run().masked_with(VOLATILE), @"
+    kill switch lifted for scope acme/edge
+      outcome  event.applied
+      meaning  The event was decided and applied.
+      height  [N]
+      position  [N] in its block
+      time  [TIME]
+      proven by  the certificate of height [N]
+      event id  [ID]
+      still in force  the kill switch for all tenants, until [TIME] (in [DURATION])
+    ");
     dev.cli("rule resume --scope *").ok();
     let again = dev.cli("rule resume --scope *").json_exits(1);
     assert_eq!(again["outcome"], "rule.unknown");
@@ -202,13 +309,44 @@ fn stopped_agent_falls_silent(dev: &Dev) {
 
 fn allow_that_loses_names_the_priority_that_wins(dev: &Dev) {
     dev.cli("rule deny 192.0.2.0/24 --reason test").ok();
-    assert_snapshot!(dev.cli("rule allow 192.0.2.9 --reason test").run().masked_with(VOLATILE), @"--priority 501");
-    assert_snapshot!(dev.cli("rule allow 192.0.2.9 --reason test --priority 501").run().masked_with(VOLATILE), @"rule created: allow");
+    assert_snapshot!(dev.cli("rule allow 192.0.2.9 --reason test").run().masked_with(VOLATILE), @"
+    warning: rule created, but overridden; to make it win, repeat the command with --priority 501
+      outcome  event.applied
+      meaning  The event was decided and applied.
+      height  [N]
+      position  [N] in its block
+      time  [TIME]
+      proven by  the certificate of height [N]
+      event id  [ID]
+      your rule  allow ip 192.0.2.9, for tenant acme, expires in 60 min
+      overridden by  deny cidr 192.0.2.0/24, for tenant acme, priority 500
+    ");
+    assert_snapshot!(dev.cli("rule allow 192.0.2.9 --reason test --priority 501").run().masked_with(VOLATILE), @"
+    rule created: allow ip 192.0.2.9, for tenant acme, expires in 60 min
+      outcome  event.applied
+      meaning  The event was decided and applied.
+      height  [N]
+      position  [N] in its block
+      time  [TIME]
+      proven by  the certificate of height [N]
+      event id  [ID]
+    ");
 }
 
 fn one_administrator_removes_agents_and_tickets(dev: &Dev) {
     let removed = dev.cli(format!("agent remove acme/dev {ONE_KEY}")).ok();
-    assert_snapshot!(removed.masked_with(VOLATILE), @"applied: remove the agent acme/dev|agent pause");
+    assert_snapshot!(removed.masked_with(VOLATILE), @"
+    applied: remove the agent acme/dev
+      key  [ID]
+      reason  not given
+      submit by  height [N]
+      chain  [ID]
+      id  [ID]
+      signed by  [ID]
+      outcome  governance.applied
+      height  [N]
+      warning  the blocks of a removed agent stay on its host until they expire; to end them, run `cybermesh agent pause --ttl 30d` on the host, or stop the agent's service and run `nft delete table inet cybermesh`
+    ");
     dev.cli("agent list acme/dev").exits(5);
     assert!(dev.cli(format!("agent remove --ticket agent.ticket {ONE_KEY}")).json()["warning"].is_null());
     assert_eq!(column(&dev.cli("agent list").json(), "agents", "path"), ["acme/edge/fra-7"]);
@@ -218,7 +356,11 @@ fn one_administrator_removes_agents_and_tickets(dev: &Dev) {
         .to_owned();
     let withdrawn = dev.cli(format!("agent remove --ticket {id} --with-agents {ONE_KEY}")).json();
     assert!(withdrawn["warning"].to_string().contains("until they expire"), "{withdrawn}");
-    assert_snapshot!(dev.cli("agent list").run().masked_with(VOLATILE), @"0 agents");
+    assert_snapshot!(dev.cli("agent list").run().masked_with(VOLATILE), @"
+    0 agents
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  every tenant
+    ");
     assert_eq!(
         column(&dev.cli("agent list --tickets").json(), "tickets", "state"),
         ["withdrawn", "withdrawn"]

@@ -8,7 +8,8 @@ fn bench_through_the_broker_finds_the_record_of_every_event() {
     let dev = Dev::start();
     let broker = &dev.endpoints.brokers[0];
     let load = "--producers 1 --rate 30 --seconds 1 --bundle 8";
-    let answer = dev.cli(format!("bench --broker {broker} {load}")).json();
+    // The exit code judges the latency, which depends on the machine.
+    let answer = dev.cli(format!("bench --broker {broker} {load}")).as_json().run().json();
     assert_eq!(answer["rounds"][0]["sent"], "30", "{answer}");
     assert_eq!(answer["rounds"][0]["applied"], "30", "{answer}");
 

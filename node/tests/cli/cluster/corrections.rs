@@ -63,7 +63,16 @@ fn score_in_percent_is_refused(dev: &Dev) {
         fs::write(dev.path("percent.yaml"), policy).unwrap();
         transcript += &dev.cli("policy validate percent.yaml").run().masked();
     }
-    assert_snapshot!(transcript, @"basis points|basis points");
+    assert_snapshot!(transcript, @"
+    --- stderr
+    error: percent.yaml: subject.score is in basis points, so 80 looks like a mistake
+      do  write 8000 for 80 %
+    --- exit code 2
+    --- stderr
+    error: percent.yaml: subject.score is in basis points, so 80000 looks like a mistake
+      do  write 8000 for 80 %
+    --- exit code 2
+    ");
 }
 
 /// Each family gets one rule. The budget holds back 55 addresses and 15 networks, and the 17th network crowds the /48.
@@ -77,9 +86,24 @@ fn approval_of_a_policy_covers_two_bundles_and_never_the_48(dev: &Dev) {
     assert_eq!(column(&shown, "pending_rules", "held"), ["beyond max_blocks"; 70]);
     assert_eq!(dev.cli("rule list").ok().stdout.lines().next(), Some("2 active rules"));
     dev.cli("rule approve --policy flod").exits(5);
-    assert_snapshot!(dev.cli("rule approve 2001:db8:7::/48 --dry-run").run().masked_with(VOLATILE), @"would approve");
+    assert_snapshot!(dev.cli("rule approve 2001:db8:7::/48 --dry-run").run().masked_with(VOLATILE), @"
+    would approve: deny cidr 2001:db8:7::/48, for tenant acme, priority 100, lasting [DURATION]
+      addresses  [ID]
+      proposed by  policy acme/flood
+      reason  policy acme/flood revision 1, clause all: 1 event, offence 1
+      pending because  too many in one /48
+      id  [ID]
+      next  cybermesh rule approve --id [ID] --scope 'acme' 2001:db8:7::/48
+    ");
 
-    assert_snapshot!(dev.cli("rule approve --policy flood").run().masked_with(VOLATILE), @"approved 70 of 70 rules|1 rule with other reasons");
+    // The order of the table follows the random ids.
+    let approved = dev.cli("rule approve --policy flood").ok().masked_with(VOLATILE);
+    let (summary, table) = approved.split_once("\n\n").unwrap();
+    assert_snapshot!(summary, @"
+    approved 70 of 70 rules of the policy flood
+      left pending  1 rule with other reasons; see `cybermesh rule list --pending`
+    ");
+    assert_eq!(table.matches("beyond max_blocks").count(), 70, "{table}");
     assert_eq!(dev.cli("rule list").ok().stdout.lines().next(), Some("72 active rules"));
 
     dev.cli("rule approve --policy acme/flood").ok();
@@ -101,7 +125,12 @@ fn lift_of_a_false_positive_refutes_and_allows(dev: &Dev, detector: &mut Produce
         assert_eq!(after["other_rules"], json!([]));
         assert_eq!(lifetime_ms(&after["rule"]), 86_400_000);
     }
-    assert_snapshot!(dev.cli("rule lift 198.51.100.99 --false-positive --allow 24h").run().masked_with(VOLATILE), @"has no rule");
+    assert_snapshot!(dev.cli("rule lift 198.51.100.99 --false-positive --allow 24h").run().masked_with(VOLATILE), @"
+    --- stderr
+    error: 198.51.100.99 has no rule for tenant acme that a lift ends
+      do  `cybermesh rule explain` shows the rules that cover it; name a rule's prefix instead, or its scope with --scope
+    --- exit code 5
+    ");
 }
 
 /// The detector begins with two refuted rules.
@@ -123,10 +152,24 @@ fn tenth_refuted_rule_casts_doubt_on_the_key(dev: &Dev, detector: &mut Producer)
         }
     }
     until_all(dev, &[("policy_doubted_keys", 1.0)], f64::eq);
-    assert_snapshot!(listed_producer(dev, "detector"), @"doubted|0 %");
+    assert_snapshot!(listed_producer(dev, "detector"), @"detector  acme  doubted  [AGE] ago  10  [RATE]  0  8  2  0 %  –");
 
     accuse(dev, detector, &["198.51.100.11"]);
-    assert_snapshot!(explanation(dev, "198.51.100.11"), @"is pending (propose_if holds)");
+    assert_snapshot!(explanation(dev, "198.51.100.11"), @"
+    ip 198.51.100.11 is not blocked
+      because  its rule is pending (propose_if holds); see `cybermesh rule approve`
+      score  [SCORE]
+      producers  0
+      score of  tenant acme
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  every tenant
+
+      policy  clause  counted  within  last rule ended
+      */anomalies  critical  0 of 1  –
+
+      id  pending rule  because  proposed by  open until  reason
+      [ID]  deny ip 198.51.100.11, for tenant acme, priority 100, lasting [DURATION]  propose_if holds  policy */anomalies  [TIME]  policy */anomalies revision 10, clause critical: 1 event, offence 1
+    ");
 }
 
 fn lift_of_a_false_positive_frees_an_address_and_its_64_and_empties_the_score(
@@ -154,10 +197,40 @@ fn stolen_key_loses_its_rule_and_its_entry(dev: &Dev) {
     dev.govern(format!("key revoke {kid} --stolen"));
     let score = &until_blocked(dev, "198.51.100.20", false)["scores"][0];
     assert_eq!((&score["findings"], &score["score_bp"]), (&json!([]), &json!(0)));
-    assert_snapshot!(explanation(dev, "198.51.100.20"), @"lifted by the administrators");
-    assert_snapshot!(dev.cli("key revoke probe --reason lost").run().masked_with(VOLATILE), @"neither a key's id");
+    assert_snapshot!(explanation(dev, "198.51.100.20"), @"
+    ip 198.51.100.20 is not blocked
+      because  no operator and no policy blocks the subject now; a rule or pending rule was lifted at [TIME]
+      score  [SCORE]
+      producers  0
+      score of  tenant acme
+      counts from  [TIME]; a lift has made earlier events void
+      last rule  deny ip 198.51.100.20, for tenant acme; lifted by the administrators at [TIME]: a key behind it was revoked as stolen (the word of [NODE])
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  every tenant
+
+      policy  clause  counted  within  last rule ended
+      */anomalies  critical  0 of 1  [TIME]
+    ");
+    assert_snapshot!(dev.cli("key revoke probe --reason lost").run().masked_with(VOLATILE), @"
+    --- stderr
+    error: probe is neither a key's id nor a public key file
+      do  give 16 digits from `cybermesh key list`; --offline needs all 64, as in `-o csv`
+    --- exit code 2
+    ");
     until_blocked(dev, "203.0.113.1", true);
-    assert_snapshot!(dev.cli(format!("proof show key {kid}")).run().masked_with(VOLATILE), @"stolen  yes|anomalies, sshd");
+    let key = dev.cli(format!("proof show key {kid}")).ok();
+    assert_snapshot!(key.masked_with(&[(r"(?m)^  \d+  ", "  [N]  ")]), @"
+    key [ID]
+      role  producer
+      tenant  acme
+      owner  probe
+      ended  at height [N]
+      stolen  yes
+      proven  height [N], [TIME] ([AGE] ago)
+
+      from height  may sign  standing  signatures  all tenants  groups
+      [N]  *  100 %  all keys  false  anomalies, sshd
+    ");
 }
 
 fn gateway_warns_only_of_the_preset_whose_group_its_key_lacks(dev: &Dev) {

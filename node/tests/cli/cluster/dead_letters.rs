@@ -202,7 +202,23 @@ fn every_view_of_a_migrated_event_names_the_operator(dev: &Dev, event: &str) {
         "{record}"
     );
     assert_eq!((&record["event"]["data"], &record["event"]["schema_version"]), (&expected.1, &json!(3)));
-    assert_snapshot!(explanation(dev, "203.0.113.1"), @"after a migration|migrated by");
+    assert_snapshot!(explanation(dev, "203.0.113.1"), @"
+    ip 203.0.113.1 is blocked
+      rule  deny ip 203.0.113.1, for tenant acme
+      made by  policy acme/versions
+      reason  after a migration, policy acme/versions revision 1, clause vault: 1 event, offence 1
+      since  [TIME]
+      until  [TIME] (in [DURATION])
+      score  [SCORE]
+      producers  1
+      score of  tenant acme
+      agents  acme/dev ([STATE])
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  every tenant
+
+      event  title  sensor  severity  decided at
+      [ID]  Door.Open.v1  key edge-1, migrated by service key [ID]  high  [TIME]
+    ");
     assert_eq!(dev.cli("policy whatif versions.yaml --since 1h").json()["migrated"], DENIED);
 }
 
@@ -316,7 +332,10 @@ fn event_over_its_quota_is_watched_for_a_bounded_time(scene: &mut Scene) {
 
     let second = scene.sign("Door.Knock.v1", "203.0.113.204", &json!({}));
     scene.refuse(TOPIC, &second, Code::QuotaExceeded);
-    assert_snapshot!(scene.dev.cli(format!("{retry} 1")).run().masked(), @"1: ");
+    assert_snapshot!(scene.dev.cli(format!("{retry} 1")).run().masked(), @"
+    records written again: 1
+      still open  1: the event has no outcome yet; run the command again, or raise --within
+    ");
 }
 
 fn packaged_unit_retries_a_full_window_but_no_quota_and_no_unknown_key(scene: &mut Scene) {
@@ -333,7 +352,10 @@ fn packaged_unit_retries_a_full_window_but_no_quota_and_no_unknown_key(scene: &m
         scene.refuse(TOPIC, &event, code);
         id(&event)
     });
-    assert_snapshot!(scene.dev.cli(&retry).run().masked(), @"records written again: 1");
+    assert_snapshot!(scene.dev.cli(&retry).run().masked(), @"
+    records written again: 1
+      still open  1: the event has no outcome yet; run the command again, or raise --within
+    ");
     scene.await_outcome(&event, "event.applied");
     assert_snapshot!(scene.dev.cli(&retry).run().masked(), @"records written again: 0");
 }
@@ -351,7 +373,12 @@ fn unreadable_line_of_a_log_is_listed_without_an_option_and_purged(scene: &Scene
     let listed = scene.await_listed("--code event.malformed", "1 dead letter");
     let _second = start_gateway(dev, &GATEWAY.replace("number = 1", "number = 2\nstate = \"doors.state\""));
     scene.await_listed("--code event.malformed --config gateway.toml", "2 dead letters");
-    assert_snapshot!(dev.cli("dlq list --topic alrets").run().masked(), @"matches no topic");
+    assert_snapshot!(dev.cli("dlq list --topic alrets").run().masked(), @"
+    --- stderr
+    error: --topic alrets matches no topic or file with dead letters
+      do  use a name that `cybermesh dlq stats` prints, with the same --config or --data
+    --- exit code 2
+    ");
 
     let name = listed["dead_letters"][0]["name"].as_str().unwrap();
     let shown = dev.cli(format!("dlq show {name} --out line.txt")).json();
@@ -359,7 +386,7 @@ fn unreadable_line_of_a_log_is_listed_without_an_option_and_purged(scene: &Scene
     assert_eq!(shown["record"], "no \u{fffd}[2J JSON");
     assert_eq!(std::fs::read(dev.path("line.txt")).unwrap(), b"no \x1b[2J JSON");
 
-    assert_snapshot!(dev.cli("dlq purge --data producers --older-than 1h").run().masked(), @"deleted 0 dead letters");
+    assert_snapshot!(dev.cli("dlq purge --data producers --older-than 1h").run().masked(), @"deleted 0 dead letters older than [TIME]");
     dev.cli("dlq purge --data producers --older-than 1s")
         .until_json(|answer| answer["result"].to_string().contains("deleted 1 dead letter"));
     assert_snapshot!(dev.cli("dlq stats --data producers").run().masked(), @"0 dead letters");
@@ -385,7 +412,11 @@ fn records_of_a_topic_and_a_log_take_effect_once_after_their_mapping_is_correcte
     let gateway = start_gateway(dev, &config("'${record.level}'"));
     dev.cli(retry).until_json(|answer| answer["kept"].to_string().contains("2: "));
     drop(gateway);
-    assert_snapshot!(dev.cli(format!("{retry} --within 0")).run().masked(), @"2: ");
+    assert_snapshot!(dev.cli(format!("{retry} --within 0")).run().masked(), @"
+    records written again: 0
+      requested  2: the gateway continues as soon as it runs and reaches the nodes
+    --- exit code 1
+    ");
 
     let _gateway = start_gateway(dev, &config("2"));
     scene.await_listed("--data producers", "0 dead letters");

@@ -64,8 +64,20 @@ fn payloads_decrypt_across_periods_until_their_keys_are_destroyed() {
     dev.govern("key register --reader soc soc.key.pub --tenant acme");
     until_periods_left(&dev, "1");
     let misspelt = encrypt(1, 0, ("payload_text", &text)).replace("for soc", "for sco");
-    assert_snapshot!(dev.cli(misspelt).run(), @"the tenant's readers are soc");
-    assert_snapshot!(dev.cli(format!("key revoke --reader sco --tenant acme {TWO_KEYS}")).run(), @"the tenant's readers are soc");
+    assert_snapshot!(dev.cli(misspelt).run(), @"
+    --- stderr
+    error: the event was not signed
+      code     reader.no_key (580)
+      meaning  The chain has no key of this reader for the present time, so the payload cannot be encrypted.
+      because  no recent decision shows the reader sco; the tenant's readers are soc
+      do       Check the reader's name and this machine's clock. Add periods with `cybermesh key extend`, and register them with `cybermesh key register --reader`.
+    --- exit code 5
+    ");
+    assert_snapshot!(dev.cli(format!("key revoke --reader sco --tenant acme {TWO_KEYS}")).run(), @"
+    --- stderr
+    error: no recent decision shows the reader sco; the tenant's readers are soc
+    --- exit code 5
+    ");
     for (seq, age_ms, payload) in
         [(1, DAY_MS / 12, ("payload_text", text.as_str())), (2, 0, ("payload_hex", "ff00"))]
     {
@@ -110,7 +122,12 @@ fn destroyed_key_decrypts_nothing(dev: &Dev, text: &str) {
     until_periods_left(dev, "4");
     std::fs::copy(dev.path("soc.key"), dev.path("backup.key")).unwrap();
     let old_version = std::fs::File::open(dev.path("soc.key")).unwrap();
-    assert_snapshot!(dev.cli("key destroy soc.key --before 2999-01-01T00:00:00Z").exits(2), @"");
+    assert_snapshot!(dev.cli("key destroy soc.key --before 2999-01-01T00:00:00Z").exits(2), @"
+    --- stderr
+    error: --before is in the future
+      do       give a past time; producers still use the later keys
+    --- exit code 2
+    ");
     let destroyed = dev.cli("key destroy soc.key --before 1s").json();
     assert!(destroyed["result"] == "destroyed 1 key" && destroyed["warning"].is_string(), "{destroyed}");
     assert!(std::io::read_to_string(old_version).unwrap().bytes().all(|byte| byte == 0));

@@ -3,12 +3,11 @@
 use std::fs::{self, Permissions};
 use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, symlink};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use cybermesh_harness::{Cli, Dev, Signal, cli, reserve_ports};
+use cybermesh_harness::{Cli, Dev, Need, Signal, cli, needs, reserve_ports, start_dev};
 use cybermesh_service::time::{now_ms, utc_from_ms};
 use insta::assert_snapshot;
-use rustix::process::geteuid;
 use serde_json::{Value, json};
 
 const GATEWAY: &str = "gateway --suricata eve.json --home-network 192.168.0.0/16";
@@ -22,7 +21,9 @@ fn other_shell(dev: &Dev, line: &str) -> Cli {
 
 #[track_caller]
 fn assert_lists_the_rule(command: &Cli) {
-    assert_eq!(command.json()["rules"].as_array().unwrap().len(), 1, "{command:?}");
+    // The node that answers may be a moment behind the one that took the rule.
+    let list = command.until_json(|list| list["rules"] != json!([]));
+    assert_eq!(list["rules"].as_array().map(Vec::len), Some(1), "{list}");
 }
 
 fn console_of_dev_gives_a_fresh_code(dev: &Dev) {
@@ -65,34 +66,77 @@ fn alert_in_a_log_reaches_the_agent_and_is_explained() {
 
     drop(gateway);
     gateway_refuses_a_link_as_its_lock(&dev);
-    if geteuid().is_root() {
-        root_trusts_only_the_caller_of_sudo(&dev);
-    }
     if !is_enrolled {
         // A home that cannot be examined is not a missing one.
         symlink("agent", dev.state.path().join("agent")).unwrap();
-        assert_snapshot!(other_shell(&dev, "agent status").env("CYBERMESH_HOME", ".").run().masked(), @"./agent");
+        assert_snapshot!(other_shell(&dev, "agent status").env("CYBERMESH_HOME", ".").run().masked(), @"
+        --- stderr
+        error: ./agent: Too many levels of symbolic links (os error 40)
+          do  check the permissions and the disk
+        --- exit code 1
+        ");
     }
     pointer_yields_to_another_cluster(&dev);
     pointer_that_others_can_change_is_ignored(&dev);
     dev.process.stop(Signal::KILL);
-    assert_snapshot!(other_shell(&dev, "rule list").run(), @"no trusted genesis hash is configured");
+    assert_snapshot!(other_shell(&dev, "rule list").run(), @"
+    --- stderr
+    error: no trusted genesis hash is configured
+      do       start `cybermesh dev`, set CYBERMESH_HOME to the folder of endpoints.json, or give --genesis and --node
+    --- exit code 2
+    ");
 }
 
 fn rule_is_enforced_and_explained(dev: &Dev) {
     let explain = other_shell(dev, "rule explain 203.0.113.66");
     let explained = explain.until(|output| output.stdout.contains("acme/dev (enforcing)"));
     let volatile = [(r"\(in .*\)", "(in [REST])"), (r"\d+ %", "[SCORE]")];
-    assert_snapshot!(explained.masked_with(&volatile), @"policy */suricata; ET EXPLOIT Log4j attempt; suricata on fw-1, key sensor; proven height");
+    assert_snapshot!(explained.masked_with(&volatile), @"
+    ip 203.0.113.66 is blocked
+      rule  deny ip 203.0.113.66, for tenant acme
+      made by  policy */suricata
+      reason  policy */suricata revision 2, clause priority-1: 1 event, offence 1
+      since  [TIME]
+      until  [TIME] (in [REST])
+      score  [SCORE]
+      producers  1
+      score of  tenant acme
+      agents  acme/dev (enforcing)
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  every tenant
+
+      event  title  sensor  severity  decided at
+      [ID]  ET EXPLOIT Log4j attempt  suricata on fw-1, key sensor  high  [TIME]
+    --- stderr
+    note: using the cluster of `cybermesh dev` in [DIR]/cluster
+    ");
     assert_eq!(fs::read_to_string(dev.state.path().join("denied.txt")).unwrap(), "203.0.113.66\n");
 
     let check = "gateway check --suricata eve.json --home-network 192.168.0.0/16 --policies-of acme";
-    assert_snapshot!(other_shell(dev, check).run().masked(), @"would block 2 subjects; once note: using the cluster");
+    assert_snapshot!(other_shell(dev, check).run().masked(), @"
+    read 2 records
+      events  2
+      filtered  0
+      refused  0
+      policies  anomalies, crowdsec, defaults, fail2ban, falco, ocsf, score, sshd, suricata, wazuh, zeek
+
+      action  subject  times  first  reason  title
+      block  ip 203.0.113.1  1  [TIME]  policy */suricata, clause priority-1: 1 event, offence 1  ET EXPLOIT Log4j attempt
+      block  ip 203.0.113.66  1  [TIME]  policy */suricata, clause priority-1: 1 event, offence 1  ET EXPLOIT Log4j attempt
+
+    the policies would block 2 subjects, and propose 0
+    --- stderr
+    note: using the cluster of `cybermesh dev` in [DIR]/cluster
+    ");
+}
+
+fn lock_of_the_gateway(dev: &Dev) -> PathBuf {
+    let mut files = fs::read_dir(dev.path("producers")).unwrap().map(|entry| entry.unwrap().path());
+    files.find(|file| file.extension().is_some_and(|end| end == "lock")).unwrap()
 }
 
 fn gateway_refuses_a_link_as_its_lock(dev: &Dev) {
-    let mut files = fs::read_dir(dev.path("producers")).unwrap().map(|entry| entry.unwrap().path());
-    let lock = files.find(|file| file.extension().is_some_and(|end| end == "lock")).unwrap();
+    let lock = lock_of_the_gateway(dev);
     let target = dev.state.path().join("passwd");
     fs::write(&target, "root").unwrap();
     fs::remove_file(&lock).unwrap();
@@ -104,10 +148,26 @@ fn gateway_refuses_a_link_as_its_lock(dev: &Dev) {
     assert_eq!(fs::read_to_string(target).unwrap(), "root");
 }
 
-/// Only root can give a file to another user.
-fn root_trusts_only_the_caller_of_sudo(dev: &Dev) {
+#[test]
+fn root_trusts_only_the_caller_of_sudo() {
+    // Only root can give a file to another user.
+    needs(&[Need::Root]);
+    let dev = &Dev::start_with("--bus none");
+    dev.cli("rule deny 203.0.113.66 --reason test").ok();
+    fs::write(dev.state.path().join("eve.json"), "").unwrap();
+    // The first start of a gateway creates its lock.
+    other_shell(dev, GATEWAY).spawn().until_logged("gateway_following");
+
     chown(dev.path("node-4/data"), Some(CALLER), None).unwrap();
-    assert_snapshot!(dev.cli("node rollback --home node-4").run().masked(), @"belongs to another user");
+    assert_snapshot!(dev.cli("node rollback --home node-4").run().masked(), @"
+    --- stderr
+    error: node-4 belongs to another user
+      code  config.home (551)
+      meaning  A file or folder is missing, in use or already there, or does not fit the other files of the home.
+      because  the node could not open the files that root writes; run the command with `runuser -u $(id -un 54321) --`
+      do  Check the named path. Never restore an old copy of a node's `data/`.
+    --- exit code 1
+    ");
 
     for (path, folder, refusal) in [
         (dev.state.path().join("cybermesh/dev"), dev.state.path().to_owned(), "another user can change"),
@@ -124,8 +184,7 @@ fn root_trusts_only_the_caller_of_sudo(dev: &Dev) {
     }
     // The caller gets the files that root creates in the caller's folder, but not the existing ones.
     chown(dev.path("producers"), Some(CALLER), None).unwrap();
-    let files = || fs::read_dir(dev.path("producers")).unwrap().map(|entry| entry.unwrap().path());
-    let lock = files().find(|file| file.is_symlink()).unwrap();
+    let lock = lock_of_the_gateway(dev);
     for owner in [CALLER, 0] {
         fs::remove_file(&lock).unwrap();
         if owner == 0 {
@@ -142,7 +201,7 @@ fn root_trusts_only_the_caller_of_sudo(dev: &Dev) {
 #[test]
 fn temporary_cluster_lies_in_the_state_folder_until_dev_ends() {
     let state = tempfile::TempDir::new().unwrap();
-    let mut dev = cli(&state, format!("dev --port {} --bus none", reserve_ports())).spawn();
+    let mut dev = start_dev(&state, format!("--port {} --bus none", reserve_ports())).spawn();
     let line = dev.until_logged("  folder  ");
     assert!(line.contains(&format!("{}/cybermesh/dev-", state.path().display())), "{line}");
     let cluster = Path::new(line.trim_start_matches("  folder").trim());
@@ -153,8 +212,18 @@ fn temporary_cluster_lies_in_the_state_folder_until_dev_ends() {
 
 fn pointer_yields_to_another_cluster(dev: &Dev) {
     let list = other_shell(dev, "rule list");
-    assert_snapshot!(list.clone().env("CYBERMESH_HOME", "mistyped").run(), @"no trusted genesis hash is configured");
-    assert_snapshot!(list.arg("--genesis").arg("07".repeat(32)).run(), @"no node is configured");
+    assert_snapshot!(list.clone().env("CYBERMESH_HOME", "mistyped").run(), @r#"
+    --- stderr
+    error: no trusted genesis hash is configured: CYBERMESH_HOME is "mistyped", which has no readable endpoints.json
+      do       start `cybermesh dev`, set CYBERMESH_HOME to the folder of endpoints.json, or give --genesis and --node
+    --- exit code 2
+    "#);
+    assert_snapshot!(list.arg("--genesis").arg("07".repeat(32)).run(), @"
+    --- stderr
+    error: no node is configured
+      do       set CYBERMESH_HOME to the folder of endpoints.json, or give --node
+    --- exit code 2
+    ");
 }
 
 fn pointer_that_others_can_change_is_ignored(dev: &Dev) {
@@ -166,6 +235,17 @@ fn pointer_that_others_can_change_is_ignored(dev: &Dev) {
         refusals += &list.run().masked();
         fs::set_permissions(&path, before).unwrap();
     }
-    assert_snapshot!(refusals, @"2 x another user can change; no trusted genesis hash is configured");
+    assert_snapshot!(refusals, @"
+    --- stderr
+    warning: ignoring [DIR]/cybermesh/dev: another user can change [DIR]/cybermesh/dev; run `chmod go-w [DIR]/cybermesh/dev`; or else name the cluster with CYBERMESH_HOME or with options
+    error: no trusted genesis hash is configured
+      do  start `cybermesh dev`, set CYBERMESH_HOME to the folder of endpoints.json, or give --genesis and --node
+    --- exit code 2
+    --- stderr
+    warning: ignoring [DIR]/cybermesh/dev: another user can change [DIR]/cluster; run `chmod go-w [DIR]/cluster`; or else name the cluster with CYBERMESH_HOME or with options
+    error: no trusted genesis hash is configured
+      do  start `cybermesh dev`, set CYBERMESH_HOME to the folder of endpoints.json, or give --genesis and --node
+    --- exit code 2
+    ");
     assert_lists_the_rule(&list);
 }

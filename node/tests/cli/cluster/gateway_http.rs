@@ -98,7 +98,17 @@ fn posted_records_become_events_and_no_number_is_used_twice() {
     fs::write(dev.path("token"), format!("{TOKEN}\n")).unwrap();
     fs::write(dev.path("gateway.toml"), format!("listen = '0.0.0.0:0'{SOURCES}")).unwrap();
     let start = dev.cli(GATEWAY);
-    assert_snapshot!(start.run().masked(), @"requires TLS");
+    assert_snapshot!(start.run().masked_with(&[(r#""version":"[^"]*""#, r#""version":"[VERSION]""#)]), @r#"
+    --- stderr
+    {"event":"gateway_started","level":"info","part":"cybermesh_gateway::serve","time":"[TIME]","version":"[VERSION]"}
+    {"error":"the gateway cannot listen on 0.0.0.0:0: config.unsafe: listen 0.0.0.0:0 is not loopback, so it requires TLS and a CA for client certificates","event":"gateway_stopped","level":"error","part":"cybermesh_gateway::serve","time":"[TIME]"}
+    error: the gateway cannot listen on 0.0.0.0:0
+      code  config.unsafe (552)
+      meaning  A setting would weaken the node's security.
+      because  listen 0.0.0.0:0 is not loopback, so it requires TLS and a CA for client certificates
+      do  choose a free port on 127.0.0.1, or set `listen` and `tls` in the file of --config
+    --- exit code 6
+    "#);
     fs::write(dev.path("gateway.toml"), format!("listen = '127.0.0.1:0'{SOURCES}")).unwrap();
     let gateway = Gateway::start(&start);
 

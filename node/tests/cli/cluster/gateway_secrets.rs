@@ -190,7 +190,11 @@ fn all_sources_wait_for_the_reader_and_then_encrypt(dev: &Dev) -> String {
 
     assert_eq!([post(&record(3)).send(gateway.address).status, sign(dev, "payload_text").status], [503, 503]);
     until("all sources wait", || waiting_sources(metrics) == 4);
-    assert_snapshot!(dev.cli("event list --node node-1").ok().masked(), @"0 events");
+    assert_snapshot!(dev.cli("event list --node node-1").ok().masked(), @"
+    0 events, newest first
+      proven  each event, with its time, producer and outcome
+      completeness  only the word of node-1, up to height [N], [TIME]
+    ");
 
     dev.cli("key create soc.key --role reader --open-keys --periods 4 --days 5 --from 12d").ok();
     dev.govern("key register --reader soc soc.key.pub --tenant acme");
@@ -199,7 +203,7 @@ fn all_sources_wait_for_the_reader_and_then_encrypt(dev: &Dev) -> String {
     let posted = gateway.deliver(&post(&record(3)));
     assert!(matches!(posted.status, 200..=209), "{posted:?}");
     fs::write(dev.path("signed.bin"), despite_503(|| sign(dev, "payload_text")).body).unwrap();
-    assert_eq!(dev.cli("event send signed.bin").json()["outcome"], "event.applied");
+    assert_eq!(dev.cli("event send signed.bin").json()["outcome"], "event.applied_late");
     // The socket's client has dated its event into the first period, whose key is now destroyed.
     assert_eq!(dev.cli("key destroy soc.key --before 1d").json()["result"], "destroyed 2 keys");
     for (host, payload) in (1..).zip([record(1), record(2), record(3), MARKER.to_owned()]) {
@@ -211,7 +215,10 @@ fn all_sources_wait_for_the_reader_and_then_encrypt(dev: &Dev) -> String {
         assert!(response.status == status && !format!("{response:?}").contains(MARKER), "{response:?}");
     }
     dev.cli("dlq list --config secret.toml").until_json(|list| list["result"] == "2 dead letters");
-    assert_snapshot!(dev.cli("dlq retry --all --config secret.toml").run(), @"without record 2:");
+    assert_snapshot!(dev.cli("dlq retry --all --config secret.toml").run(), @"
+    records written again: 0
+      without record  2: the record was too large or cut, or its source encrypts; take it from the source
+    ");
 
     gateway.process.stop(Signal::KILL);
     let log = gateway.process.log();

@@ -89,7 +89,65 @@ fn doubtful_file_changes_nothing(dev: &Dev) {
         let output = dev.cli(format!("rule sync {arguments} list.txt")).exits(2);
         transcript += &format!("$ {arguments}, with {file}\n{}", output.masked());
     }
-    assert_snapshot!(transcript, @"would be empty|web page|unknown format|lose 2 of its 2|lose 2 of its 2|from deny to allow|cannot bind all tenants");
+    assert_snapshot!(transcript, @r#"
+    $ a, with #nothing
+    list a of tenant acme was not changed
+      remove  2
+      add  0
+      renew  0
+      unchanged  0
+      because  the list would be empty
+      next  check the file; if it is right, repeat the command with --yes
+    --- exit code 2
+    $ a, with <html> 192.0.2.1
+    list a of tenant acme was not changed
+      remove  1
+      add  0
+      renew  0
+      unchanged  1
+      bad lines  line 1 `<html>`
+      because  the file looks like a web page
+      next  check the file; if it is right, repeat the command with --yes
+    --- exit code 2
+    $ a --yes, with {"cidr":"192.0.2.0/24"}
+    --- stderr
+    error: list.txt is a web page or has an unknown format: line 1 `{"cidr":"192.0.2.0/24"}`
+      do  use a plain list, with one address, prefix or name on each line
+    --- exit code 2
+    $ a, with 192.0.2.9
+    list a of tenant acme was not changed
+      remove  2
+      add  1
+      renew  0
+      unchanged  0
+      because  the list would lose 2 of its 2 entries
+      next  check the file; if it is right, repeat the command with --yes
+    --- exit code 2
+    $ a, with 192.0.2.9 44.0.0.0/11
+    list a of tenant acme was not changed
+      remove  2
+      add  1
+      renew  0
+      unchanged  0
+      skipped as too wide  44.0.0.0/11
+      because  the list would lose 2 of its 2 entries
+      next  check the file; if it is right, repeat the command with --yes
+    --- exit code 2
+    $ a --allow, with 192.0.2.1
+    list a of tenant acme was not changed
+      remove  2
+      add  1
+      renew  0
+      unchanged  0
+      because  the list would change from deny to allow, the list would lose 2 of its 2 entries
+      next  check the file; if it is right, repeat the command with --yes
+    --- exit code 2
+    $ a --scope *, with 192.0.2.1
+    --- stderr
+    error: a list cannot bind all tenants
+      do  sync it once for each tenant
+    --- exit code 2
+    "#);
     assert_eq!(entries_of(dev, "a"), "*.bad.example 192.0.2.1");
 }
 
@@ -99,7 +157,12 @@ fn yes_confirms_a_doubtful_file(dev: &Dev) {
     assert_eq!(counts(&sync(dev, 0, "wide --allow --yes", "45.0.0.0/12")), [3, 1, 0, 0]);
     dev.cli("rule sync wide /dev/null --yes").ok();
     assert_eq!(entries_of(dev, "wide"), "");
-    assert_snapshot!(dev.cli("rule sync wide /dev/null --yes").run().masked_with(VOLATILE), @"has no entries");
+    assert_snapshot!(dev.cli("rule sync wide /dev/null --yes").run().masked_with(VOLATILE), @"
+    --- stderr
+    error: list wide of tenant acme has no entries
+      do  check the name and --scope
+    --- exit code 5
+    ");
 }
 
 fn wide_entries_are_skipped_and_the_rest_is_synced(dev: &Dev) {
@@ -131,8 +194,26 @@ fn large_total_is_confirmed_once(dev: &Dev) {
 }
 
 fn other_commands_name_the_list_and_leave_it_alone(dev: &Dev) {
-    assert_snapshot!(explanation(dev, "www.bad.example"), @"list a");
-    assert_snapshot!(dev.cli("rule lift 192.0.2.1 --reason ours").run().masked_with(VOLATILE), @"list a");
+    assert_snapshot!(explanation(dev, "www.bad.example"), @"
+    host www.bad.example is blocked
+      rule  deny host *.bad.example, for tenant acme
+      made by  list a
+      reason  list a
+      since  [TIME]
+      until  [TIME] (in [DURATION])
+      agents  acme/dev ([STATE])
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  every tenant
+
+      event  title  sensor  severity  decided at
+      [ID]  Rule.DenyList.v1  key operator  unknown  [TIME]
+    ");
+    assert_snapshot!(dev.cli("rule lift 192.0.2.1 --reason ours").run().masked_with(VOLATILE), @"
+    --- stderr
+    error: 192.0.2.1 has no rule for tenant acme that a lift ends
+      do  list a has 192.0.2.1, and a lift changes no list; use `cybermesh rule allow` with a long --ttl, or sync a file without that entry
+    --- exit code 5
+    ");
     act(dev, "rule deny 192.0.2.1 --reason test", "rule created");
     let lifted = act(dev, "rule lift 192.0.2.1 --reason ours", "rule lifted");
     assert!(lifted["advice"].to_string().contains("rule allow"), "{lifted}");
@@ -196,8 +277,18 @@ fn operator_learns_what_a_deny_reaches_and_can_take_it_back() {
 }
 
 fn spared_or_wide_subject_needs_yes(dev: &Dev) {
-    assert_snapshot!(dev.cli("rule deny 10.0.0.5 --reason test").run().masked_with(VOLATILE), @"never_block");
-    assert_snapshot!(dev.cli("rule deny --quarantine 198.18.0.0/15 --reason test").run().masked_with(VOLATILE), @"wider than /16");
+    assert_snapshot!(dev.cli("rule deny 10.0.0.5 --reason test").run().masked_with(VOLATILE), @"
+    --- stderr
+    error: no rule was made, because 10.0.0.5 overlaps a policy's never_block
+      do  to block it all the same, repeat the command with --yes
+    --- exit code 2
+    ");
+    assert_snapshot!(dev.cli("rule deny --quarantine 198.18.0.0/15 --reason test").run().masked_with(VOLATILE), @"
+    --- stderr
+    error: no rule was made, because 198.18.0.0/15 is wider than /16 (IPv6: /48)
+      do  to block it all the same, repeat the command with --yes
+    --- exit code 2
+    ");
     act(dev, "rule deny 10.0.0.0/8 --reason test --yes", "rule created");
     act(dev, "rule allow 10.0.0.0/8 --reason test", "rule created");
     act(dev, "rule deny *.bad.example --reason test", "deny host *.bad.example");
@@ -205,7 +296,21 @@ fn spared_or_wide_subject_needs_yes(dev: &Dev) {
 
 fn address_finds_the_rules_of_its_64(dev: &Dev) {
     send_finding(dev, 1, "2001:db8:7::/64", "crm");
-    assert_snapshot!(explanation(dev, "2001:db8:7::9"), @"its rule is pending");
+    assert_snapshot!(explanation(dev, "2001:db8:7::9"), @"
+    ip 2001:db8:7::9 is not blocked
+      because  its rule is pending (proposed by its policy); see `cybermesh rule approve`
+      score  [SCORE]
+      producers  0
+      score of  tenant acme
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  every tenant
+
+      policy  clause  counted  within  last rule ended
+      acme/sharing  ask  0 of 1  –
+
+      id  pending rule  because  proposed by  open until  reason
+      [ID]  deny cidr 2001:db8:7::/64, for tenant acme, priority 100, lasting [DURATION]  proposed by its policy  policy acme/sharing  [TIME]  policy acme/sharing revision 1, clause ask: 1 event, offence 1
+    ");
     approve(dev, "2001:db8:7::9", "approved: deny cidr 2001:db8:7::/64");
     act(dev, "rule lift 2001:db8:7::9 --reason ours", "lifted: deny cidr 2001:db8:7::/64");
     assert_eq!(status_of(dev, "2001:db8:7::9"), "ip 2001:db8:7::9 is not blocked");
@@ -216,5 +321,10 @@ fn lift_withdraws_the_offer_of_an_expired_rule(dev: &Dev) {
     assert_eq!(act(dev, "rule deny 192.0.2.2 --ttl 1s --reason test", "created")["offered_to"], "globex");
     dev.cli("rule list").until_json(|list| !column(list, "rules", "value").contains(&"192.0.2.2"));
     act(dev, "rule lift 192.0.2.2 --reason ours", "rule lifted");
-    assert_snapshot!(dev.cli("rule lift 192.0.2.2 --reason ours").run().masked_with(VOLATILE), @"has no rule");
+    assert_snapshot!(dev.cli("rule lift 192.0.2.2 --reason ours").run().masked_with(VOLATILE), @"
+    --- stderr
+    error: 192.0.2.2 has no rule for tenant acme that a lift ends
+      do  `cybermesh rule explain` shows the rules that cover it; name a rule's prefix instead, or its scope with --scope
+    --- exit code 5
+    ");
 }

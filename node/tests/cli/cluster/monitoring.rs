@@ -106,7 +106,7 @@ fn bench_reads_the_cpu_time_of_nodes_without_their_process_ids(dev: &Dev) {
     endpoints.nodes.iter_mut().for_each(|node| node.pid = None);
     endpoints.write(&dev.path("")).unwrap();
 
-    let answer = dev.cli("bench --keys producers/mail-1.key --rate 10 --seconds 1").json();
+    let answer = dev.cli("bench --keys producers/mail-1.key --rate 10 --seconds 1").as_json().run().json();
     let expected = ["node-1", "node-2", "node-3", "node-4", "this program"];
     assert_eq!(column(&answer, "processes", "process"), expected);
 }

@@ -49,7 +49,12 @@ fn last_signature_submits_the_motion(dev: &Dev) {
             .contains("counts once")
     );
 
-    assert_snapshot!(on_first_node(dev, format!("gov sign - {FIRST}")).exits(2).masked_with(VOLATILE), @"standard input");
+    assert_snapshot!(on_first_node(dev, format!("gov sign - {FIRST}")).exits(2).masked_with(VOLATILE), @"
+    --- stderr
+    error: cannot add signatures to standard input
+      do  save the motion as a file
+    --- exit code 2
+    ");
     dev.cli("key create stranger.key --role administrator --open-keys").ok();
     on_first_node(dev, format!("gov sign {file} --key stranger.key")).exits(2);
 
@@ -87,13 +92,32 @@ fn key_is_revoked_by_the_start_of_its_id(dev: &Dev) {
 
     let id = listed()["id"].as_str().unwrap()[..16].to_owned();
     on_first_node(dev, format!("event list --producer {id}")).ok();
-    assert_snapshot!(on_first_node(dev, "event top --producer 0123456789").exits(5).masked_with(VOLATILE), @"found no key");
-    assert_snapshot!(on_first_node(dev, format!("key revoke {id:.15}")).exits(2).masked(), @"16");
-    assert_snapshot!(on_first_node(dev, format!("agent remove --ticket {id:.15}")).exits(2).masked(), @"16");
+    assert_snapshot!(on_first_node(dev, "event top --producer 0123456789").exits(5).masked_with(VOLATILE), @"
+    --- stderr
+    error: found no key 0123456789
+    --- exit code 5
+    ");
+    assert_snapshot!(on_first_node(dev, format!("key revoke {id:.15}")).exits(2).masked(), @"
+    --- stderr
+    error: [ID] is neither a key's id nor a public key file
+      do  give 16 digits from `cybermesh key list`; --offline needs all 64, as in `-o csv`
+    --- exit code 2
+    ");
+    assert_snapshot!(on_first_node(dev, format!("agent remove --ticket {id:.15}")).exits(2).masked(), @"
+    --- stderr
+    error: the id is too short
+      do  write at least the first 16 hex digits of the id
+    --- exit code 2
+    ");
 
     // A file with the name of the id redirects nothing.
     fs::copy(dev.path("stranger.key.pub"), dev.path(&id)).unwrap();
-    assert_snapshot!(on_first_node(dev, format!("key register --amend {id}")).exits(2).masked_with(VOLATILE), @"at least one --type");
+    assert_snapshot!(on_first_node(dev, format!("key register --amend {id}")).exits(2).masked_with(VOLATILE), @"
+    --- stderr
+    error: a producer needs at least one --type
+      do  list every event type that the key may sign, such as --type 'Anomaly.*'
+    --- exit code 2
+    ");
     change(dev, &format!("key revoke {id} --stolen"));
     assert_eq!(listed()["state"], "revoked as stolen");
 }
@@ -113,7 +137,15 @@ fn client_begins_without_rights(dev: &Dev) {
     assert_eq!(on_first_node(dev, &verify).json()["principal"], "key:ci");
 
     change(dev, "auth revoke ci");
-    assert_snapshot!(on_first_node(dev, &verify).exits(4).masked_with(VOLATILE), @"key:ci is revoked");
+    assert_snapshot!(on_first_node(dev, &verify).exits(4).masked_with(VOLATILE), @"
+    --- stderr
+    error: [NODE] refused the request
+      code  authn.deny.api_key (565)
+      meaning  The API key is unknown or revoked.
+      because  key:ci is revoked or suspended
+      do  Ask an administrator for a new key from `cybermesh auth renew`.
+    --- exit code 4
+    ");
     let state =
         || row(&on_first_node(dev, "auth list").json()["principals"], "principal", "key:ci")["state"].clone();
     assert_eq!(state(), "revoked or suspended");

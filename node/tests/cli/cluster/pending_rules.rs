@@ -113,10 +113,44 @@ fn policies_propose_and_deny_and_two_operators_approve() {
 
 fn rule_of_a_policy_names_its_cause_and_can_be_lifted(dev: &Dev) {
     send_finding(dev, 1, "203.0.113.7", "ssh");
-    assert_snapshot!(explanation(dev, "203.0.113.7"), @"is pending (shadow)");
+    assert_snapshot!(explanation(dev, "203.0.113.7"), @"
+    ip 203.0.113.7 is not blocked
+      because  its rule is pending (shadow); see `cybermesh rule approve`
+      score  [SCORE]
+      producers  0
+      score of  tenant acme
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  every tenant
+
+      policy  clause  counted  within  last rule ended
+      acme/ssh  guessing  1 of 2  1h  –
+      acme/trial  any  0 of 1  –
+
+      id  pending rule  because  proposed by  open until  reason
+      [ID]  deny ip 203.0.113.7, for tenant acme, priority 100, lasting [DURATION]  shadow  policy acme/trial  [TIME]  policy acme/trial revision 2, clause any: 1 event, offence 1
+    ");
     let second = send_finding(dev, 2, "203.0.113.7", "ssh");
     let explained = dev.cli("rule explain 203.0.113.7").ok();
-    assert_snapshot!(explained.masked_with(VOLATILE), @"policy acme/ssh revision 1, clause guessing: 2 events in |offence 1");
+    assert_snapshot!(explained.masked_with(VOLATILE), @"
+    ip 203.0.113.7 is blocked
+      rule  deny ip 203.0.113.7, for tenant acme
+      made by  policy acme/ssh
+      reason  policy acme/ssh revision 1, clause guessing: 2 events in [DURATION], offence 1
+      since  [TIME]
+      until  [TIME] (in [DURATION])
+      score  [SCORE]
+      producers  0
+      score of  tenant acme
+      agents  acme/dev ([STATE])
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  every tenant
+
+      event  title  sensor  severity  decided at
+      [ID]  Login.Fail.v1  key edge-1  unknown  [TIME]
+
+      id  pending rule  because  proposed by  open until  reason
+      [ID]  deny ip 203.0.113.7, for tenant acme, priority 100, lasting [DURATION]  shadow  policy acme/trial  [TIME]  policy acme/trial revision 2, clause any: 1 event, offence 1
+    ");
     let short_id = &second["event_id"].as_str().unwrap()[..16];
     assert!(
         explained.stdout.contains(&format!("\n  {short_id}  ")),
@@ -135,9 +169,37 @@ fn rule_of_a_policy_names_its_cause_and_can_be_lifted(dev: &Dev) {
     assert_eq!((&listed["origin"], &listed["cause"]), (&json!("policy"), &cause));
 
     act(dev, "rule lift 203.0.113.7 --reason ours", "rule lifted: deny ip 203.0.113.7");
-    assert_snapshot!(explanation(dev, "203.0.113.7"), @"lifted by operator at");
-    assert_snapshot!(story(dev, "203.0.113.7"), @"withdrawn operator|lifted operator|made policy acme/ssh|proposed policy acme/trial");
-    assert_snapshot!(story(dev, "203.0.113.7 --token-file firewall/client.token"), @"only lifted, made");
+    assert_snapshot!(explanation(dev, "203.0.113.7"), @"
+    ip 203.0.113.7 is not blocked
+      because  no operator and no policy blocks the subject now; a rule or pending rule was lifted at [TIME]
+      score  [SCORE]
+      producers  0
+      score of  tenant acme
+      counts from  [TIME]; a lift has made earlier events void
+      last rule  deny ip 203.0.113.7, for tenant acme; lifted by operator at [TIME]: ours (the word of [NODE])
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  every tenant
+    ");
+    assert_snapshot!(story(dev, "203.0.113.7"), @"
+    4 changes of rules about ip 203.0.113.7, newest first
+      proven  nothing; `rule explain` proves what is in force now
+      completeness  only the word of [NODE], up to height [N], [TIME]
+
+      time  change  action  subject  for  by  until  reason
+      [TIME]  withdrawn  deny  ip 203.0.113.7  tenant acme  operator  –  ours
+      [TIME]  lifted  deny  ip 203.0.113.7  tenant acme  operator  –  ours
+      [TIME]  made  deny  ip 203.0.113.7  tenant acme  policy acme/ssh  [TIME]  policy acme/ssh revision 1, clause guessing: 2 events in [DURATION], offence 1
+      [TIME]  proposed  deny  ip 203.0.113.7  tenant acme  policy acme/trial  –  shadow: policy acme/trial revision 2, clause any: 1 event, offence 1
+    ");
+    assert_snapshot!(story(dev, "203.0.113.7 --token-file firewall/client.token"), @"
+    2 changes of rules about ip 203.0.113.7, newest first
+      proven  nothing; `rule explain` proves what is in force now
+      completeness  only the word of [NODE], up to height [N], [TIME]
+
+      time  change  action  subject  for  by  until  reason
+      [TIME]  lifted  deny  ip 203.0.113.7  tenant acme  operator  –  ours
+      [TIME]  made  deny  ip 203.0.113.7  tenant acme  policy acme/ssh  [TIME]  policy acme/ssh revision 1, clause guessing: 2 events in [DURATION], offence 1
+    ");
     assert_eq!(
         Request::get("/v1/rules/history").send(dev.http(0)).json()["changes"][2]["rule"]["cause"],
         cause
@@ -151,19 +213,51 @@ fn limits_only_propose_and_one_operator_approves(dev: &Dev) {
     }
     assert_eq!(proposed(dev, "203.0.113.8", "held"), ["beyond max_blocks", "shadow"]);
     assert_eq!(proposed(dev, "198.18.0.0/15", "held"), ["shadow", "too wide"]);
-    assert_snapshot!(dev.cli("rule list").run().masked_with(VOLATILE), @"0 active rules");
-    assert_snapshot!(dev.cli("rule list --pending --token-file globex/client.token").run().masked_with(VOLATILE), @"0 pending rules");
+    assert_snapshot!(dev.cli("rule list").run().masked_with(VOLATILE), @"
+    0 active rules
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  every tenant
+    ");
+    assert_snapshot!(dev.cli("rule list --pending --token-file globex/client.token").run().masked_with(VOLATILE), @"
+    0 pending rules
+      proven  height [N], [TIME] ([AGE] ago)
+      not readable  Pending of *
+      complete for  tenant globex
+    ");
     let foreign = dev.cli("rule list --pending --scope acme --token-file globex/client.token");
     assert_eq!(foreign.json_exits(4)["code"], "authz.deny.limits");
     let of_agent = dev.cli("rule list --pending --token-file firewall/client.token");
     assert_eq!(of_agent.json_exits(4)["code"], "authz.deny.permission");
-    assert_snapshot!(explanation(dev, "203.0.113.8 --token-file firewall/client.token"), @"is not blocked|not readable|NO pending rule table");
+    assert_snapshot!(explanation(dev, "203.0.113.8 --token-file firewall/client.token"), @"
+    ip 203.0.113.8 is not blocked (the answer covers only acme)
+      because  no operator and no policy blocks the subject now
+      score  [SCORE]
+      producers  0
+      score of  tenant acme
+      proven  height [N], [TIME] ([AGE] ago)
+      not readable  Pending of *, Pending of acme
+      complete for  tenant acme
+
+      policy  clause  counted  within  last rule ended
+      acme/ssh  guessing  0 of 2  1h  –
+      acme/trial  any  0 of 1  –
+    ");
 
     // The error lists the two rules in the order of their random ids.
     let ambiguous = dev.cli("rule approve 203.0.113.8").json_exits(2);
     assert!(ambiguous["error"].as_str().unwrap().contains("has 2 pending rules"), "{ambiguous}");
-    assert_snapshot!(dev.cli("rule approve 203.0.113.9").run().masked_with(VOLATILE), @"no such pending rule");
-    assert_snapshot!(dev.cli("rule approve 203.0.113.8 --action allow").run().masked_with(VOLATILE), @"no such pending rule");
+    assert_snapshot!(dev.cli("rule approve 203.0.113.9").run().masked_with(VOLATILE), @"
+    --- stderr
+    error: 203.0.113.9 for tenant acme has no such pending rule
+      do  take --scope and --id from `cybermesh rule list --pending`
+    --- exit code 5
+    ");
+    assert_snapshot!(dev.cli("rule approve 203.0.113.8 --action allow").run().masked_with(VOLATILE), @"
+    --- stderr
+    error: 203.0.113.8 for tenant acme has no such pending rule
+      do  take --scope and --id from `cybermesh rule list --pending`
+    --- exit code 5
+    ");
     let id = id_of(dev, "203.0.113.8", "shadow");
     act(
         dev,
@@ -186,7 +280,28 @@ fn id_of(dev: &Dev, subject: &str, because: &str) -> String {
 fn absent_rule_is_explained_by_the_policies(dev: &Dev) {
     let cases = ["10.1.2.3", "192.0.2.3 --scope acme", "192.0.2.99 --scope acme", "192.0.2.3 --scope globex"];
     let transcript = cases.map(|arguments| format!("$ {arguments}\n{}", explanation(dev, arguments)));
-    assert_snapshot!(transcript.concat(), @"policy */defaults revision|policy acme/ssh revision 1 has the subject in never_block|no operator and no policy blocks x2");
+    assert_snapshot!(transcript.concat(), @"
+    $ 10.1.2.3
+    ip 10.1.2.3 is not blocked
+      because  policy */defaults revision 1 has the subject in never_block
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  every tenant
+    $ 192.0.2.3 --scope acme
+    ip 192.0.2.3 is not blocked
+      because  policy acme/ssh revision 1 has the subject in never_block
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  tenant acme
+    $ 192.0.2.99 --scope acme
+    ip 192.0.2.99 is not blocked
+      because  no operator and no policy blocks the subject now
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  tenant acme
+    $ 192.0.2.3 --scope globex
+    ip 192.0.2.3 is not blocked
+      because  no operator and no policy blocks the subject now
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  tenant globex
+    ");
 }
 
 /// Returns the command that the answer about a pending rule suggests.
@@ -197,14 +312,27 @@ fn next_command(request: &Value) -> String {
 fn rule_for_all_needs_the_key_of_another_owner(dev: &Dev) {
     let deny = "rule deny 198.51.100.7 --scope * --reason worm";
     let first = act(dev, deny, "pending, not in force: deny ip 198.51.100.7, for all tenants");
-    assert_snapshot!(explanation(dev, "198.51.100.7"), @"needs a second operator|proposed by operator");
+    assert_snapshot!(explanation(dev, "198.51.100.7"), @"
+    ip 198.51.100.7 is not blocked
+      because  its rule is pending (needs a second operator); see `cybermesh rule approve`
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  every tenant
+
+      id  pending rule  because  proposed by  open until  reason
+      [ID]  deny ip 198.51.100.7, for all tenants, priority 500, lasting 60 min  needs a second operator  operator  [TIME]  worm
+    ");
 
     for key in ["operator.key", "spare.key"] {
         let own = dev.cli(format!("{} --key {key}", next_command(&first))).json_exits(1);
         assert_eq!(own["outcome"], "rule.own_request");
     }
     let second = act(dev, &format!("{deny} --ttl 2d"), "lasting 2 days");
-    assert_snapshot!(dev.cli(format!("{} --key bob.key", next_command(&first))).run().masked_with(VOLATILE), @"no such pending rule");
+    assert_snapshot!(dev.cli(format!("{} --key bob.key", next_command(&first))).run().masked_with(VOLATILE), @"
+    --- stderr
+    error: 198.51.100.7 for all tenants has no such pending rule
+      do  take --scope and --id from `cybermesh rule list --pending`
+    --- exit code 5
+    ");
     act(dev, &format!("{} --key bob.key", next_command(&second)), "approved: deny ip 198.51.100.7");
     let explained = dev.cli("rule explain 198.51.100.7 --scope globex").json();
     assert_eq!(explained["summary"], "ip 198.51.100.7 is blocked");
@@ -224,19 +352,49 @@ fn lift_of_a_wide_allow_needs_a_second_operator(dev: &Dev) {
     assert_eq!(status_of(dev, "100.64.0.1"), "ip 100.64.0.1 is allowed");
     act(dev, &format!("{} --key bob.key", next_command(&lift)), "approved: lift allow");
     assert_eq!(status_of(dev, "100.64.0.1"), "ip 100.64.0.1 is not blocked");
-    assert_snapshot!(story(dev, "100.64.0.1"), @"lifted operator|approved bob|proposed operator|made operator|approved bob|proposed operator");
+    assert_snapshot!(story(dev, "100.64.0.1"), @"
+    6 changes of rules about ip 100.64.0.1, newest first
+      proven  nothing; `rule explain` proves what is in force now
+      completeness  only the word of [NODE], up to height [N], [TIME]
+
+      time  change  action  subject  for  by  until  reason
+      [TIME]  lifted  allow  cidr 100.64.0.0/10  tenant acme  operator  –  over
+      [TIME]  approved  lift allow  cidr 100.64.0.0/10  tenant acme  bob  –  approved
+      [TIME]  proposed  lift allow  cidr 100.64.0.0/10  tenant acme  operator  –  lift needs a second operator: over
+      [TIME]  made  allow  cidr 100.64.0.0/10  tenant acme  operator  [TIME]  carrier
+      [TIME]  approved  allow  cidr 100.64.0.0/10  tenant acme  bob  –  approved
+      [TIME]  proposed  allow  cidr 100.64.0.0/10  tenant acme  operator  –  needs a second operator: carrier
+    ");
 }
 
 fn approval_without_a_long_id_only_shows_the_rule(dev: &Dev, request: &Value) {
     let approve = "rule approve 100.64.0.0/10 --key bob.key";
-    assert_snapshot!(dev.cli(approve).exits(2).masked_with(VOLATILE), @"not approved|allow cidr 100.64.0.0/10|tenant acme|priority 500|lasting|4194304|operator|carrier");
+    assert_snapshot!(dev.cli(approve).exits(2).masked_with(VOLATILE), @"
+    not approved without --id: allow cidr 100.64.0.0/10, for tenant acme, priority 500, lasting 60 min
+      addresses  4194304
+      proposed by  operator
+      reason  carrier
+      pending because  needs a second operator
+      id  [ID]
+      next  cybermesh rule approve --id [ID] --scope 'acme' 100.64.0.0/10
+    --- exit code 2
+    ");
     let shown = dev.cli(approve).json_exits(2);
     assert_eq!(shown["next"], request["next"]);
 
     let id = shown["id"].as_str().unwrap();
-    assert_snapshot!(dev.cli(format!("{approve} --id {id:.31}")).exits(2).masked(), @"32 hex digits");
+    assert_snapshot!(dev.cli(format!("{approve} --id {id:.31}")).exits(2).masked(), @"
+    --- stderr
+    error: invalid value '[ID]' for '--id <ID>': write at least the first 32 hex digits of the id
+
+    For more information, try '--help'.
+    --- exit code 2
+    ");
     let pending = proposed(dev, "100.64.0.0/10", "id");
     assert!(pending.len() == 1 && pending[0].starts_with(id), "{pending:?}");
+    // A person copies the id from the table.
+    let listed = dev.cli("rule list --pending").ok();
+    assert!(listed.stdout.contains(&format!("\n  {id}  ")), "{listed}");
 }
 
 fn wide_automatic_rule_needs_two_operators(dev: &Dev) {
@@ -265,7 +423,24 @@ fn denied_event_shows_its_message_and_is_retried_after_the_policy_ends(dev: &Dev
     let name = listed["dead_letters"][0]["name"].as_str().unwrap();
     let shown = dev.cli(format!("dlq show {name}")).json();
     assert!(shown["because"].as_str().unwrap().contains(MESSAGE), "{shown}");
-    assert_snapshot!(dev.cli("event show 7.bin").run().masked_with(VOLATILE), @"policy acme/ssh revision 1, clause pii: No personal data");
+    assert_snapshot!(dev.cli("event show 7.bin").run().masked_with(VOLATILE), @r#"
+    event [ID] ended with policy.denied
+      outcome  policy.denied
+      meaning  A policy denies the event.
+      height  [N]
+      position  [N] in its block
+      time  [TIME]
+      proven by  the certificate of height [N]
+      do  Read the message in the dead letter. Correct the event, or change the policy and retry the dead letter.
+      type  Login.Fail.v1
+      subject  ip 203.0.113.20
+      producer  edge-1 ([ID])
+      labels  service="crm"
+      proven  height [N], [TIME] ([AGE] ago)
+      weighs  nothing in its subject's score, which has each producer's strongest unrefuted finding
+      because  policy acme/ssh revision 1, clause pii: No personal data (from the broker, not proven)
+    --- exit code 1
+    "#);
 
     let page = Request::get(format!("/v1/events/{}?records=true", denied["event_id"].as_str().unwrap()))
         .send(dev.http(0))

@@ -57,12 +57,30 @@ fn names_reach_the_chain_only_as_pseudonyms_until_their_erasure() {
 }
 
 fn operators_act_on_names(dev: &Dev, alice: &str) {
-    let volatile =
-        [(r"(height|position) +\d+", "$1  [N]"), (r"expires in .*", "expires in [REST]"), (alice, "[ALICE]")];
+    let volatile = [(alice, "[ALICE]")];
     let denied = dev.cli("rule deny mallory --kind user --reason test --persons persons").ok();
-    assert_snapshot!(denied.masked_with(&volatile), @"mallory");
+    assert_snapshot!(denied.masked_with(&volatile), @"
+    rule created: deny user mallory, for tenant acme, expires in 60 min
+      outcome  event.applied
+      meaning  The event was decided and applied.
+      height  [N]
+      position  [N] in its block
+      time  [TIME]
+      proven by  the certificate of height [N]
+      event id  [ID]
+    ");
     let lifted = dev.cli("rule lift person:alice --action allow --reason test --persons persons").ok();
-    assert_snapshot!(lifted.masked_with(&volatile), @"rule lifted");
+    assert_snapshot!(lifted.masked_with(&volatile), @"
+    rule lifted: allow user p-[ID], for tenant acme
+      outcome  event.applied
+      meaning  The event was decided and applied.
+      height  [N]
+      position  [N] in its block
+      time  [TIME]
+      proven by  the certificate of height [N]
+      event id  [ID]
+      still in force  deny user p-[ID], for tenant acme, priority 500
+    ");
     let explain = dev.cli("rule explain person:alice --scope acme --persons persons");
     explain.until_json(|answer| answer["blocked"] == true);
     dev.cli("rule explain person:alice --persons persons").json_exits(2);
@@ -93,7 +111,12 @@ fn policy_and_events_have_only_pseudonyms(dev: &Dev, store: &PersonStore, alice:
 
 fn erasure_is_recorded_at_the_second_attempt(dev: &Dev, store: &PersonStore, alice: &str) {
     let failed = "gateway erase alice --tenant acme --persons persons --key absent.key";
-    assert_snapshot!(dev.cli(failed).run(), @"1 erasure still to be recorded");
+    assert_snapshot!(dev.cli(failed).run(), @"
+    --- stderr
+    error: 1 erasure still to be recorded: no operator key at absent.key
+      do       pass a registered key with --key; `cybermesh dev` and `cybermesh cluster init --operator` create one; then run `cybermesh gateway erase --tenant acme` without a name
+    --- exit code 5
+    ");
     assert!(store.by_name("acme", "alice").unwrap().is_none());
     let erased = dev.cli("gateway erase --persons persons").json();
     assert_eq!(erased["result"], "1 person erased");

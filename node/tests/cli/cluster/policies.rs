@@ -54,7 +54,14 @@ fn send(cluster: &Cluster, seq: u64) {
 }
 
 fn new_chain_has_the_default_policy(cluster: &Cluster) {
-    assert_snapshot!(cluster.cli("policy list").ok().masked(), @"*/defaults enabled genesis; every tenant");
+    assert_snapshot!(cluster.cli("policy list").ok().masked(), @"
+    1 policy
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  every tenant
+
+      policy  revision  version  mode  since  reason
+      */defaults  1  1.0.0  enabled  genesis
+    ");
     assert_eq!(table(&cluster.cli("policy history").json()["revisions"], &["height", "revision"]), ["0 1"]);
     assert_eq!(cluster.cli("gateway list --quotas").json()["result"], "no quota is in force");
     // The printed text is a file that means the same policy.
@@ -113,7 +120,18 @@ fn shadow_counts_and_enabled_policy_blocks(cluster: &Cluster) {
     );
     assert_eq!(unused, ["(each) – low", "(each) 0 any", "(all) 0 any"]);
     send(cluster, 3);
-    assert_snapshot!(cluster.cli("rule explain 203.0.113.7 --scope acme").run().masked(), @"acme/ssh guessing 1 of 2");
+    assert_snapshot!(cluster.cli("rule explain 203.0.113.7 --scope acme").run().masked(), @"
+    ip 203.0.113.7 is not blocked
+      because  no operator and no policy blocks the subject now; clause guessing of policy acme/ssh has counted 1 of 2
+      score  0 %
+      producers  0
+      score of  tenant acme
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  tenant acme
+
+      policy  clause  counted  within  last rule ended
+      acme/ssh  guessing  1 of 2  1h  –
+    ");
     (4..=5).for_each(|seq| send(cluster, seq));
     cluster.cli(format!("policy add ssh.yaml --shadow {TWO_KEYS}")).json_exits(2);
     let shown = cluster.cli("policy show acme/ssh").json();
@@ -146,9 +164,25 @@ fn groups_and_approvals_are_set_and_listed(cluster: &Cluster) {
     assert_eq!(registered["groups"], json!(["bulk", "edge"]));
     cluster.govern("key register --amend det-2.key.pub --type * --group core");
     let key = cluster.cli("proof show key").arg(registered["key"].as_str().unwrap());
-    assert_snapshot!(key.ok().masked_with(&[(r"(?m)^  \d+ ", "  [N]  ")]), @"bulk, edge; core");
+    assert_snapshot!(key.ok().masked_with(&[(r"(?m)^  \d+ ", "  [N]  ")]), @"
+    key [ID]
+      role  producer
+      tenant  acme
+      owner  det-2
+      ended  no
+      proven  height [N], [TIME] ([AGE] ago)
+
+      from height  may sign  standing  signatures  all tenants  groups
+      [N]   *  100 %  all keys  false  bulk, edge
+      [N]   *  100 %  all keys  false  core
+    ");
     let nine: String = (1..=9).map(|number| format!(" --group g{number}")).collect();
-    assert_snapshot!(cluster.cli(format!("{register}{nine} {TWO_KEYS}")).exits(2), @"at most 8");
+    assert_snapshot!(cluster.cli(format!("{register}{nine} {TWO_KEYS}")).exits(2), @"
+    --- stderr
+    error: a key has at most 8 groups
+      do       leave a --group out
+    --- exit code 2
+    ");
 
     cluster.cli(format!("gov set approvals=3 {TWO_KEYS}")).json_exits(2);
     cluster.govern("gov set approvals=2");
@@ -158,14 +192,37 @@ fn groups_and_approvals_are_set_and_listed(cluster: &Cluster) {
 fn mistakes_are_refused_before_anyone_signs(cluster: &Cluster) {
     let propose = |line: &str| cluster.cli(format!("{line} --motion never.gov"));
     fs::write(cluster.path("second.yaml"), LIMITS.replace("name: limits", "name: second")).unwrap();
-    assert_snapshot!(propose("policy add second.yaml").exits(2), @"sets this field: `weight`");
+    assert_snapshot!(propose("policy add second.yaml").exits(2), @"
+    --- stderr
+    error: */second does not fit beside the tenant's other policies: another enabled policy of the tenant sets this field: `weight`
+      do       change this policy, or another one that `cybermesh policy list` shows
+    --- exit code 2
+    ");
     let many = "    - {per: tenant, events: 9/min}\n".repeat(14);
     let many = format!("policy:\n  name: many\n  version: 1.0.0\n  tenant: '*'\n  quotas:\n{many}");
     fs::write(cluster.path("many.yaml"), many).unwrap();
     cluster.cli("policy validate many.yaml").ok();
-    assert_snapshot!(propose("policy add many.yaml").exits(2), @"at most 16 quotas");
-    assert_snapshot!(propose("policy add ssh.yaml --tenant acne").exits(5), @"no tenant acne");
-    assert_snapshot!(propose("policy enable shh").exits(5), @"no policy shh");
+    assert_snapshot!(propose("policy add many.yaml").exits(2), @"
+    --- stderr
+    error: */many does not fit beside the tenant's other policies: a tenant has at most 16 quotas
+      do       change this policy, or another one that `cybermesh policy list` shows
+    --- exit code 2
+    ");
+    assert_snapshot!(propose("policy add ssh.yaml --tenant acne").exits(5), @"
+    --- stderr
+    error: node-1 refused the request
+      code     api.not_found (530)
+      meaning  The node has no entry with this id, name or height.
+      because  the chain has no tenant acne; a tenant exists from its first key or grant
+      do       Check the spelling. If the item was sent just now, retry in a moment.
+    --- exit code 5
+    ");
+    assert_snapshot!(propose("policy enable shh").exits(5), @"
+    --- stderr
+    error: found no policy shh
+      do       see `cybermesh policy list` and `cybermesh policy history`
+    --- exit code 5
+    ");
     assert!(!cluster.path("never.gov").exists());
 }
 
@@ -182,7 +239,12 @@ fn same_name_in_two_tenants_needs_the_tenant(cluster: &Cluster) {
     assert_eq!(cluster.cli("policy show ssh --token-file globex/client.token").json()["blocks"], 0);
     assert_denied(&cluster.cli("policy show acme/ssh --token-file globex/client.token"), "authz.deny.limits");
     let hidden = cluster.cli(format!("policy disable ssh --token-file globex/client.token {TWO_KEYS}"));
-    assert_snapshot!(hidden.exits(2), @"globex/ssh");
+    assert_snapshot!(hidden.exits(2), @"
+    --- stderr
+    error: the name may be ambiguous, because you may not read the policies of every tenant
+      do       write the name with its tenant, such as globex/ssh
+    --- exit code 2
+    ");
     let history = cluster.cli("policy history ssh --token-file globex/client.token").json();
     assert_eq!(table(&history["revisions"], &["height", "policy"]), ["null globex/ssh"]);
 }
@@ -191,7 +253,11 @@ fn history_keeps_a_removed_policy(cluster: &Cluster) {
     fs::write(cluster.path("ssh.yaml"), SSH.replace("1.0.0", "1.1.0").replace("smtp", "imap")).unwrap();
     cluster.govern("policy add ssh.yaml");
     cluster.govern("policy disable acme/ssh");
-    assert_snapshot!(cluster.cli("rule list").ok().masked(), @"0 active rules");
+    assert_snapshot!(cluster.cli("rule list").ok().masked(), @"
+    0 active rules
+      proven  height [N], [TIME] ([AGE] ago)
+      complete for  every tenant
+    ");
     let height = cluster.govern("policy remove acme/ssh")["height"].clone();
     cluster.cli("policy show acme/ssh").json_exits(5);
     assert_eq!(

@@ -55,11 +55,32 @@ fn each_filter_selects_its_events(dev: &Dev) {
         let list = dev.cli(format!("event list {options}")).as_json().run().json();
         assert_eq!(list["events"].as_array().map(Vec::len), Some(count), "{options}: {list}");
     }
-    assert_snapshot!(dev.cli("event list --since 1h --until 2h").run().masked_with(VOLATILE), @"range of time is empty");
-    assert_snapshot!(dev.cli("event list --subject deploy").run().masked_with(VOLATILE), @"kind host; try another, such as --kind user");
-    assert_snapshot!(dev.cli("event list --timeline inc-1042").run().masked_with(VOLATILE), @"case-sensitive");
+    assert_snapshot!(dev.cli("event list --since 1h --until 2h").run().masked_with(VOLATILE), @"
+    --- stderr
+    error: the range of time is empty
+      do  give --since the earlier time
+    --- exit code 2
+    ");
+    assert_snapshot!(dev.cli("event list --subject deploy").run().masked_with(VOLATILE), @"
+    0 events, newest first
+      proven  each event, with its time, producer and outcome
+      searched  only subjects of the kind host; try another, such as --kind user
+      completeness  only the word of [NODE], up to height [N], [TIME]
+    ");
+    assert_snapshot!(dev.cli("event list --timeline inc-1042").run().masked_with(VOLATILE), @"
+    case inc-1042: 0 events about 0 resources
+      proven  each event, with its time, producer and outcome
+      completeness  only the word of [NODE], up to height [N], [TIME]
+      note  ids are case-sensitive; `cybermesh event list` shows them in the column `case`
+    --- exit code 5
+    ");
     let id = "ab".repeat(32);
-    assert_snapshot!(dev.cli(format!("event show --offline {id}")).run(), @"cybermesh event show abab");
+    assert_snapshot!(dev.cli(format!("event show --offline {id}")).run(), @"
+    --- stderr
+    error: abababababababababababababababababababababababababababababababab: No such file or directory (os error 2)
+      do       an id needs a node; run `cybermesh event show abababababababababababababababababababababababababababababababab`
+    --- exit code 5
+    ");
 }
 
 fn top_lists_count_by_name(dev: &Dev) {
@@ -77,12 +98,32 @@ fn top_lists_count_by_name(dev: &Dev) {
         let (_, table) = masked.split_once("\n\n").unwrap();
         transcript += &format!("$ {options}\n{table}");
     }
-    assert_snapshot!(transcript, @"ip 198.51.100.23  16|Failed password for invalid user admin  7|db-1  5|Login.Fail.v1  24|edge-1  25");
+    assert_snapshot!(transcript, @"
+    $ subjects --label detector=sshd
+      subject  events  last event  its severity  its title
+      ip 198.51.100.23  16  [TIME]  low  Failed password for root
+    $ titles --label user=admin
+      title  events  last event  its severity  its subject
+      Failed password for invalid user admin  7  [TIME]  low  ip 198.51.100.45
+    $ targets --title port_scan
+      target  events  last event  its severity  its title
+      db-1  5  [TIME]  medium  Scan::Port_Scan
+    $ types
+      type  events  last event  its severity  its title
+      Login.Fail.v1  24  [TIME]  low  Failed password for bob
+    $ producers
+      producer  events  last event  its severity  its title
+      edge-1  25  [TIME]  critical  Accepted password for deploy from a guessing address
+    ");
 }
 
 fn producers_show_verdicts_conduct_and_quota(dev: &Dev) {
     let lines = ["edge-1", "edge-2", "mail-1"].map(|name| listed_producer(dev, name));
-    assert_snapshot!(lines.join("\n"), @"edge-1 active % of 100/|edge-2 confirmed 1 fp 0|mail-1 silent");
+    assert_snapshot!(lines.join("\n"), @"
+    edge-1  acme  active  [AGE] ago  25  [RATE]  0  0  0  100 %  [USED] % of 100/h
+    edge-2  acme  active  [AGE] ago  6  [RATE]  1  0  0  100 %  [USED] % of 100/h
+    mail-1  globex  silent  none found  0  [RATE]  0  0  0  100 %  –
+    ");
     // The line ends with the confirmed, refuted and false findings, the conduct and the quota.
     let sensor = listed_producer(dev, "sensor");
     assert!(sensor.contains("[RATE]  0  0  1  100 %"), "one refuted rule casts no doubt on a key: {sensor}");
@@ -116,7 +157,11 @@ fn pages_add_up_to_the_export(dev: &Dev) {
     let exported: Vec<Value> =
         export.stdout.lines().rev().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!((exported.len(), &exported), (25, &paged));
-    assert_snapshot!(export.masked_with(VOLATILE).split_once("--- stderr\n").unwrap().1, @"25 events|only the word of");
+    assert_snapshot!(export.masked_with(VOLATILE).split_once("--- stderr\n").unwrap().1, @"
+    25 events, oldest first
+      proven  nothing; `cybermesh event show EVENT` proves an event
+      completeness  only the word of [NODE], up to height [N], [TIME]
+    ");
 }
 
 fn formula_in_a_title_is_defused_except_in_json(dev: &Dev) {
@@ -129,5 +174,13 @@ fn formula_in_a_title_is_defused_except_in_json(dev: &Dev) {
     assert_eq!(dev.cli("event send formula.bin").json()["outcome"], "event.applied");
     let list = "event list --subject mallory --kind user";
     assert_eq!(dev.cli(list).json()["events"][0]["event"]["title"], event["title"]);
-    assert_snapshot!(dev.cli(format!("{list} --output csv")).ok().masked_with(VOLATILE), @"time,producer,subject,|=HYPERLINK");
+    let csv = dev.cli(format!("{list} --output csv")).ok();
+    assert_snapshot!(csv.masked_with(&[VOLATILE, &[(r"(?m),\d+\r?$", ",[N]")]].concat()), @r#"
+    time,producer,subject,severity,title,target,outcome,case,event,tenant,type,resource,labels,height
+    "[TIME]","sensor","user mallory","unknown","'=HYPERLINK(""x"")",,"event.applied",,"[ID]","acme","Anomaly.Found.v1",,"{}",[N]
+    --- stderr
+    1 event, newest first
+      proven  each event, with its time, producer and outcome
+      completeness  only the word of [NODE], up to height [N], [TIME]
+    "#);
 }

@@ -77,7 +77,12 @@ fn record_without_an_event_is_retried_only_by_name(dev: &Dev, letter: &Value) {
     // The exit code is 1, because the redrive of the event that is dated ahead is rejected.
     let all = dev.cli("dlq retry --all").json_exits(1);
     assert!(all["result"] == "records written again: 0" && text(&all["skipped"]).starts_with("1:"), "{all}");
-    assert_snapshot!(dev.cli("dlq purge --older-than 1m").run(), @"the broker of `cybermesh dev` cannot delete records");
+    assert_snapshot!(dev.cli("dlq purge --older-than 1m").run(), @"
+    --- stderr
+    error: the broker of `cybermesh dev` cannot delete records
+      do       purging a topic needs Apache Kafka; select files with --topic or --data
+    --- exit code 2
+    ");
 }
 
 fn forged_event_is_accepted_with_a_valid_signature(dev: &Dev, letter: &Value) {
@@ -102,17 +107,47 @@ fn analyst_redrives_after_the_cause_is_removed(dev: &Dev, name: &str) {
     assert_eq!(with_key_of_dev["redrives"][0]["outcome"], "redrive.rejected", "{with_key_of_dev}");
 
     let redrive = dev.cli(format!("dlq retry {name} --key ops.key --token-file analyst/client.token"));
-    assert_snapshot!(redrive.exits(1), @"redrive.rejected|event.dated_ahead");
+    assert_snapshot!(redrive.exits(1), @"
+    records written again: 0
+
+      outcome           events  because
+      redrive.rejected  1       first rejected with event.dated_ahead: The event is dated too far ahead of the time of its block.
+    --- exit code 1
+    ");
     dev.govern("gov set ahead_ms=3600000");
-    assert_snapshot!(redrive.ok(), @"redrive.applied");
-    assert_snapshot!(redrive.ok(), @"not needed");
+    assert_snapshot!(redrive.ok(), @"
+    records written again: 0
+
+      outcome          events  because
+      redrive.applied  1       The redriven event was applied.
+    ");
+    assert_snapshot!(redrive.ok(), @"
+    records written again: 0
+
+      outcome     events  because
+      not needed  1       the event was already applied
+    ");
 }
 
 fn every_query_reports_the_redrive_as_the_outcome(dev: &Dev, letter: &Value) {
     let event = text(&letter["event"]);
     let shown = dev.cli(format!("event show {event}")).ok();
     assert!(shown.stdout.starts_with(&format!("event {event} ended")), "{shown}");
-    assert_snapshot!(shown.masked_with(VOLATILE), @"redrive.applied|ip 198.51.100.1");
+    assert_snapshot!(shown.masked_with(VOLATILE), @"
+    event [ID] ended with redrive.applied
+      outcome  redrive.applied
+      meaning  The redriven event was applied.
+      height  [N]
+      position  [N] in its block
+      time  [TIME]
+      proven by  the certificate of height [N]
+      redrive  [ID]
+      type  Anomaly.Found.v1
+      subject  ip 198.51.100.1
+      producer  edge-1 ([ID])
+      proven  height [N], [TIME] ([AGE] ago)
+      weighs  [SCORE] in its subject's score of [SCORE]
+    ");
 
     let shown = dev.cli("dlq show").arg(text(&letter["name"])).json();
     assert!(text(&shown["current_outcome"]).starts_with("redrive.applied"), "{shown}");
@@ -153,7 +188,13 @@ fn a_rejected_redrive_names_the_revoked_key(dev: &Dev, sender: &Sender, producer
     dev.govern(format!("key revoke {}", producer.keys.key_list().kid()));
 
     let retry = dev.cli("dlq retry --key ops.key").arg(text(&listed["dead_letters"][0]["name"]));
-    assert_snapshot!(retry.exits(1), @"redrive.rejected|authn.deny.revoked");
+    assert_snapshot!(retry.exits(1), @"
+    records written again: 0
+
+      outcome           events  because
+      redrive.rejected  1       authn.deny.revoked: The key is no longer registered, or not yet registered.
+    --- exit code 1
+    ");
 }
 
 /// Signs a finding in stream 7.
@@ -186,10 +227,10 @@ fn full_window_refuses_the_next_chunk(dev: &Dev, sender: &Sender, producer: &mut
     dev.cli("dlq retry --all --code event.window_full --within 150").spawn()
 }
 
-fn retried_event_closes_the_gap(dev: &Dev, mut retry: Process, producer: &Producer) {
-    retry.wait();
-    let stream = dev.cli(stream_row(producer)).json();
-    assert_eq!(stream["numbers"]["highest_seq"], JUMP + CHUNK_SEQS + 1, "{}", retry.log());
+/// The command would notice its success only after its next pause, so the test watches the stream.
+fn retried_event_closes_the_gap(dev: &Dev, _retry: Process, producer: &Producer) {
+    let stream = dev.cli(stream_row(producer));
+    stream.until_json(|stream| stream["numbers"]["highest_seq"] == JUMP + CHUNK_SEQS + 1);
 }
 
 fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut Producer) {
@@ -213,7 +254,15 @@ fn event_in_a_closed_gap_is_redriven(dev: &Dev, sender: &Sender, producer: &mut 
         sender.send(DEAD_LETTERS, &forged, 0).unwrap();
     }
     list.until_json(|answer| (10..15).all(|host| answer.to_string().contains(&format!("198.51.100.{host}"))));
-    assert_snapshot!(dev.cli(redrive).exits(1).masked(), @"5|has not signed|its sequence number was used|redrive.applied");
+    assert_snapshot!(dev.cli(redrive).exits(1).masked(), @"
+    records written again: 0
+
+      outcome  events  because
+      not redriven  5  its producer has not signed it: the Ed25519 signature is invalid
+      not redriven  1  its sequence number was used: sign the event again with a new seq
+      redrive.applied  1  The redriven event was applied.
+    --- exit code 1
+    ");
 }
 
 /// Stream 7 is closed up to [`JUMP`], so a block applies only the second event.
@@ -226,5 +275,11 @@ fn bundle_across_the_end_of_a_closed_gap_loses_no_event(dev: &Dev, sender: &Send
         .until_json(|answer| answer["dead_letters"][0]["subject"] == "ip 198.51.100.20 and 1 more");
 
     let retry = dev.cli("dlq retry --key ops.key").arg(text(&listed["dead_letters"][0]["name"]));
-    assert_snapshot!(retry.ok(), @"redrive.applied|already decided  1: ");
+    assert_snapshot!(retry.ok(), @"
+    records written again: 0
+      already decided  1: a block has applied or rejected the event
+
+      outcome          events  because
+      redrive.applied  1       The redriven event was applied.
+    ");
 }

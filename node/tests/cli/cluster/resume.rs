@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::net::TcpListener;
 
 use cybermesh_client::Endpoints;
-use cybermesh_harness::{Dev, Process, Signal, cli, reserve_ports, until};
+use cybermesh_harness::{Dev, Process, Signal, reserve_ports, start_dev, until};
 use cybermesh_kafka::source::Record;
 use cybermesh_kafka::{Connection, Sender};
 use insta::assert_snapshot;
@@ -60,15 +60,50 @@ fn gateway_and_agent_go_on_after_ctrl_c_and_after_a_kill() {
 }
 
 fn second_dev_and_contradicting_options_are_refused(dev: &mut Dev) {
-    assert_snapshot!(dev.cli("dev --dir .").run(), @"another process has locked");
+    assert_snapshot!(start_dev(dev.path(""), "--dir .").run(), @"
+    --- stderr
+    error: another process has locked .
+      do       stop the `cybermesh dev` that runs there, or choose another --dir
+    --- exit code 1
+    ");
     dev.process.stop(Signal::TERM);
 
     let mut errors = String::new();
     for option in ["--nodes 7", "--port 1", "--bus kafka", "--signatures ed25519", "--demo"] {
-        errors += &format!("$ {option}\n{}\n", dev.cli(format!("dev --dir . {option}")).run());
+        errors += &format!("$ {option}\n{}\n", start_dev(dev.path(""), format!("--dir . {option}")).run());
     }
     let stored: serde_json::Value = serde_json::from_slice(&fs::read(dev.path("dev.json")).unwrap()).unwrap();
-    assert_snapshot!(errors.replace(&stored["port"].to_string(), "[PORT]"), @"has --nodes 4, not 7; port; bus; signatures; the demo needs a new chain");
+    assert_snapshot!(errors.replace(&stored["port"].to_string(), "[PORT]"), @r#"
+    $ --nodes 7
+    --- stderr
+    error: the chain in . has --nodes 4, not 7
+      do       omit --nodes, or choose a new --dir
+    --- exit code 2
+
+    $ --port 1
+    --- stderr
+    error: the chain in . has --port [PORT], not 1
+      do       omit --port, or choose a new --dir
+    --- exit code 2
+
+    $ --bus kafka
+    --- stderr
+    error: the chain in . has --bus "none", not "kafka"
+      do       omit --bus, or choose a new --dir
+    --- exit code 2
+
+    $ --signatures ed25519
+    --- stderr
+    error: the chain in . has --signatures "hybrid", not "ed25519"
+      do       omit --signatures, or choose a new --dir
+    --- exit code 2
+
+    $ --demo
+    --- stderr
+    error: the demo needs a new chain
+      do       omit --demo, or choose a new --dir
+    --- exit code 2
+    "#);
 }
 
 #[test]
@@ -95,7 +130,7 @@ fn killed_first_start_is_completed_and_each_wait_is_named() {
     let folder = tempfile::tempdir().unwrap();
     let state = folder.path();
     let port = reserve_ports();
-    let dev = cli(state, format!("dev --dir cluster --bus none --port {port}"));
+    let dev = start_dev(state, format!("--dir cluster --bus none --port {port}"));
     let first = dev.spawn();
     until("the chain exists", || state.join("cluster/dev.json").exists());
     drop(first);

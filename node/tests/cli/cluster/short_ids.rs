@@ -18,7 +18,12 @@ fn prefixes_name_events_and_keys_and_mistakes_name_their_remedy() {
     let kid = shown["event"]["producer"].as_str().unwrap();
     assert_eq!(dev.cli(format!("proof show key {kid:.8}")).json()["registration"]["tenant"], "acme");
 
-    assert_snapshot!(dev.cli(format!("event judge {id:.15} confirm")).exits(2).masked(), @"16 hex digits");
+    assert_snapshot!(dev.cli(format!("event judge {id:.15} confirm")).exits(2).masked(), @"
+    --- stderr
+    error: [ID] is too short for a verdict
+      do  write at least the first 16 hex digits of the id
+    --- exit code 2
+    ");
     let judged = dev.cli(format!("event judge {id:.16} confirm")).json();
     assert!(judged["result"].as_str().unwrap().contains(id), "{judged}");
 
@@ -34,5 +39,31 @@ fn prefixes_name_events_and_keys_and_mistakes_name_their_remedy() {
         let command = dev.cli(line).env("CYBERMESH_GENESIS", dev.endpoints.genesis.0.to_string());
         transcript += &format!("$ {line}\n{}", command.exits(2).masked());
     }
-    assert_snapshot!(transcript, @"role administrator|only a row|only a block|--records|--snapshot");
+    assert_snapshot!(transcript, @"
+    $ rule deny 203.0.113.7 --reason scan --key administrators/admin-1.key
+    --- stderr
+    error: the key in administrators/admin-1.key has the role administrator, which signs only motions
+      do  pass a key with the role producer, such as operator.key for a rule
+    --- exit code 2
+    $ proof show block --raw
+    --- stderr
+    error: only a row takes --tenant, --at-height and --raw: block
+      do  see `cybermesh proof show --help`
+    --- exit code 2
+    $ proof show parameters --limit 1
+    --- stderr
+    error: only a block takes --limit and --from: parameters
+      do  see `cybermesh proof show --help`
+    --- exit code 2
+    $ proof verify producers
+    --- stderr
+    error: producers is not a receipt
+      do  add --records
+    --- exit code 2
+    $ proof verify backup
+    --- stderr
+    error: backup is not a receipt
+      do  add --snapshot
+    --- exit code 2
+    ");
 }

@@ -44,7 +44,12 @@ fn each_source_shows_its_state_until_it_is_forgotten() {
     until_sources(&dev, &all);
     until_all(&dev, &[("sources_silent", 1.0), (r#"sources{state="behind"}"#, 1.0)], f64::eq);
 
-    assert_snapshot!(dev.cli("gateway forget web/zeek").run().masked(), @"operator has no source web/zeek");
+    assert_snapshot!(dev.cli("gateway forget web/zeek").run().masked(), @"
+    --- stderr
+    error: operator has no source web/zeek
+      do  pass the gateway's key with --key; `cybermesh gateway list` names the producer of each source
+    --- exit code 5
+    ");
     dev.cli(format!("gateway forget web/zeek --key {KEY}")).ok();
     until_sources(&dev, &all[..2]);
     until_all(&dev, &[("sources_silent", 0.0)], f64::eq);

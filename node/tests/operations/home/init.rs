@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use cybermesh_harness::{Workspace, cli};
+use cybermesh_harness::{Workspace, cli, start_node};
 use cybermesh_proto::genesis::Role;
 use cybermesh_server::home::{ClusterPlan, Home, ProducerPlan, make_cluster};
 use insta::assert_snapshot;
@@ -49,7 +49,7 @@ fn encrypted_keys_open_with_the_passphrase_file_that_the_home_names() {
     assert_eq!(error.refusal_code().unwrap().name(), "key_file.passphrase");
     // The home was moved to its machine without the passphrase file.
     fs::remove_file(folder.path().join("passphrase")).unwrap();
-    assert_snapshot!(cli(&folder, "start --home new").run().masked(), @"
+    assert_snapshot!(start_node(&folder, "new").run().masked(), @"
     --- stderr
     error: the passphrase file [DIR]/passphrase is missing
       code  config.home (551)

@@ -69,8 +69,9 @@ impl Fuzzer {
                 keys.extend(state.rows_from(&id, Digest::ZERO).unwrap().take(4).map(|row| row.unwrap().0));
             }
         }
-        let events =
-            [10, 250, 260, 270, 280, 490, 510].map(|height| findings(node, height * 12..=height * 12));
+        // The event of height 530 outlasts all pruning, so its answer does not depend on a race.
+        let heights = [10, 250, 260, 270, 280, 490, 510, 530];
+        let events = heights.map(|height| findings(node, height * 12..=height * 12));
         Self {
             rng: Rng::new(seed),
             engine: node.engine.clone(),
@@ -248,15 +249,21 @@ impl Fuzzer {
     /// Sends requests while the node decides and prunes, past the end of an epoch and of a tile of the history.
     async fn send_during_pruning(&mut self, mut node: Node) {
         grow(&mut node, 470);
+        // Each height waits for its share of requests, so a fast machine does not test less.
+        let (allow_height, allowed) = std::sync::mpsc::channel();
         let pruning = tokio::task::spawn_blocking(move || {
             for height in node.engine.state.newest().height.get() + 1..=530 {
+                allowed.recv().unwrap();
                 grow(&mut node, height);
                 prune(&mut node, height - 1, height - 12);
             }
             node
         });
         while !pruning.is_finished() {
-            self.send(1).await;
+            self.send(4).await;
+            if allow_height.send(()).is_err() {
+                break;
+            }
         }
         let _node = pruning.await.unwrap();
         self.send(REQUESTS).await;

@@ -109,7 +109,7 @@ async fn install(
     (0..nodes).try_for_each(|index| cluster.kill(index))?;
     if difference == Difference::Common {
         bad.install(cluster, 0)?;
-        let start = cluster.cli("start --home").arg(runbook::home(cluster, 0));
+        let start = cluster.refused_start(&runbook::home(cluster, 0));
         let ended = tokio::time::timeout(Duration::from_secs(120), start.run_async()).await;
         let printed = ended.expect("the bad build has started").stderr;
         ensure(printed.contains("build.differs"), || format!("the bad build is not refused: {printed}"))?;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::control::ControlObserver;
-use crate::load::Load;
+use crate::load::{Load, SILENCE_MAX};
 use crate::{Plan, TestCluster, TestError, bridges, broker};
 
 /// The load in events per second.
@@ -40,7 +40,7 @@ async fn scenario(
         ("events applied", format!("{applied}; lost 0, duplicated 0")),
         (
             "decided during the outage",
-            format!("{decided}; the longest pause took {} ms", longest.as_millis()),
+            format!("{decided}; the longest pause took {longest:.1?}, of at most {SILENCE_MAX:?}"),
         ),
     ])
 }

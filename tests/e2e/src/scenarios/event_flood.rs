@@ -17,13 +17,12 @@ const RECORDS: u64 = 300;
 /// The limit of the time until the other producers have their outcomes during the flood. A busy machine has taken 11 s.
 const WAIT_MS_MAX: u32 = 30_000;
 
-/// Floods one partition with `events` events. The function returns the number of these events without an outcome, at the
-/// moment when the other producers had theirs. `slack` multiplies the limit of the time.
-pub async fn run(plan: &Plan, events: u64, slack: u32) -> Result<u64, TestError> {
+/// Floods one partition with `events` events. `slack` multiplies the limit of the time.
+pub async fn run(plan: &Plan, events: u64, slack: u32) -> Result<(), TestError> {
     TestCluster::run(plan, async |cluster| scenario(cluster, events, slack).await).await
 }
 
-async fn scenario(cluster: &mut TestCluster, events: u64, slack: u32) -> Result<u64, TestError> {
+async fn scenario(cluster: &mut TestCluster, events: u64, slack: u32) -> Result<(), TestError> {
     let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
     producers.write_and_wait(cluster, &mut control, RECORDS).await?;
     producers.flood(TOPIC, events)?;
@@ -42,6 +41,5 @@ async fn scenario(cluster: &mut TestCluster, events: u64, slack: u32) -> Result<
     figures::check(
         [Figure::ms("events of other producers decided during the flood", waited, WAIT_MS_MAX)],
         slack,
-    )?;
-    Ok(lag)
+    )
 }

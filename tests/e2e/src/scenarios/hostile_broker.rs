@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use crate::broker_proxy::BrokerProxy;
 use crate::control::ControlObserver;
 use crate::error::ensure;
-use crate::load::Load;
+use crate::load::{Load, SILENCE_MAX};
 use crate::producers::KafkaProducers;
 use crate::{Plan, TestCluster, TestError, bridges};
 
@@ -66,7 +66,10 @@ async fn scenario(
     Ok(vec![
         ("corrupted answers", format!("{corrupted:?}")),
         ("processes that ended", format!("{} bridges, no node", processes.len().saturating_sub(cluster.n()))),
-        ("events applied", format!("{applied}; the longest pause took {} ms", longest.as_millis())),
+        (
+            "events applied",
+            format!("{applied}; the longest pause took {longest:.1?}, of at most {SILENCE_MAX:?}"),
+        ),
         ("a restart was needed", has_restarted.to_string()),
     ])
 }

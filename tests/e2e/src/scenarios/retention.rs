@@ -4,10 +4,10 @@
 //! event gives 410 with the oldest kept height, and a kept event 200. All nodes restart from their pruned stores
 //! and agree. With Kafka, an auditor begins late, and its records verify after all validators were replaced twice.
 
-use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use cybermesh_consensus::retention::HEIGHTS_MIN;
 use cybermesh_fixtures::rng::Rng;
@@ -190,7 +190,7 @@ async fn watch(cluster: &mut TestCluster, time: Duration) -> Result<Vec<Sizes>, 
             cluster.check_alive()?;
             for (node, sizes) in cluster.local.nodes.iter().zip(&mut nodes) {
                 if let Some(samples) = sizes.get_mut(index) {
-                    samples.push(disk_usage(&node.home.join("data"), &[]) as f64 / MIB);
+                    samples.push(disk_usage(&node.home.join("data"), &[]).unwrap() as f64 / MIB);
                 }
             }
         }
@@ -205,17 +205,32 @@ async fn watch(cluster: &mut TestCluster, time: Duration) -> Result<Vec<Sizes>, 
     Ok(nodes)
 }
 
-/// Returns the disk space of a file or folder in bytes, without the names that begin with one of `skipped`. Files vanish
-/// during the walk, and then count as 0.
-pub(super) fn disk_usage(path: &Path, skipped: &[&str]) -> u64 {
-    let name = path.file_name().unwrap().to_string_lossy();
-    if skipped.iter().any(|start| name.starts_with(start)) {
-        return 0;
+/// Returns the disk space of a directory in bytes, without the names that begin with one of `skipped`.
+pub(super) fn disk_usage(directory: &Path, skipped: &[&str]) -> io::Result<u64> {
+    let mut bytes = 0;
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        if skipped.iter().any(|start| entry.file_name().to_string_lossy().starts_with(start)) {
+            continue;
+        }
+
+        let usage = match entry.metadata() {
+            Ok(metadata) if metadata.is_dir() => disk_usage(&entry.path(), skipped),
+            other => other.map(|metadata| metadata.blocks() * 512),
+        };
+        match usage {
+            Ok(usage) => bytes += usage,
+            // A compaction deletes files during the walk.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
     }
-    match fs::read_dir(path) {
-        Ok(entries) => entries.flatten().map(|entry| disk_usage(&entry.path(), skipped)).sum(),
-        Err(_) => fs::metadata(path).map_or(0, |file| file.blocks() * 512),
-    }
+    Ok(bytes)
+}
+
+#[test]
+fn missing_directory_has_no_disk_usage() {
+    assert!(disk_usage(&tempfile::tempdir().unwrap().path().join("data"), &[]).is_err());
 }
 
 /// Compares the peak with the limit or, without a limit, the mean of the tenths 8 to 10 with that of the tenths

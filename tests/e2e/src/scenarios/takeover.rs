@@ -93,7 +93,6 @@ async fn measure(cluster: &mut TestCluster, events: u64, rounds: u64) -> Result<
 
     await_balance(cluster).await?;
     producers.check_outcomes(cluster, &mut control).await?;
-    println!("  {} records with {} repeats in the whole run", control.read, control.repeated);
     cluster.check_invariants(&producers.sent_by_correct()).await?;
     Ok(figures)
 }

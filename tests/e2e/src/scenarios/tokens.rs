@@ -110,7 +110,7 @@ async fn start_copy(cluster: &TestCluster) -> Result<String, TestError> {
     let copied = Command::new("cp").arg("-a").arg(&cluster.local.nodes[0].home).arg(&copy).status().await?;
     ensure(copied.success(), || "the home cannot be copied".into())?;
     SoftToken::create(&copy.with_added_extension("token"));
-    let start = cluster.cli_in(&cluster.local.folder, "start --output=table --home").arg(&copy);
+    let start = cluster.refused_start(&copy).arg("--output=table");
     let ended = timeout(TIMEOUT, start.run_async()).await.expect("the copy of a home runs").exits(3);
     let because = ended.stderr.lines().find(|line| line.contains("the token lacks the key"));
     let because = because.map(|line| line.trim().to_owned());

@@ -44,7 +44,7 @@ impl Replica {
     pub(super) fn apply_json(&mut self, document: &Value, begun: &mut Vec<Vec<u8>>) -> Result<(), TestError> {
         self.height =
             document["height"].as_u64().ok_or_else(|| violation(format!("no height in {document}")))?;
-        for scope in document["scopes"].as_array().into_iter().flatten() {
+        for scope in document["scopes"].as_array().expect("the document has no scopes") {
             let subtree = keys::subtree(Space::Rules, scope["scope"].as_str().expect("a scope has no name"));
             self.begin(subtree, scope["full"] == true, begun);
             self.put_json(&scope["rules"])?;

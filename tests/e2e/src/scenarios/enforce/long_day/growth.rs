@@ -70,7 +70,7 @@ impl Usage {
     pub(super) fn sample(&mut self, site: &Site<'_>, at: Duration) -> Result<(), TestError> {
         let local = &site.cluster.local;
         for node in &local.nodes {
-            let bytes = disk_usage(&node.home.join("data"), &ROTATED_FILES);
+            let bytes = disk_usage(&node.home.join("data"), &ROTATED_FILES)?;
             self.add(Resource::Stores, &node.plan.name, at, bytes as f64 / 1e6);
         }
 

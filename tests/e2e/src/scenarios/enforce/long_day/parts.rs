@@ -195,7 +195,9 @@ impl Day<'_> {
         let ruleset: Value = serde_json::from_slice(&listed.stdout).map_err(violation)?;
 
         let mut elements = BTreeSet::new();
-        for set in ruleset["nftables"].as_array().into_iter().flatten().map(|object| &object["set"]) {
+        for set in
+            ruleset["nftables"].as_array().expect("nft lists no ruleset").iter().map(|object| &object["set"])
+        {
             for element in set["elem"].as_array().into_iter().flatten() {
                 elements.insert(match element["elem"]["val"].as_str() {
                     Some(address) if set["name"] == "block4_32" => address.to_owned(),
