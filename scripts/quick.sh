@@ -27,7 +27,7 @@ done <<<"$changed"
 # This choice of crates reuses the build of `make test`. Selecting packages would recompile their dependencies with other features.
 crates=("${EVERYDAY[@]}") targets=(--test tidy $unit_tests) binaries='' filter='none()'
 for crate in $(tr ' ' '\n' <<<"$changed_crates" | sort -u); do
-    [ ! -d "$crate/tests" ] || targets+=(--test "${crate##*/}")
+    for name in $(sed -n '/^\[\[test\]\]/,/^$/s/^name = "\(.*\)"$/\1/p' "$crate/Cargo.toml"); do targets+=(--test "$name"); done
     filter+=" | package($(sed -n 's/^name = "\(.*\)"$/\1/p' "$crate/Cargo.toml" | head -n 1))"
 done
 
