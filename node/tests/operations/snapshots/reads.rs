@@ -2,6 +2,7 @@
 //! every request must get data or a refusal that concerns only the request.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::mpsc::{TrySendError, sync_channel};
 
 use cybermesh_api::pb;
 use cybermesh_engine::EngineHandle;
@@ -250,7 +251,7 @@ impl Fuzzer {
     async fn send_during_pruning(&mut self, mut node: Node) {
         grow(&mut node, 470);
         // Each height waits for its share of requests, so a fast machine does not test less.
-        let (allow_height, allowed) = std::sync::mpsc::channel();
+        let (allow_height, allowed) = sync_channel(1);
         let pruning = tokio::task::spawn_blocking(move || {
             for height in node.engine.state.newest().height.get() + 1..=530 {
                 allowed.recv().unwrap();
@@ -261,7 +262,7 @@ impl Fuzzer {
         });
         while !pruning.is_finished() {
             self.send(4).await;
-            if allow_height.send(()).is_err() {
+            if allow_height.try_send(()) == Err(TrySendError::Disconnected(())) {
                 break;
             }
         }
