@@ -17,18 +17,6 @@ tests:
               summary: no block was decided for more than a minute, or no node answers
               runbook: docs/operating/runbooks.md#nothingdecided
       - {eval_time: 30m, alertname: NothingDecided, exp_alerts: *critical}
-  - name: a disk that reaches its reserve after 75 hours raises a warning three days before
-    interval: 1m
-    input_series:
-      - {series: 'cybermesh_disk_free_bytes{node="node-1"}', values: 5500-1x300}
-      - {series: 'cybermesh_disk_reserve_bytes{node="node-1"}', values: 1000x300}
-    alert_rule_test:
-      - {eval_time: 3h, alertname: DiskFillsSoon, exp_alerts: []}
-      - eval_time: 4h10m
-        alertname: DiskFillsSoon
-        exp_alerts:
-          - exp_labels: {severity: warning, node: node-1}
-            exp_annotations: {summary: "node-1: the node will use up its disk within three days", runbook: docs/operating/runbooks.md#diskfillssoon}
   - name: a wrong or old build raises critical alerts until it is replaced
     interval: 1m
     input_series:
@@ -57,29 +45,6 @@ tests:
           - exp_labels: {severity: critical, node: node-1}
             exp_annotations: {summary: "node-1: upgrade needed: the chain is too new for the program", runbook: docs/operating/runbooks.md#upgradeneeded}
       - {eval_time: 2m, alertname: UpgradeNeeded, exp_alerts: []}
-  - name: two missed backups raise a warning, and the next backup of any machine ends it
-    interval: 5m
-    input_series:
-      - {series: 'cybermesh_backup_timestamp_seconds{instance="a"}', values: 0x200}
-      - {series: 'cybermesh_backup_timestamp_seconds{instance="b"}', values: 0x179 54000x20}
-    alert_rule_test:
-      - {eval_time: 13h55m, alertname: BackupTooOld, exp_alerts: []}
-      - eval_time: 14h5m
-        alertname: BackupTooOld
-        exp_alerts: &backup
-          - exp_labels: {severity: warning}
-            exp_annotations: {summary: "the newest backup is more than 14 hours old, or no backup is reported", runbook: docs/operating/runbooks.md#backuptooold}
-      - {eval_time: 15h5m, alertname: BackupTooOld, exp_alerts: []}
-  - name: a cluster that has never reported a backup raises no warning
-    alert_rule_test:
-      - {eval_time: 2h, alertname: BackupTooOld, exp_alerts: []}
-  - name: a report of backups that ends raises a warning after an hour
-    interval: 5m
-    input_series:
-      - {series: 'cybermesh_backup_timestamp_seconds{instance="a"}', values: 0 0 stale}
-    alert_rule_test:
-      - {eval_time: 65m, alertname: BackupTooOld, exp_alerts: []}
-      - {eval_time: 75m, alertname: BackupTooOld, exp_alerts: *backup}
   - name: each limit of the disk has its alert
     interval: 1m
     input_series:

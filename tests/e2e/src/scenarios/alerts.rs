@@ -1,5 +1,5 @@
 //! Triggers each alert of `deploy/prometheus/rules.yml` through its real cause.
-//! Some alerts, such as `DiskFillsSoon`, take too long, so `rules.test.yml` covers them.
+//! Some alerts, such as `DiskFillsSoon`, take too long, so `slow.test.yml` covers them.
 //!
 //! **Checks**: Prometheus fires each alert after its cause, and not before.
 

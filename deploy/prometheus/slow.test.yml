@@ -1,4 +1,4 @@
-# promtool test rules deploy/prometheus/slo.test.yml
+# promtool test rules deploy/prometheus/slow.test.yml
 # These tests span hours, so they have their own file with a longer interval.
 rule_files: [rules.yml]
 evaluation_interval: 30s
@@ -66,3 +66,38 @@ tests:
     alert_rule_test:
       - {eval_time: 25m, alertname: ErrorBudgetBurnsFast, exp_alerts: []}
       - {eval_time: 25m, alertname: ErrorBudgetBurnsSlowly, exp_alerts: []}
+  - name: a disk that reaches its reserve after 75 hours raises a warning three days before
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_disk_free_bytes{node="node-1"}', values: 5500-1x300}
+      - {series: 'cybermesh_disk_reserve_bytes{node="node-1"}', values: 1000x300}
+    alert_rule_test:
+      - {eval_time: 3h, alertname: DiskFillsSoon, exp_alerts: []}
+      - eval_time: 4h10m
+        alertname: DiskFillsSoon
+        exp_alerts:
+          - exp_labels: {severity: warning, node: node-1}
+            exp_annotations: {summary: "node-1: the node will use up its disk within three days", runbook: docs/operating/runbooks.md#diskfillssoon}
+  - name: two missed backups raise a warning, and the next backup of any machine ends it
+    interval: 5m
+    input_series:
+      - {series: 'cybermesh_backup_timestamp_seconds{instance="a"}', values: 0x200}
+      - {series: 'cybermesh_backup_timestamp_seconds{instance="b"}', values: 0x179 54000x20}
+    alert_rule_test:
+      - {eval_time: 13h55m, alertname: BackupTooOld, exp_alerts: []}
+      - eval_time: 14h5m
+        alertname: BackupTooOld
+        exp_alerts: &backup
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: "the newest backup is more than 14 hours old, or no backup is reported", runbook: docs/operating/runbooks.md#backuptooold}
+      - {eval_time: 15h5m, alertname: BackupTooOld, exp_alerts: []}
+  - name: a cluster that has never reported a backup raises no warning
+    alert_rule_test:
+      - {eval_time: 2h, alertname: BackupTooOld, exp_alerts: []}
+  - name: a report of backups that ends raises a warning after an hour
+    interval: 5m
+    input_series:
+      - {series: 'cybermesh_backup_timestamp_seconds{instance="a"}', values: 0 0 stale}
+    alert_rule_test:
+      - {eval_time: 65m, alertname: BackupTooOld, exp_alerts: []}
+      - {eval_time: 75m, alertname: BackupTooOld, exp_alerts: *backup}
