@@ -43,7 +43,7 @@ pub use cluster::{Cluster, RESERVE_MIB, TWO_KEYS, plan, start_node};
 pub use cybermesh_support::{Need, TIMEOUT, Wait, needs, reserve_ports, until};
 pub use dev::{Dev, start_dev};
 pub use http::{Request, Response, metric, metric_in};
-pub use output::{Output, mask};
+pub use output::{Output, mask, mask_with};
 pub use process::Process;
 pub use rustix::process::Signal;
 pub use workspace::{Workspace, copy_directory};

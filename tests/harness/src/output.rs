@@ -70,11 +70,7 @@ impl Output {
     /// Works like [`Self::masked`], and then replaces the matches of further regular expressions.
     #[must_use]
     pub fn masked_with(&self, patterns: &[(&str, &str)]) -> String {
-        let mut text = self.masked();
-        for (pattern, replacement) in patterns {
-            text = Regex::new(pattern).unwrap().replace_all(&text, *replacement).into_owned();
-        }
-        text
+        mask_with(&self.to_string(), patterns)
     }
 }
 
@@ -123,6 +119,16 @@ pub fn mask(text: &str) -> String {
     let mut text = text.to_owned();
     for (pattern, replacement) in VOLATILE.iter() {
         text = pattern.replace_all(&text, *replacement).into_owned();
+    }
+    text
+}
+
+/// Works like [`mask`], and then replaces the matches of further regular expressions.
+#[must_use]
+pub fn mask_with(text: &str, patterns: &[(&str, &str)]) -> String {
+    let mut text = mask(text);
+    for (pattern, replacement) in patterns {
+        text = Regex::new(pattern).unwrap().replace_all(&text, *replacement).into_owned();
     }
     text
 }

@@ -1,6 +1,6 @@
 //! Runs the commands that a new user tries after the demo, all on one cluster.
 
-use cybermesh_harness::{Dev, Need, Output, Request, TIMEOUT, Wait, needs};
+use cybermesh_harness::{Dev, Need, Output, Request, TIMEOUT, Wait, mask_with, needs};
 use insta::assert_snapshot;
 use serde_json::json;
 
@@ -27,7 +27,8 @@ pub(super) fn report(dev: &Dev, producer: &str, tenant: &str) -> String {
     let sign = format!("event sign event.json --key producers/{producer}.key --out event.bin --force");
     let signed = dev.cli(sign).json();
 
-    let sent = dev.cli("event send event.bin").json();
+    // The next query asks that node first, so it must not lag.
+    let sent = dev.cli("event send event.bin --node node-1").json();
     assert_eq!(sent["outcome"], "event.applied");
     assert_eq!(sent["event_id"], signed["id"]);
     sent["event_id"].as_str().unwrap().to_owned()
@@ -38,14 +39,7 @@ fn operator_creates_rules_and_reviews_findings_after_demo() {
     // Without a network namespace, the demo would show only the agent's list.
     needs(&[Need::Network]);
     let dev = Dev::start_with("--demo");
-    let blocks =
-        ["203.0.113.66 → 192.168.0.5:80  no connection", "203.0.113.99 → 192.168.0.5:80  no connection"];
-    let story =
-        ["suricata on fw-1, key sensor", "policy */suricata", "acme/dev (enforcing)", "takes part again"];
-    let printed = dev.process.log();
-    for part in blocks.into_iter().chain(story) {
-        assert!(printed.contains(part), "{part}: {printed}");
-    }
+    demo_tells_its_story(&dev);
     let verify =
         dev.cli("proof verify event.cmr").env("CYBERMESH_GENESIS", dev.endpoints.genesis.0.to_string());
     let verified = verify.json();
@@ -59,6 +53,44 @@ fn operator_creates_rules_and_reviews_findings_after_demo() {
     concurrent_commands_all_take_effect(&dev);
     let findings = findings_of_two_producers_of_one_tenant_make_a_rule(&dev);
     false_positive_ends_the_rule_and_leaves_the_score(&dev, findings);
+}
+
+fn demo_tells_its_story(dev: &Dev) {
+    let printed = dev.process.log();
+    let steps = &printed[printed.find("1 ▸").unwrap()..printed.find("7 ▸").unwrap()];
+    // The answers of the commands are indented further. They have snapshots in the tests of those commands.
+    let (answers, story): (Vec<_>, Vec<_>) = steps.lines().partition(|line| line.starts_with("    "));
+    let story = Vec::from_iter(story.into_iter().filter(|line| !line.is_empty())).join("\n");
+    assert_snapshot!(mask_with(&story, &[VOLATILE, &[(r"\d+ ms later", "[N] ms later")]].concat()), @r#"
+    1 ▸ A gateway follows Suricata's log, and an agent guards the web server 192.168.0.5:80
+      $ cybermesh gateway --suricata eve.json --home-network 192.168.0.0/16 &
+      the server has a network namespace of its own, so the firewall of this machine stays as it is
+      $ cybermesh agent --nftables &
+      203.0.113.66 → 192.168.0.5:80  connected
+    2 ▸ Suricata logs an attack, and the gateway signs the alert
+      {"timestamp":"[TIME]","host":"fw-1","event_type":"alert","src_ip":"203.0.113.66","dest_ip":"192.168.0.5","proto":"TCP","app_proto":"http","alert":{"signature":"ET EXPLOIT Log4j attempt","category":"Attempted Administrator Privilege Gain","severity":1}}
+    3 ▸ The validators apply their policy, and agree on a rule
+      $ cybermesh policy show suricata
+    4 ▸ The agent enforces the rule, and signs that it does
+      203.0.113.66 → 192.168.0.5:80  no connection, the kernel drops the packets
+      203.0.113.67 → 192.168.0.5:80  connected
+      $ cybermesh rule explain 203.0.113.66
+    5 ▸ The leader is killed (SIGKILL), and the next attacker is blocked all the same
+      [NODE] is down, and Suricata logs an attack from 203.0.113.99
+      [N] ms later the other validators have certified the rule
+      203.0.113.99 → 192.168.0.5:80  no connection, the kernel drops the packets
+      203.0.113.67 → 192.168.0.5:80  connected
+      [NODE] has restarted and takes part again
+    6 ▸ The receipt of the first alert is verified offline, against the genesis hash alone
+      $ cybermesh proof save [ID] --out event.cmr
+      $ cybermesh proof verify event.cmr --genesis [ID] --producer producers/sensor.key.pub
+    "#);
+
+    // The explanation names the detector, the policy and the agent of this story.
+    let answers = answers.join("\n");
+    for part in ["suricata on fw-1, key sensor", "policy */suricata", "acme/dev (enforcing)"] {
+        assert!(answers.contains(part), "{part}: {answers}");
+    }
 }
 
 fn suggested_commands_have_an_answer(dev: &Dev) {

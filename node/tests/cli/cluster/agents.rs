@@ -264,7 +264,7 @@ fn kill_switch_suspends_automatic_rules_of_its_scope(dev: &Dev) {
 }
 
 fn kill_switches_are_lifted_one_by_one(dev: &Dev) {
-    dev.cli("rule suspend --scope * --reason everywhere").ok();
+    dev.cli("rule suspend --scope * --reason everywhere --node node-1").ok();
     assert_snapshot!(dev.cli("rule resume --scope acme/edge").run().masked_with(VOLATILE), @"
     kill switch lifted for scope acme/edge
       outcome  event.applied

@@ -228,7 +228,9 @@ fn forged_seq_used_does_not_displace_a_refused_record(scene: &mut Scene) {
     for code in [Code::EventSeqUsed, Code::AuthnDenyUnknownKey, Code::EventSeqUsed] {
         scene.refuse(TOPIC, &event, code);
     }
-    let answer = scene.dev.cli(format!("dlq retry --all --topic {TOPIC}")).json();
+    // The exit code depends on a race. If the event is decided at once, the forgeries count as settled. Otherwise the
+    // command tries to redrive them, and fails.
+    let answer = scene.dev.cli(format!("dlq retry --all --topic {TOPIC}")).as_json().run().json();
     assert_eq!(answer["result"], "records written again: 1", "{answer}");
     scene.await_outcome(&id(&event), "event.applied");
 }

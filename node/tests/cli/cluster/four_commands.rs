@@ -90,7 +90,7 @@ fn alert_in_a_log_reaches_the_agent_and_is_explained() {
 fn rule_is_enforced_and_explained(dev: &Dev) {
     let explain = other_shell(dev, "rule explain 203.0.113.66");
     let explained = explain.until(|output| output.stdout.contains("acme/dev (enforcing)"));
-    let volatile = [(r"\(in .*\)", "(in [REST])"), (r"\d+ %", "[SCORE]")];
+    let volatile = [(r"\(in .*\)", "(in [REST])"), (r"[\d.]+ %", "[SCORE]")];
     assert_snapshot!(explained.masked_with(&volatile), @"
     ip 203.0.113.66 is blocked
       rule  deny ip 203.0.113.66, for tenant acme

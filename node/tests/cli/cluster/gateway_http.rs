@@ -98,7 +98,10 @@ fn posted_records_become_events_and_no_number_is_used_twice() {
     fs::write(dev.path("token"), format!("{TOKEN}\n")).unwrap();
     fs::write(dev.path("gateway.toml"), format!("listen = '0.0.0.0:0'{SOURCES}")).unwrap();
     let start = dev.cli(GATEWAY);
-    assert_snapshot!(start.run().masked_with(&[(r#""version":"[^"]*""#, r#""version":"[VERSION]""#)]), @r#"
+    // Another thread warns about the policies, unless the gateway has ended before.
+    let volatile =
+        [(r#""version":"[^"]*""#, r#""version":"[VERSION]""#), (r"(?m)^.*gateway_no_policy.*\n", "")];
+    assert_snapshot!(start.run().masked_with(&volatile), @r#"
     --- stderr
     {"event":"gateway_started","level":"info","part":"cybermesh_gateway::serve","time":"[TIME]","version":"[VERSION]"}
     {"error":"the gateway cannot listen on 0.0.0.0:0: config.unsafe: listen 0.0.0.0:0 is not loopback, so it requires TLS and a CA for client certificates","event":"gateway_stopped","level":"error","part":"cybermesh_gateway::serve","time":"[TIME]"}

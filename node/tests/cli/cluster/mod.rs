@@ -41,7 +41,7 @@ const VOLATILE: &[(&str, &str)] = &[
     (r"(\d events) in \d[^,;]*", "$1 in [DURATION]"),
     // A score decays, and an agent acknowledges or falls silent, while the test runs.
     (r"(?m)^(  score  )[\d.]+ %$", "$1[SCORE]"),
-    (r"(score of|weighs ) \d+ %", "$1 [SCORE]"),
+    (r"(score of|weighs ) [\d.]+ %", "$1 [SCORE]"),
     (r"\((pending|enforcing|silent)\)", "([STATE])"),
     // The rule of a policy lasts from the time of its event, which lies before or after that of its block.
     (r"(priority 100, lasting) \d+ min", "$1 [DURATION]"),

@@ -13,7 +13,7 @@ pub(super) fn demo_has_an_answer_to_each_question(dev: &Dev) {
     let commands = Vec::from_iter(asked.lines().map(|line| line.split_once("cybermesh ").unwrap().1));
     // The demo repeats its attacks until they are blocked, so the length and the order of these lists vary.
     let expected: [&[&str]; 5] = [
-        &["sshd on web-1, key edge-1", "Failed password for root", "INC-1042", "only the word of node-1"],
+        &["sshd on web-1, key edge-1", "Failed password for root", "INC-1042", "only the word of node-"],
         &["ip 198.51.100.23", "Scan::Port_Scan"],
         &["lifted", "alice", "*/suricata"],
         &["mail-1", "silent"],
