@@ -10,7 +10,6 @@ use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_service::listen::ApiSettings;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::TcpStream;
@@ -361,8 +360,6 @@ async fn posted_events_are_applied_and_appear_in_the_timeline_of_their_case() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_client_is_served_while_streams_use_every_slot() {
-    let files = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
     let node = Node::new();
     let (address, _stop) = open(node.engine.clone()).await;
     let mut readers = Vec::new();

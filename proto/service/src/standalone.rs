@@ -141,6 +141,7 @@ async fn handshake(tcp: TcpStream, tls: Option<TlsAcceptor>) -> io::Result<Optio
 
 #[cfg(test)]
 mod tests {
+    use cybermesh_support::raise_file_limit;
     use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
     use rustls::pki_types::ServerName;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -207,6 +208,7 @@ mod tests {
 
     #[tokio::test]
     async fn client_without_a_certificate_is_served_while_strangers_flood_a_server_for_tokens() {
+        raise_file_limit();
         let folder = tempfile::tempdir().unwrap();
         let [tls, _] = write_identities(folder.path());
         let listen = "127.0.0.1:0".parse().unwrap();
@@ -224,6 +226,7 @@ mod tests {
 
     #[tokio::test]
     async fn second_certificate_is_served_while_the_first_floods() {
+        raise_file_limit();
         let folder = tempfile::tempdir().unwrap();
         let [flooder, other] = write_identities(folder.path());
         let router = Router::new().route("/endless", axum::routing::get(std::future::pending::<()>));

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use cybermesh_harness::{Request, Response, metric_in};
 use cybermesh_proto::Code;
-use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::error::ensure;
 use crate::{TestCluster, TestError};
@@ -97,13 +97,6 @@ pub(crate) fn memory_mb(pid: u32, which: &str) -> Result<f64, TestError> {
     let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<f64>().ok());
     let kib = kib.ok_or_else(|| TestError::Violation(format!("process {pid} has no {which} in {status}")))?;
     Ok(kib * 1024.0 / 1e6)
-}
-
-/// Raises this process's limit on open files, for scenarios with thousands of connections.
-pub(crate) fn raise_file_limit() -> Result<(), TestError> {
-    let files = getrlimit(Resource::Nofile);
-    let raised = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
-    Ok(raised.map_err(std::io::Error::from)?)
 }
 
 /// Works like [`administer`], and checks that the chain has applied a change.

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 pub use needs::{Need, needs};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The limit of every wait is generous, so that only a stall fails a test on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(180);
@@ -97,6 +98,14 @@ fn lock_block(first: u16) -> bool {
     let Ok(lock) = listen(last) else { return false };
     std::mem::forget(lock);
     (first..last).all(|port| listen(port).is_ok())
+}
+
+/// Raises the limit of open files, as a node does. Under `cargo test`, all tests of a crate share one process, and most
+/// users' shells allow it only 1,024 files.
+pub fn raise_file_limit() {
+    let files = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })
+        .expect("the limit of open files cannot be raised");
 }
 
 /// Returns the size of a test: `full` under `FULL=1`, and otherwise `short`.

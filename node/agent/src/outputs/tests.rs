@@ -140,7 +140,8 @@ async fn failed_file_and_taken_port_are_named_and_the_port_is_tried_again() {
     let applied = host.deny(&[]).await;
     assert!(applied.failures.iter().map(|failure| failure.output.as_str()).eq(["file-nginx", "listen"]));
     assert!(applied.outputs.is_empty() && host.outputs.needs_repair());
-    drop(taken);
+    // A child that another test is starting may hold a copy of the socket, so a drop would not free the port.
+    rustix::net::shutdown(&taken, rustix::net::Shutdown::Both).unwrap();
     host.deny(&[]).await;
     assert_eq!(host.ask("GET /lists/plain", "").await.status, 200);
 }
@@ -151,8 +152,10 @@ async fn blocked_reload_does_not_delay_other_outputs() {
         Host::new("--listen 127.0.0.1:0 --file HOME/list --format plain --reload HOME/reload").await;
     let (pipe, script) = (host.home.path().join("pipe"), host.home.path().join("reload"));
     assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
-    std::fs::write(&script, format!("cat '{}'\n", pipe.display())).unwrap();
-    assert!(std::process::Command::new("chmod").arg("+x").arg(&script).status().unwrap().success());
+    // A child writes the script. It could not run while another test's child held a copy of our descriptor.
+    let write = r#"echo "cat '$1'" >"$0" && chmod +x "$0""#;
+    let written = std::process::Command::new("sh").args(["-c", write]).args([&script, &pipe]).status();
+    assert!(written.unwrap().success());
     host.deny(&["198.18.7.1"]).await;
     let applied = host.deny(&["198.18.7.2"]).await;
     assert_eq!(host.ask("GET /lists/plain", "").await.body, "198.18.7.2\n");

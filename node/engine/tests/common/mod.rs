@@ -30,7 +30,7 @@ use cybermesh_proto::peer::Kind;
 use cybermesh_proto::wire::{Fixed, encode_canonical};
 use cybermesh_proto::{DecisionHash, Epoch, Height, TimeUs, ValidatorIndex, View};
 use cybermesh_state::{InitialState, InstanceId, MemoryBudget, Owner, PayloadStore, RecordFile, StateStore};
-use cybermesh_support::Wait;
+use cybermesh_support::{Wait, raise_file_limit};
 use tempfile::TempDir;
 
 /// The timeout that fails a hanging test.
@@ -147,6 +147,7 @@ impl Cluster {
 
     /// Starts `n` validators, and prepares `spare` stopped nodes that are not in the genesis.
     pub fn start_with(n: usize, spare: usize) -> Self {
+        raise_file_limit();
         let members = cluster::members("engine", n + spare);
         let producer = NamedSigner::new("detector", &[Algorithm::Ed25519, Algorithm::MlDsa44]);
         let mut genesis =

@@ -11,7 +11,6 @@ use cybermesh_node_api::audit::Recorder;
 use cybermesh_service::tls::{KeyExchange, PqcMode};
 use cybermesh_support::Wait;
 use prometheus::{Registry, TextEncoder};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
@@ -26,8 +25,6 @@ const FULL: &str = "429 api.full";
 
 /// Returns a node with the readers `cert:alice` and `key:ci`, and the API key.
 pub fn node_with_readers() -> (Node, String) {
-    let files = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
     let mut node = Node::new();
     node.govern(vec![principal("cert:alice", vec![grant("viewer", "acme")])]);
     let key = node.register_key("ci", vec![grant("viewer", "acme")]);

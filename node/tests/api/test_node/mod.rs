@@ -119,6 +119,7 @@ impl Node {
     }
 
     fn create(memory: &MemoryBudget, keys: &[(&KeyList, &str)]) -> Self {
+        cybermesh_support::raise_file_limit();
         let (folder, members) = (TempDir::new().unwrap(), members("node", 4));
         let producer = producer("det-1", Algorithm::MlDsa44);
         let trusted = Arc::new(first(&members, &[&[(producer.key_list(), "det-1")][..], keys].concat()));

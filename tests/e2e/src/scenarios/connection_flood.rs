@@ -57,7 +57,7 @@ pub struct Report {
 
 /// Attacks the first node. `slack` multiplies the limits of the times.
 pub async fn run(plan: &Plan, slack: u32) -> Result<Report, TestError> {
-    operator::raise_file_limit()?;
+    cybermesh_support::raise_file_limit();
     TestCluster::run(plan, async |cluster| scenario(cluster, slack).await).await
 }
 

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use crate::error::ensure;
 use crate::figures::{self, Figure, percentile};
 use crate::load::Load;
-use crate::operator::{memory_mb, raise_file_limit};
+use crate::operator::memory_mb;
 use crate::{Plan, TestCluster, TestError};
 
 const ROUTE: &str = "/v1/events/stream";
@@ -53,7 +53,7 @@ pub async fn run(
     seconds: u64,
     slack: u32,
 ) -> Result<Report, TestError> {
-    raise_file_limit()?;
+    cybermesh_support::raise_file_limit();
     TestCluster::run(plan, async |cluster| listen(cluster, streams, rate, seconds, slack).await).await
 }
 

@@ -37,7 +37,6 @@ use super::{Table, readers, violation};
 use crate::cluster::TIMEOUT;
 use crate::error::ensure;
 use crate::figures::{self, Figure, percentile};
-use crate::operator::raise_file_limit;
 use crate::{Plan, TestError};
 
 /// The number of measured changes without acknowledgements, and again with them.
@@ -191,7 +190,7 @@ impl Simulated {
 
 /// Spreads `agents` agents evenly over the nodes, and denies addresses for all of them.
 pub async fn run(plan: &Plan, agents: usize, slack: u32) -> Result<Table, TestError> {
-    raise_file_limit()?;
+    cybermesh_support::raise_file_limit();
     site::run(plan, async |site| {
         site.set_periods(LONG_QUIET_MS).await?;
         let ticket = read_ticket(&site.ticket(GROUP, agents as u64, &[]).await?)?;
