@@ -56,8 +56,6 @@ begin() {
     row pass "$SECONDS s" setup
 
     export PYTHONPATH=$PWD/deploy/kits/python:$PWD/tests/support
-    # The tests with real nodes wait half of their time, so each core runs two. The blocks of ports suffice for 32.
-    export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) < 16 ? 2 * $(nproc) : 32))}
     # Each run has its own log folder, because clones share the cache. Logs are kept for a week.
     mkdir -p "$CYBERMESH_CACHE/log"
     find "$CYBERMESH_CACHE/log" -mindepth 1 -maxdepth 1 -mtime +7 -exec rm -rf {} +
@@ -113,7 +111,9 @@ build_program() {
 
 build_trial() {
     sh scripts/wasm.sh &&
-        cargo build -p cybermesh -p cybermesh-features --no-default-features $LOCKED &&
+        # Incremental compilation would make this first build of our crates take two fifths longer. It leaves the
+        # dependencies alone, so cargo and the tests reuse them.
+        CARGO_INCREMENTAL=0 cargo build -p cybermesh -p cybermesh-features --no-default-features $LOCKED &&
         # A build of the tests replaces the program in `debug`.
         mkdir -p "$programs" && ln -f "$CARGO_TARGET_DIR/debug/cybermesh" "$programs/"
 }
