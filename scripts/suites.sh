@@ -93,6 +93,11 @@ run_nextest() ( # run_nextest <profile> [<options…>]
         trap 'scripts/kafka.sh stop "$broker"' EXIT
         SHARED_KAFKA=$(cat "$broker/bootstrap") && export SHARED_KAFKA
     fi
+    # Many tests wait for a part of their time, so each core runs two. Beside a cluster on each core, half as many
+    # others fill the gaps. The blocks of ports suffice for 32 tests.
+    threads=$((2 * $(nproc)))
+    [[ $1 =~ ^(quick|test)$ ]] || threads=$((threads - $(nproc) / 2))
+    export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$((threads < 32 ? threads : 32))}
     mapfile -t filters < <(sed -E 's/^([^ ]+) (.*)/--filterset=test(=\2) \& binary_id(=\1)/' <<<"$chosen")
     nextest run --ignore-default-filter --profile "$@" "${filters[@]}"
 )
