@@ -36,6 +36,6 @@ while read -r name need; do
 done < <(needs_in_sources .)
 # By default the report would omit every crate below tests/.
 step tests cargo llvm-cov nextest "${EVERYTHING[@]}" --exclude cybermesh-e2e $LOCKED --no-default-ignore-filename-regex \
-    --profile test -E "$filter" --lcov --output-path "$report" || finish
+    -E "$filter" --lcov --output-path "$report" || finish
 step crates table || finish
 finish "$(awk 'END { print $4 " % of " $2 " lines" }' "$LOGS/crates.log") (report: $report)"
