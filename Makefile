@@ -8,7 +8,7 @@ override ONLY := $(value ONLY)
 export ONLY
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup demo install up up-local quick test format check gate nightly coverage bench bless release-check release
+.PHONY: help setup demo install up up-local quick test tests format check gate nightly coverage bench bless release-check release
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -34,6 +34,9 @@ quick: ## after every edit: run the repository's lints and the fast tests of the
 
 test: ## run the tests that need only Rust (ONLY=pattern: any other tests; LIST=1 FULL=1 SEED=7)
 	@bash scripts/test.sh
+
+# Without this target, make would find the directory `tests`, do nothing and report success.
+tests: test
 
 format: ## format Rust, JavaScript and Python
 	@sh scripts/setup.sh lints python npm && bash -c '. scripts/env.sh; . scripts/check.sh; format_all'

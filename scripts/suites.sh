@@ -111,7 +111,11 @@ finish_tests() {
     results <"$LOGS/tests.log" | awk '{ printf "%7.1f s  %s %s\n", $(NF - 2), $(NF - 1), $NF }' | sort -u | sort -rn | sed -n 1,20p
     printf '\n'
     sed -n '/^ *Summary \[/,$p' "$LOGS/tests.log"
-    ! grep -q '^error: test run failed' "$LOGS/tests.log" ||
-        echo "The causes are in $LOGS/tests.log. \`make test ONLY=NAME\` repeats a test; NAME is the last word of its line."
+    if grep -q '^error: test run failed' "$LOGS/tests.log"; then
+        # ONLY compiles the whole gate, which a run of the everyday tests has not built.
+        local repeat='make test ONLY=NAME'
+        [[ -n ${ONLY:-} || ! ${profile:-} =~ ^(quick|test)$ ]] || repeat="cargo test ${EVERYDAY[*]} NAME"
+        echo "The causes are in $LOGS/tests.log. \`$repeat\` repeats a test; NAME is the last word of its line."
+    fi
     finish "$(sed -n 's/, [0-9]* skipped$//; s/^ *Summary \[[^]]*\] //p' "$LOGS/tests.log")${1:-}"
 }

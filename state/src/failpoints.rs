@@ -1,6 +1,6 @@
 //! Numbered failpoints around the writes and syncs where a crash is most dangerous.
 //!
-//! The hooks do nothing in production builds. Only `tests/stores/crash` enables the `failpoints` feature, under
+//! The hooks do nothing in production builds. The builds of tests have the `failpoints` feature, under
 //! which each process reads two environment variables once:
 //!
 //! - `CYBERMESH_FAILPOINT=<point>:<n>` aborts the process when it hits that failpoint for the n-th time.

@@ -40,6 +40,12 @@ fn wrong_option_is_named_before_the_build() {
 }
 
 #[test]
+fn make_tests_runs_the_tests_although_a_directory_has_that_name() {
+    let text = on_poor_machine("mkdir tests && make tests SEED=x");
+    assert!(text.contains("result: fail test: SEED is x"), "{text}");
+}
+
+#[test]
 fn setup_names_a_missing_browser_and_an_unknown_need_and_keeps_its_log() {
     for (line, expected) in [
         (
