@@ -16,7 +16,8 @@ pub struct Growth {
 /// The settings of a core.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Config {
-    /// The view timeout, counted from the moment this node learns of pending work. The default is 400 ms.
+    /// The view timeout, counted from the moment this node learns of pending work. The default is 400 ms. Heavy load
+    /// doubles it.
     pub base: Duration,
     /// The view timeout without pending work. The default is 15 s. The value must exceed `settling_block`
     /// plus `idle_block`, or idle views would time out.
@@ -31,8 +32,8 @@ pub struct Config {
     /// The delay before an empty block while submitted items are not yet decided and certified.
     /// The default is 1 s.
     pub settling_block: Duration,
-    /// The delay before an empty block while pending work cannot enter a block, and the longest pace. The
-    /// default is 100 ms.
+    /// The delay before an empty block while pending work cannot enter a block, or a time is due, and the longest
+    /// pace below heavy load. The default is 100 ms.
     pub busy_block: Duration,
     /// The shortest time from the timestamp of a block to a child with payload. The default is 20 ms.
     pub pace_min: Duration,

@@ -81,9 +81,9 @@
 //! - **R13 idling:** a long view timer always runs, and a short timer runs only while work is pending. A leader
 //!   with payload proposes one *pace* after the parent's timestamp. The pace grows from 20 to 100 ms as the
 //!   node's cores fill, or as its executions take longer. Under steady load it is at least 50 ms, unless a critical
-//!   event waits (`pace.rs`).
-//!   A leader without payload proposes an empty block after a pause. The leader skips the pause if
-//!   a *due time*, a deadline that the executor reported, has passed. The leader also skips the pause if a block
+//!   event waits. Above 3,000 decided events/s, the pace and the short timer may double (`pace.rs`).
+//!   A leader without payload proposes an empty block after a pause. The pause is short once
+//!   a *due time*, a deadline that the executor reported, has passed. The leader skips the pause if a block
 //!   with payload is undecided, and that block's view or a later one has a TC. The pause is long
 //!   only when all submitted items are decided and certified. Until then, the short timer also
 //!   applies to a leader whose heartbeats have stopped. A leader adds no payload on top of more than two

@@ -15,6 +15,10 @@
 //!
 //! Busy cores alone do not slow a quiet chain. Otherwise any client could delay critical events with forged bundles.
 //!
+//! Above 3,000 decided events/s, full cores lower the rate further, down to 5 blocks a second at 6,000 events/s. The view
+//! timeout then doubles. Each validator counts the decided events itself, and all count the same events. Neither its own
+//! cores nor a leader can therefore lengthen a validator's timeout.
+//!
 //! Under steady load, the pace is at least [`Config::pace_steady`]. A block with a critical event ignores that limit.
 
 use core::time::Duration;
@@ -23,14 +27,18 @@ use crate::config::Config;
 
 /// The leader keeps the highest block rate while its cores are at most 65 % busy.
 const RELAXED_PERCENT: u32 = 65;
-/// The leader reaches the lowest block rate when its cores are 95 % busy.
+/// The leader reaches its lowest block rate when its cores are 95 % busy.
 const FULL_PERCENT: u32 = 95;
 /// Block rates are thousandths of the highest rate, which [`Config::pace_min`] sets.
 const RATE_MAX: u32 = 1000;
-/// The lowest block rate is a fifth of the highest, so a pace of 20 ms grows to 100 ms.
-const RATE_MIN: u32 = 200;
-/// Up to 600 decided events/s keep the highest block rate, whatever fills the cores. Five times as many allow the lowest.
+/// Up to 600 decided events/s keep the highest block rate, whatever fills the cores. Twice as many allow half that rate.
 const QUIET_EVENTS_PER_S: u32 = 600;
+/// At 3,000 events/s, the pace can reach [`Config::busy_block`]. Only higher rates stretch that limit and the view timeout.
+const HEAVY_EVENTS_PER_S: u32 = 3000;
+/// The longest pace has doubled at 6,000 events/s.
+const PACE_DOUBLED_EVENTS_PER_S: u32 = 6000;
+/// The view timeout has doubled at 4,500 events/s already, because a leader may count a higher rate than its voters.
+const TIMEOUT_DOUBLED_EVENTS_PER_S: u32 = 4500;
 /// One measurement moves the block rate a quarter of the way to its target.
 const SMOOTHING: u32 = 4;
 /// A leader waits at least 4 times as long as its newest execution took. Blocks are executed one at a time, so
@@ -58,10 +66,13 @@ impl Load {
 
     /// Returns the block rate that suits this load.
     fn rate(self) -> u32 {
+        let allowed_by =
+            |events_per_s| (RATE_MAX * QUIET_EVENTS_PER_S).checked_div(events_per_s).unwrap_or(RATE_MAX);
+        let lowest = allowed_by(self.events_per_s.clamp(HEAVY_EVENTS_PER_S, PACE_DOUBLED_EVENTS_PER_S));
         let idle = FULL_PERCENT.saturating_sub(self.busy_percent);
-        let above_min = idle.saturating_mul(RATE_MAX - RATE_MIN) / (FULL_PERCENT - RELAXED_PERCENT);
-        let by_events = (RATE_MAX * QUIET_EVENTS_PER_S).checked_div(self.events_per_s).unwrap_or(RATE_MAX);
-        RATE_MIN.saturating_add(above_min).max(by_events).min(RATE_MAX)
+        let above_lowest =
+            idle.saturating_mul(RATE_MAX.saturating_sub(lowest)) / (FULL_PERCENT - RELAXED_PERCENT);
+        lowest.saturating_add(above_lowest).max(allowed_by(self.events_per_s)).min(RATE_MAX)
     }
 }
 
@@ -70,6 +81,9 @@ impl Load {
 pub(crate) struct Pace {
     /// The smoothed block rate.
     rate: u32,
+    /// The smoothed rate of decided events. Rates beyond the last threshold count as that threshold, so the value falls
+    /// below the thresholds within three quiet measurements.
+    events_per_s: u32,
     /// The number of recent measurements with the events of steady load.
     streak: u32,
     /// The last value of [`crate::Input::Urgent`].
@@ -80,16 +94,14 @@ pub(crate) struct Pace {
 
 impl Pace {
     pub(crate) const IDLE: Self =
-        Self { rate: RATE_MAX, streak: 0, is_urgent: false, execution: Duration::ZERO };
+        Self { rate: RATE_MAX, events_per_s: 0, streak: 0, is_urgent: false, execution: Duration::ZERO };
 
     pub(crate) fn on_load(&mut self, load: Load) {
         let is_quiet = load.events_per_s < STEADY_EVENTS_PER_S;
         self.streak = if is_quiet { self.streak / 2 } else { self.streak.saturating_add(1).min(STREAK_MAX) };
 
-        let target = load.rate();
-        let step = self.rate.abs_diff(target).div_ceil(SMOOTHING);
-        self.rate =
-            if target > self.rate { self.rate.saturating_add(step) } else { self.rate.saturating_sub(step) };
+        self.rate = smoothed(self.rate, load.rate());
+        self.events_per_s = smoothed(self.events_per_s, load.events_per_s.min(PACE_DOUBLED_EVENTS_PER_S));
     }
 
     /// Returns the pace of a block without critical events.
@@ -97,13 +109,32 @@ impl Pace {
         if self.streak < STEADY_STREAK {
             return self.urgent(config);
         }
-        self.urgent(config).max(config.pace_steady).min(config.busy_block)
+        self.urgent(config).max(config.pace_steady.min(config.busy_block))
     }
 
     /// Returns the pace of a block with a critical event.
     pub(crate) fn urgent(self, config: &Config) -> Duration {
         let by_load =
             config.pace_min.saturating_mul(RATE_MAX).checked_div(self.rate).unwrap_or(Duration::MAX);
-        by_load.max(self.execution.saturating_mul(EXECUTION_FACTOR)).min(config.busy_block)
+        let by_execution = self.execution.saturating_mul(EXECUTION_FACTOR).min(config.busy_block);
+        by_load.min(self.stretched(config.busy_block, PACE_DOUBLED_EVENTS_PER_S)).max(by_execution)
     }
+
+    /// Returns the first timeout of a view in which work is pending.
+    pub(crate) fn view_timeout(self, config: &Config) -> Duration {
+        self.stretched(config.base, TIMEOUT_DOUBLED_EVENTS_PER_S)
+    }
+
+    /// Lengthens a time under heavy load, to twice its length at `doubled_at` events/s.
+    fn stretched(self, time: Duration, doubled_at: u32) -> Duration {
+        let above = self.events_per_s.min(doubled_at).saturating_sub(HEAVY_EVENTS_PER_S);
+        let added = time.saturating_mul(above).checked_div(doubled_at.saturating_sub(HEAVY_EVENTS_PER_S));
+        time.saturating_add(added.unwrap_or_default())
+    }
+}
+
+/// Moves a value a part of the way to its target, which it reaches in the end.
+fn smoothed(value: u32, target: u32) -> u32 {
+    let step = value.abs_diff(target).div_ceil(SMOOTHING);
+    if target > value { value.saturating_add(step) } else { value.saturating_sub(step) }
 }

@@ -88,7 +88,12 @@ impl Pacemaker {
     ///
     /// The timer starts again whenever the demand changes, and counts for nothing without demand. A view
     /// outlasts the decision of the payload before it, and must not time out for that payload.
-    pub(crate) fn demand(&mut self, config: &Config, demand: Option<BlockDemand>) -> Option<Effect> {
+    pub(crate) fn demand(
+        &mut self,
+        config: &Config,
+        base: Duration,
+        demand: Option<BlockDemand>,
+    ) -> Option<Effect> {
         // R13
         if demand == self.demand || (demand < self.demand && planted(Fault::TimersDoNotLookAgain)) {
             return None;
@@ -99,7 +104,7 @@ impl Pacemaker {
             BlockDemand::Shared => Duration::ZERO,
         };
         reached(13);
-        let length = self.length(config, config.base.saturating_add(grace));
+        let length = self.length(config, base.saturating_add(grace));
         Some(Effect::Schedule(Timer::BusyView(self.epoch, self.view), length))
     }
 
@@ -108,8 +113,8 @@ impl Pacemaker {
     }
 
     /// Returns the timeout of the current view, which also bounds the age of a header (R9).
-    pub(crate) fn current_timeout(&self, config: &Config) -> Duration {
-        let base = if self.demand == Some(BlockDemand::Shared) { config.base } else { config.base_idle };
+    pub(crate) fn current_timeout(&self, config: &Config, base: Duration) -> Duration {
+        let base = if self.demand == Some(BlockDemand::Shared) { base } else { config.base_idle };
         self.length(config, base)
     }
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use cybermesh_consensus::{Config, Effect, Input, Load, Start, Timer};
+use cybermesh_consensus::{Config, Effect, Execution, Input, Load, Start, Timer};
 use cybermesh_proto::consensus::Header;
-use cybermesh_proto::{Epoch, View};
+use cybermesh_proto::{Epoch, TimeUs, View};
 
 use crate::common::forge::{Forge, Replica};
 use crate::common::{Cluster, Fake, GENESIS, batch, first_start};
@@ -72,15 +72,45 @@ fn settled_ms(replica: &mut Replica, busy_percent: u32, events_per_s: u32) -> u3
 #[test]
 fn r13_pace_grows_to_100_ms_as_the_cores_fill_and_returns_when_they_are_idle() {
     let (_, mut replica, _) = leader_above_payload();
-    let paces = [0, 65, 90, 95, u32::MAX, 30].map(|busy| settled_ms(&mut replica, busy, 10_000));
+    let paces = [0, 65, 90, 95, u32::MAX, 30].map(|busy| settled_ms(&mut replica, busy, 3000));
     assert_eq!(paces, [50, 50, 60, 100, 100, 50]);
+}
+
+#[test]
+fn r13_pace_grows_to_200_ms_only_under_heavy_load_on_full_cores() {
+    let (_, mut replica, _) = leader_above_payload();
+    let loads = [(100, 3000), (100, 4500), (100, 6000), (100, u32::MAX), (90, 20_000), (50, 20_000)];
+    assert_eq!(
+        loads.map(|(busy, events)| settled_ms(&mut replica, busy, events)),
+        [100, 150, 200, 200, 80, 50]
+    );
+}
+
+/// Returns the timeout in ms of a view whose work appears after these measurements.
+fn timeout_ms(loads: impl IntoIterator<Item = (u32, u32)>) -> u128 {
+    let mut replica = Replica::of(Start { config: Config::default(), ..first_start(4, 0) }, 0);
+    for (busy_percent, events_per_s) in loads {
+        replica.input(Input::Load(Load { busy_percent, events_per_s }));
+    }
+    replica.input(Input::PayloadAvailable(true));
+    scheduled(&replica, Timer::BusyView(Epoch::ZERO, replica.core.view())).pop().unwrap()
+}
+
+#[test]
+fn r13_view_timeout_follows_the_decided_rate_and_never_the_own_cores() {
+    for busy in [0, 100] {
+        let timeouts = [0, 3000, 3750, 4500, u32::MAX].map(|events| timeout_ms([(busy, events); 30]));
+        assert_eq!(timeouts, [400, 400, 600, 800, 800]);
+    }
+    assert_eq!(timeout_ms([(100, u32::MAX); 2]), 400, "a burst does not count");
+    assert_eq!(timeout_ms([(100, u32::MAX); 30].into_iter().chain([(100, 0); 3])), 400);
 }
 
 #[test]
 fn r13_leader_with_full_cores_waits_100_ms_although_its_execution_is_fast() {
     let (forge, mut replica, third) = leader_above_payload();
     replica.finish(forge.first_execution(&third), Duration::from_millis(1));
-    settled_ms(&mut replica, 100, 10_000);
+    settled_ms(&mut replica, 100, 3000);
     replica.input(Input::PayloadAvailable(true));
     assert_eq!(scheduled(&replica, Timer::Pace(Epoch::ZERO, VIEW)), [100]);
 }
@@ -99,7 +129,7 @@ fn r13_pace_settles_without_overshoot_although_blocks_cause_much_of_the_load() {
         let mut paces = vec![20_000];
         for round in 0..40 {
             let busy = events_percent + blocks_percent * 20_000 / paces[round];
-            paces.push(pace_us(&mut replica, busy.min(100), 10_000));
+            paces.push(pace_us(&mut replica, busy.min(100), 3000));
         }
         // The load is measured in whole percent, so the pace may still move a little.
         let last = paces[40];
@@ -131,6 +161,23 @@ fn r13_short_timers_have_no_effect_once_nothing_waits() {
         }
         assert_eq!((replica.proposals().len(), replica.timeouts().len()), (statements, statements));
     }
+}
+
+#[test]
+fn r13_due_time_gets_its_empty_block_only_after_a_pause() {
+    let (forge, mut replica, third) = leader_above_payload();
+    let due = Some(TimeUs::new(third.time_us.get() + 1000));
+    let execution = Execution { due, ..forge.first_execution(&third) };
+    let decision = execution.decision.clone();
+    replica.finish(execution, Duration::ZERO);
+    (1..3).for_each(|author| replica.receive_attestation(author, &decision));
+
+    replica.now += 5000;
+    replica.input(Input::Timer(Timer::Due));
+    let pause = Timer::Propose(Epoch::ZERO, VIEW);
+    assert_eq!((replica.proposals().len(), scheduled(&replica, pause).pop()), (0, Some(100)));
+    replica.input(Input::Timer(pause));
+    assert_eq!(replica.proposals().len(), 1);
 }
 
 #[test]

@@ -150,7 +150,7 @@ impl Core {
         // R13
         let pause = match self.demand() {
             Some(_) => Some(self.config.busy_block),
-            None if self.may_miss_payload() => Some(self.config.busy_block),
+            None if self.may_miss_payload() || self.due_time_has_passed() => Some(self.config.busy_block),
             // R18: further blocks would only lengthen the uncertified tail.
             None if self.is_settled() || self.contradicted().is_some() => None,
             None => Some(self.config.settling_block),
@@ -237,17 +237,19 @@ impl Core {
         self.pause();
     }
 
-    /// R13: returns whether an empty block is needed at once, to pass a due time or to decide payload
-    /// that a timeout keeps from being attested.
+    /// R13: returns whether an empty block is needed at once, to decide payload that a timeout keeps from being
+    /// attested.
     fn must_propose(&self, parent: &BlockInfo) -> bool {
         // R13
         let Some(branch) = self.tree.branch(parent.id) else { return false };
         let timed_out = self.safety.record().high_tc.as_ref().map_or(View::ZERO, |tc| tc.view);
-        if self.epoch_end.is_none()
+        self.epoch_end.is_none()
             && branch.iter().any(|node| node.has_payload() && node.block.header.view <= timed_out)
-        {
-            return true;
-        }
+    }
+
+    /// R13: returns whether a due time needs an empty block. That block waits for a pause, because rules that expire
+    /// a few ms apart would otherwise make blocks as fast as the nodes can.
+    fn due_time_has_passed(&self) -> bool {
         let Some(due) = self.due.filter(|due| *due <= self.clock && self.epoch_end.is_none()) else {
             return false;
         };

@@ -23,7 +23,7 @@ impl Core {
             return;
         }
         let demand = self.demand();
-        let timer = self.pacemaker.demand(&self.config, demand);
+        let timer = self.pacemaker.demand(&self.config, self.pace.view_timeout(&self.config), demand);
         self.out.extend(timer);
     }
 

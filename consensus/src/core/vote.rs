@@ -68,7 +68,8 @@ impl Core {
 
         // R9: the age is checked once, on arrival, with the timeout that applied before the proposal's
         // certificates were adopted.
-        let tolerance = self.config.drift.max(self.pacemaker.current_timeout(&self.config));
+        let timeout = self.pacemaker.current_timeout(&self.config, self.pace.view_timeout(&self.config));
+        let tolerance = self.config.drift.max(timeout);
         let recent = invariants::is_recent(&proposal.header, self.clock, micros(tolerance));
         if !recent {
             reached(9);
