@@ -23,7 +23,7 @@ use cybermesh_proto::consensus::{
     Batch, BatchHeader, Checked, Committee, Evidence, Item, ItemKind, LogReport,
 };
 use cybermesh_proto::event::{Bundle, SignedEvent, Signer, verify_batch};
-use cybermesh_proto::event_type::{AGENT_ENFORCED, SOURCE_REPORT, is_unnumbered, may_sign};
+use cybermesh_proto::event_type::{AGENT_ENFORCED, REMEDIES, SOURCE_REPORT, is_unnumbered, may_sign};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
@@ -42,6 +42,11 @@ use crate::rules::{
 
 /// The signatures of 256 items are verified together. Larger groups are no faster.
 const CHUNK_ITEMS: usize = 256;
+
+/// A small bundle has at most 15 events. Almost every larger bundle of a busy detector has a critical event.
+const SMALL_EVENTS_MAX: usize = 15;
+/// A bundle of remedies in the first lane has at most 32 KiB, so that it delays no other system item.
+const REMEDY_BYTES_MAX: usize = 32 * 1024;
 
 /// The reason why an item or a batch did not pass.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -336,6 +341,18 @@ impl RegistryView<'_> {
         for signed in bundle.events() {
             has_custody |= self.check_custody(signed).map_err(|error| at_event(error, signed))?;
             lane = lane.min(Lane::of(ItemKind::Event, signed.event().severity_id));
+        }
+
+        let events = bundle.events();
+        if events.len() > SMALL_EVENTS_MAX {
+            // A large bundle must neither get a batch of its own nor hurry a block, or a busy chain would have no pace.
+            // With one lane for all large bundles, none overtakes an earlier one of its stream.
+            lane = Lane::Normal;
+        } else if events.iter().all(|signed| REMEDIES.contains(&signed.event().r#type.as_str()))
+            && events.iter().map(|signed| signed.size()).sum::<usize>() <= REMEDY_BYTES_MAX
+        {
+            // A flood of findings is exactly when an operator needs the kill switch.
+            lane = Lane::System;
         }
 
         let tenant = key.tenant.clone();

@@ -17,13 +17,14 @@ use crate::rules::{Size, bytes};
 /// items have separate batches, so that they can be ordered while events cannot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Lane {
-    /// Governance, evidence, reports, and the signs of life of agents and sources.
+    /// Governance, evidence, reports, the signs of life of agents and sources, and small bundles of nothing but lifts
+    /// or the kill switch.
     System,
-    /// Severity 5 (critical) and 6 (fatal).
+    /// Severity 5 (critical) and 6 (fatal), in small bundles.
     Critical,
-    /// Severity 4, and redrives.
+    /// Severity 4 in small bundles, redrives, and the remedies for which the first lane has no room.
     High,
-    /// Severity 3, unknown and other.
+    /// Severity 3, unknown and other, and all large bundles.
     Normal,
     /// Severity 1 and 2.
     Low,

@@ -38,7 +38,7 @@
 //! | `machine` | the state machine: packing, fetching, storing and deleting batches |
 //! | `check`, `checked`, `rules` | the checks, their results and their inputs |
 //! | `pool` | the items and available batches in memory, made of `own` and `index` |
-//! | `queue`, `quota` | fairness, and the limits of memory and disk |
+//! | `queue`, `window`, `quota` | fairness, the undecided batches that nothing overtakes, and the limits of memory |
 //! | `allowance` | the quotas, priorities and weights that policies set |
 //! | `block` | the rules for the payload of a block, and the outcomes of its items |
 //! | `disk` | the limits on free disk space |
@@ -67,6 +67,7 @@ mod pool;
 mod queue;
 mod quota;
 mod rules;
+mod window;
 
 pub use block::{Availability, BlockParams, ItemOutcome};
 pub use check::{CheckError, Checker};

@@ -15,13 +15,10 @@ use crate::checked::{CheckedBatch, CheckedItem, Lane};
 use crate::queue::{Arrival, Lanes, Queue, QueueEntry};
 use crate::quota::{PoolSettings, Quota};
 use crate::rules::Size;
+use crate::window::{Delivery, Window};
 
 /// At most 65,536 dropped items wait for the caller to collect them. Beyond that, the pool accepts no items.
 const DROPPED_MAX: usize = 64 * 1024;
-
-/// The window of undecided event batches starts at 512 KiB, or up to 512 events. Batches are decided
-/// in packing order, so a small window keeps the waiting items in the fair queue.
-const WINDOW_FIRST: u64 = 512 * 1024;
 
 /// The pool's answer to a submitted item.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -68,6 +65,9 @@ struct OwnBatch {
     freshness: (Epoch, Height),
     system: bool,
     bytes: u64,
+    packed_at: TimeUs,
+    /// The bytes of all undecided batches of events at that time, including this one.
+    in_flight: u64,
     /// The time of the next push.
     resend_at: TimeUs,
     pause: u64,
@@ -86,13 +86,12 @@ pub(crate) struct OwnItems {
     entries: BTreeMap<ItemId, Entry>,
     pub(crate) queue: Queue,
     events: Quota,
-    system: Quota,
+    pub(crate) system: Quota,
     /// The drafts that are not signed yet. Each entry records whether the draft contains system items, and
     /// its item count.
     drafts: BTreeMap<Arrival, (bool, usize)>,
     batches: BTreeMap<BatchId, OwnBatch>,
-    /// The bytes by which the window has grown beyond [`WINDOW_FIRST`].
-    window: u64,
+    pub(crate) window: Window,
     numbers: Arrival,
     /// The transactions and bytes of the items in each lane.
     pub(crate) lanes: BTreeMap<Lane, (u64, u64)>,
@@ -138,25 +137,30 @@ impl OwnItems {
         self.numbers
     }
 
-    /// Takes items for a draft from the queue, up to the size `max`.
-    pub(crate) fn pack(&mut self, lanes: Lanes, max: Size) -> Vec<CheckedItem> {
+    /// Takes items for a draft from the queue, up to the size `max`. The draft ends early after the item with which it
+    /// reaches `enough` weighted bytes.
+    ///
+    /// The lanes choose the items, and the draft has them in the order of their arrival. A stream therefore stays in order,
+    /// unless so much waits that its small urgent bundles must overtake.
+    pub(crate) fn pack(&mut self, lanes: Lanes, max: Size, enough: u64) -> Vec<CheckedItem> {
         let draft = self.number();
         let mut items = Vec::new();
         let mut free = max;
-        loop {
+        while max.minus(free).weighted_bytes() < enough {
             let mixes = planted(Fault::SystemItemsBehindEvents) && !items.is_empty();
             let Some(queued) = self.queue.pop(if mixes { Lanes::Events } else { lanes }, free) else { break };
             free = free.minus(queued.size);
             if let Some(entry) = self.entries.get_mut(&queued.id) {
                 entry.stage = Stage::Packing(draft);
-                items.push(entry.item.clone());
+                items.push((entry.number, entry.item.clone()));
             }
         }
 
         if !items.is_empty() {
             self.drafts.insert(draft, (lanes == Lanes::System, items.len()));
         }
-        items
+        items.sort_unstable_by_key(|(number, _)| *number);
+        items.into_iter().map(|(_, item)| item).collect()
     }
 
     /// Records a signed own batch. Unknown items date from before a restart, and the pool adopts
@@ -199,23 +203,18 @@ impl OwnItems {
         let resend_at = later(now, pause);
         let system = batch.is_system();
         let bytes = Size::of_batch(header).weighted_bytes();
-        self.batches.insert(id, OwnBatch { items: ids, freshness, system, bytes, resend_at, pause });
+        let in_flight = self.in_flight(false).bytes.saturating_add(bytes);
+        let batch =
+            OwnBatch { items: ids, freshness, system, bytes, packed_at: now, in_flight, resend_at, pause };
+        self.batches.insert(id, batch);
     }
 
-    /// Adapts the window after an own batch is decided. A window that was at least half full grows by the
-    /// size of the batch. The window is reset if the batch took so long that it was pushed again.
-    pub(crate) fn decided(&mut self, id: &BatchId, pause: u64) {
-        let Some(batch) = self.batches.get(id).filter(|batch| !batch.system) else { return };
-        if batch.pause > pause {
-            self.window = 0;
-        } else if self.in_flight(false).bytes >= self.window() / 2 {
-            self.window = self.window.saturating_add(batch.bytes);
+    /// Adapts the window after a batch is decided, if it is an own batch of events.
+    pub(crate) fn decided(&mut self, id: &BatchId, now: TimeUs, pace_us: u64) {
+        if let Some(&OwnBatch { system: false, bytes, packed_at, in_flight, .. }) = self.batches.get(id) {
+            let took_us = now.get().saturating_sub(packed_at.get());
+            self.window.on_delivery(Delivery { bytes, in_flight, took_us }, pace_us);
         }
-    }
-
-    /// Returns the weighted bytes of events that may be in undecided batches.
-    pub(crate) const fn window(&self) -> u64 {
-        self.window.saturating_add(WINDOW_FIRST)
     }
 
     /// Forgets an own batch that is decided or can no longer be ordered, and queues its remaining items

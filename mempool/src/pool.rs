@@ -18,7 +18,7 @@ use cybermesh_proto::{
 
 use crate::allowance::Allowances;
 use crate::block::{Availability, BlockParams, ItemOutcome, choose, may_order, validate};
-use crate::checked::{BatchDraft, CheckedBatch, CheckedItem, Lane};
+use crate::checked::{BatchDraft, CheckedBatch, CheckedItem, Lane, Owner};
 use crate::disk::DiskSpace;
 use crate::index::{BatchIndex, RecentIds, Status};
 use crate::own::{Admission, DroppedItem, OwnItems, later};
@@ -135,10 +135,17 @@ impl Pool {
     }
 
     /// Accepts an item if its quota and the disk allow it.
-    pub fn admit(&mut self, now: TimeUs, item: CheckedItem) -> Admission {
+    pub fn admit(&mut self, now: TimeUs, mut item: CheckedItem) -> Admission {
         self.own.expire(now, micros(self.settings.ttl));
         if self.finals.contains(&item.id()) {
             return Admission::Known;
+        }
+
+        // No policy limits remedies, so a flood of them must neither fill the first lane nor use up the disk's reserve.
+        if let (Lane::System, Owner::Key(tenant, _)) = (item.lane(), &item.info().owner)
+            && (self.disk != DiskSpace::Ample || !self.own.system.has_room_for_remedy(tenant, &item))
+        {
+            item.info_mut().lane = Lane::High;
         }
 
         let admission = match (self.me, self.disk.refusal(item.lane() == Lane::System)) {
@@ -186,13 +193,16 @@ impl Pool {
             self.last_batch = now;
         }
 
-        let items = self.own.pack(lanes, Size::batch_max(&self.settings.limits, self.n));
+        // The last batch may exceed the window, because the rest of the window may be too small to be worth a batch.
+        let rest = self.window().saturating_sub(self.own.in_flight(false).bytes).max(self.window() / 2);
+        let enough = if lanes == Lanes::Events { rest } else { u64::MAX };
+        let items = self.own.pack(lanes, Size::batch_max(&self.settings.limits, self.n), enough);
         (!items.is_empty()).then_some(BatchDraft { epoch: self.epoch, author, reg: self.certified, items })
     }
 
     /// Returns the weighted bytes of events that may be in undecided own batches.
     fn window(&self) -> u64 {
-        self.own.window().min(self.settings.limits.block_bytes.into())
+        self.own.window.bytes().min(self.settings.limits.block_bytes.into())
     }
 
     /// Returns the time at which these lanes need a batch.
@@ -224,7 +234,8 @@ impl Pool {
         }
 
         let since = self.own.since(self.own.queue.oldest()?)?;
-        if !self.own.queue.size().fits(Size::batch_max(limits, self.n)) {
+        let waiting = self.own.queue.size();
+        if !waiting.fits(Size::batch_max(limits, self.n)) || waiting.weighted_bytes() > self.window() {
             return Some(since);
         }
         Some(since.max(self.next_slot(since, in_flight.batches)))
@@ -365,7 +376,7 @@ impl Pool {
 
     /// Processes an applied block. An item leaves the pool if all its outcomes are final. A non-final outcome drops an
     /// item only if the failed copy was in this node's own batch.
-    pub fn applied(&mut self, height: Height, batches: &[BatchRef], outcomes: &[ItemOutcome]) {
+    pub fn applied(&mut self, now: TimeUs, height: Height, batches: &[BatchRef], outcomes: &[ItemOutcome]) {
         for ItemOutcome { id, codes, batch } in outcomes {
             if codes.contains(&Code::GovernanceApplied) {
                 self.allowances = Allowances::default();
@@ -385,7 +396,7 @@ impl Pool {
             if planted(Fault::OrderedForgotten) {
                 continue;
             }
-            self.own.decided(&batch.id, micros(self.settings.resend));
+            self.own.decided(&batch.id, now, self.pace_us);
             self.ordered.insert(batch.id);
             self.index.close(&batch.id);
         }

@@ -1,13 +1,13 @@
 //! The queue of items that wait to be packed.
 //!
 //! Events pass three levels of weighted fair queuing: lane, tenant and producer. The events of one producer
-//! in one lane keep their order. System items have a small quota and separate batches, so they wait in a plain FIFO
-//! queue.
+//! in one lane keep their order. System items have separate batches, which tenants and their keys share equally. The
+//! administrators and the validators together count as one more tenant.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cybermesh_proto::{ItemId, Kid};
+use cybermesh_proto::{Digest, ItemId, Kid};
 
 use crate::checked::{CheckedItem, ItemInfo, Lane, Owner};
 use crate::rules::Size;
@@ -47,7 +47,9 @@ type Tenants = FairQueue<Arc<str>, Producers>;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Queue {
     events: FairQueue<Lane, Tenants>,
-    system: Fifo,
+    system: Tenants,
+    /// System items by age.
+    system_ages: BTreeMap<Arrival, ItemId>,
     /// Events and redrives by age.
     ages: BTreeMap<Arrival, ItemId>,
     /// The events of the critical lane by age.
@@ -58,11 +60,13 @@ pub(crate) struct Queue {
 
 impl Queue {
     pub(crate) fn push(&mut self, info: &ItemInfo, queued: QueueEntry) {
-        let Some((tenant, kid)) = producer_of(info) else {
-            self.system.insert(queued.number, queued);
+        let (tenant, kid) = sender_of(info);
+        if info.lane == Lane::System {
+            self.system.entry(&tenant).entry(&kid).insert(queued.number, queued);
+            self.system_ages.insert(queued.number, queued.id);
             return;
-        };
-        let fifo = self.events.entry(&info.lane).entry(tenant).entry(kid);
+        }
+        let fifo = self.events.entry(&info.lane).entry(&tenant).entry(&kid);
         fifo.insert(queued.number, queued);
         self.ages.insert(queued.number, queued.id);
         if info.lane == Lane::Critical {
@@ -73,13 +77,16 @@ impl Queue {
 
     /// Removes an item if it is queued.
     pub(crate) fn remove(&mut self, info: &ItemInfo, number: Arrival) {
-        let Some((tenant, kid)) = producer_of(info) else {
-            self.system.remove(&number);
-            return;
+        let (tenant, kid) = sender_of(info);
+        let take = |tenants: &mut Tenants| {
+            tenants.withdraw(&tenant, |producers| producers.withdraw(&kid, |fifo| fifo.remove(&number)))
         };
-        let found = self.events.withdraw(&info.lane, |tenants| {
-            tenants.withdraw(tenant, |producers| producers.withdraw(kid, |fifo| fifo.remove(&number)))
-        });
+        if info.lane == Lane::System {
+            take(&mut self.system);
+            self.system_ages.remove(&number);
+            return;
+        }
+        let found = self.events.withdraw(&info.lane, take);
         self.on_removed(found);
     }
 
@@ -92,7 +99,11 @@ impl Queue {
         let from_tenant = |producers: &mut Producers| producers.serve(|_, _| 1, first);
         let from_lane = |tenants: &mut Tenants| tenants.serve(|_, queued| queued.weight.into(), from_tenant);
         let found = match lanes {
-            Lanes::System => return first(&mut self.system),
+            Lanes::System => {
+                let found = self.system.serve(|_, _| 1, from_tenant)?;
+                self.system_ages.remove(&found.number);
+                return Some(found);
+            }
             Lanes::Events => self.events.serve(|lane, _| lane.weight(), from_lane),
             Lanes::Critical => self.events.withdraw(&Lane::Critical, from_lane),
         };
@@ -120,7 +131,7 @@ impl Queue {
 
     /// The oldest system item.
     pub(crate) fn oldest_system(&self) -> Option<ItemId> {
-        self.system.first_key_value().map(|(_, queued)| queued.id)
+        self.system_ages.first_key_value().map(|(_, id)| *id)
     }
 
     /// Returns the size of the queued bundles and redrives.
@@ -129,10 +140,11 @@ impl Queue {
     }
 }
 
-fn producer_of(info: &ItemInfo) -> Option<(&Arc<str>, &Kid)> {
+/// Returns the tenant and the key that an item counts for.
+fn sender_of(info: &ItemInfo) -> (Arc<str>, Kid) {
     match &info.owner {
-        Owner::Key(tenant, kid) => Some((tenant, kid)),
-        Owner::Agent(..) | Owner::Administrators | Owner::Validator(..) => None,
+        Owner::Key(tenant, kid) | Owner::Agent(tenant, kid) => (Arc::clone(tenant), *kid),
+        Owner::Administrators | Owner::Validator(..) => (Arc::default(), Kid(Digest::ZERO)),
     }
 }
 

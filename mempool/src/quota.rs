@@ -69,6 +69,10 @@ const VALIDATOR_BYTES_MAX: u64 = 80 * 1024;
 const REPORTS_BYTES_MAX: u64 = 256 * 1024;
 /// A ticket may have 256 undecided enrolments. The state limits its count only once they are decided.
 const ENROLMENTS_MAX: u64 = 256;
+/// The undecided remedies of one tenant may use 64 KiB of the first lane: about 16 hybrid bundles.
+const TENANT_REMEDY_BYTES_MAX: u64 = 64 * 1024;
+/// Those of all tenants may use 1 MiB, which leaves the lane to governance and to the agents.
+const REMEDY_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The memory usage of items by lane, owner and tenant.
 ///
@@ -135,6 +139,20 @@ impl Quota {
             return Err(Refusal::new(Code::MempoolShare, note));
         }
         Ok(())
+    }
+
+    /// Returns whether the quota of the first lane has room for a tenant's remedy. No other item there has a key as its owner.
+    pub(crate) fn has_room_for_remedy(&self, tenant: &str, item: &CheckedItem) -> bool {
+        let mut of_all = cost(item);
+        let mut of_tenant = cost(item);
+        for (owner, bytes) in &self.owners {
+            let Owner::Key(other, _) = owner else { continue };
+            of_all = of_all.saturating_add(*bytes);
+            if **other == *tenant {
+                of_tenant = of_tenant.saturating_add(*bytes);
+            }
+        }
+        of_tenant <= TENANT_REMEDY_BYTES_MAX && of_all <= REMEDY_BYTES_MAX
     }
 
     /// Limits the events of tickets, agents and sources, which no window of sequence numbers limits.

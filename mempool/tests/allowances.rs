@@ -236,7 +236,7 @@ fn tenants_share_by_weight() {
     }
     let items = cluster.nodes[0].pack().unwrap().items();
     let heavy = items.iter().filter(|item| first_event(item).producer() == heavy.kid()).count();
-    assert_eq!((heavy, items.len()), (12, 16));
+    assert_eq!((heavy, items.len()), (7, 9));
 }
 
 #[test]
@@ -337,6 +337,6 @@ fn used_numbers_beside_a_new_one_are_billed() {
     let mut codes = vec![Code::EventSeqUsed; 8];
     codes[0] = Code::EventApplied;
     let outcome = ItemOutcome { id: batch.items()[0].id(), codes, batch: 0 };
-    node.pool.applied(node.registry.applied, &[batch.reference()], &[outcome]);
+    node.pool.applied(node.now, node.registry.applied, &[batch.reference()], &[outcome]);
     assert_eq!(cluster.accepted(&account, 9..=20), 3, "the test's chain has not counted the applied event");
 }

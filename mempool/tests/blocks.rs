@@ -74,7 +74,7 @@ fn voter_accepts_leader_that_is_ahead_or_behind() {
     assert_eq!(node.pool.choose(&at(1129), &[]).len(), 0);
     let (last, late) = (at(1256), at(1257));
     // The batch is too old for the voter to propose, but still valid at the block's height.
-    node.pool.applied(Height::new(1200), &[], &[]);
+    node.pool.applied(node.now, Height::new(1200), &[], &[]);
     assert_eq!(node.pool.validate(BLOCK, &last, &names(&[&batch])), Availability::Available);
     assert!(refused(&node.pool.validate(BLOCK, &late, &names(&[&batch]))));
 }
@@ -138,10 +138,10 @@ fn batch_of_live_block_bypasses_window_and_stays_pinned() {
     );
 
     // The batch becomes too old for leaders, but the vote relies on it.
-    node.pool.applied(Height::new(1150), &[], &[]);
+    node.pool.applied(node.now, Height::new(1150), &[], &[]);
     assert_eq!(node.pool.choose(&node.next_block(), &[]), named);
     node.pool.forget(&[BLOCK]);
-    node.pool.applied(Height::new(1151), &[], &[]);
+    node.pool.applied(node.now, Height::new(1151), &[], &[]);
     assert_eq!(node.pool.choose(&node.next_block(), &[]), []);
     let late = BlockParams { height: Height::new(1200), ..node.next_block() };
     assert_eq!(
@@ -159,9 +159,9 @@ fn push_with_registry_far_ahead_is_declined() {
     let pushed = node.registry.received(&small(&node, 1, 1, 1000));
     node.pool = Pool::new(PoolSettings::new(node.limits()));
     node.pool.enter_epoch(Epoch::ZERO, ValidatorIndex::new(0), 4);
-    node.pool.applied(Height::new(999 - 2 * lag), &[], &[]);
+    node.pool.applied(node.now, Height::new(999 - 2 * lag), &[], &[]);
     assert!(!node.pool.accepts_push(&pushed));
-    node.pool.applied(Height::new(1000 - 2 * lag), &[], &[]);
+    node.pool.applied(node.now, Height::new(1000 - 2 * lag), &[], &[]);
     assert!(node.pool.accepts_push(&pushed));
 }
 

@@ -4,11 +4,15 @@ use std::ops::RangeInclusive;
 
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{bundle, with_payload};
-use cybermesh_mempool::{Admission, Availability, CheckError, CheckedBatch, ItemOutcome, Lane};
+use cybermesh_mempool::{
+    Admission, Availability, CheckError, CheckedBatch, DiskSpace, Effect, Input, ItemOutcome, Lane,
+};
 use cybermesh_proto::consensus::Item;
+use cybermesh_proto::genesis::Role;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{BlockId, Code, Digest, Epoch};
 
+use crate::common::driver::Driver;
 use crate::common::{Node, TestRegistry, code, event_of, events, first_event, sensor};
 
 fn test_sensor() -> Account {
@@ -73,9 +77,82 @@ fn bundle_takes_the_lane_of_its_most_urgent_event() {
 }
 
 #[test]
+fn all_large_bundles_share_one_lane() {
+    let account = test_sensor();
+    let registry = TestRegistry::new(&[&account], 4);
+    for (count, lane) in [(15, Lane::Critical), (16, Lane::Normal)] {
+        let mut events = events(&account, 1..=count);
+        events[3].severity_id = 6;
+        assert_eq!(registry.check(bundle(&account, &events)).unwrap().lane(), lane);
+    }
+}
+
+fn operator(tenant: &str) -> Account {
+    Account::new(&format!("operator-of-{tenant}"), tenant, Role::Producer, &["Rule.*"]).ed25519_only()
+}
+
+/// Returns a bundle with one event of each type, from sequence number `first` on.
+fn commands(account: &Account, first: u64, types: &[&str], payload: usize) -> Item {
+    let events = events(account, first..=first + 255).into_iter().zip(types).map(|(event, name)| {
+        with_payload(Event { r#type: (*name).into(), ..event }, "text/plain", vec![0; payload])
+    });
+    bundle(account, &Vec::from_iter(events))
+}
+
+#[test]
+fn only_a_small_bundle_of_nothing_but_remedies_takes_the_first_lane() {
+    let account = operator("acme");
+    let registry = TestRegistry::new(&[&account], 4);
+    let lane =
+        |types: &[&str], payload| registry.check(commands(&account, 1, types, payload)).unwrap().lane();
+
+    assert_eq!(lane(&["Rule.Suspend.v1", "Rule.Lift.v1"], 10), Lane::System);
+    assert_eq!(lane(&["Rule.Lift.v1"; 15], 10), Lane::System);
+    assert_eq!(lane(&["Rule.Lift.v1"; 16], 10), Lane::Normal);
+    assert_eq!(lane(&["Rule.Lift.v1"], 40_000), Lane::Normal);
+    assert_eq!(lane(&["Rule.Lift.v1", "Rule.Allow.v1"], 10), Lane::Normal);
+}
+
+#[test]
+fn flood_of_lifts_leaves_the_first_lane_to_the_kill_switch_of_another_tenant() {
+    let (flooder, other) = (operator("acme"), operator("globex"));
+    let mut node = Node::new(&[&flooder, &other]);
+    for seq in 1..=200 {
+        assert_eq!(node.submit(commands(&flooder, seq, &["Rule.Lift.v1"], 25_000)), Admission::Accepted);
+    }
+    assert_eq!(node.submit(commands(&other, 1, &["Rule.Suspend.v1"], 10)), Admission::Accepted);
+
+    let items = node.pack().unwrap().items();
+    let producers = Vec::from_iter(items.iter().map(|item| first_event(item).producer()));
+    assert_eq!(producers, [flooder.kid(), flooder.kid(), other.kid()]);
+}
+
+#[test]
+fn lifts_cannot_use_up_the_reserve_of_a_disk() {
+    let account = operator("acme");
+    let mut node = Driver::new();
+    node.registry.register(&account, 0);
+    node.run(Input::Disk(DiskSpace::Low));
+
+    let lift = node.registry.check(commands(&account, 1, &["Rule.Lift.v1"], 10)).unwrap();
+    let Some(Effect::Admitted(answers)) = node.run(Input::Submit(vec![lift])).pop() else { panic!() };
+    assert!(matches!(&answers[0].1, Admission::Refused(refusal) if refusal.code == Code::NodeDiskFull));
+}
+
+#[test]
 fn batch_ends_before_the_bundle_that_exceeds_its_transactions() {
     let account = test_sensor();
     let mut node = Node::new(&[&account]);
+    // The first window is smaller than a batch, and grows with each timely decision.
+    for number in 100..160 {
+        node.submit(plain(&account, 250 * number + 1..=250 * (number + 1)));
+    }
+    while node.pool.pack_at().is_some() {
+        node.wait(1_000_000);
+        let batches = Vec::from_iter(std::iter::from_fn(|| node.pack()));
+        node.apply(&Vec::from_iter(&batches), Code::EventApplied);
+    }
+
     for number in 0..17 {
         assert_eq!(node.submit(plain(&account, 250 * number + 1..=250 * (number + 1))), Admission::Accepted);
     }
@@ -134,7 +211,7 @@ fn bundle_with_a_non_final_outcome_is_dropped_with_only_its_undecided_events() {
     let item = batch.items().remove(0);
     let codes = vec![Code::EventSeqUsed, Code::EventApplied, Code::EventWindowFull, Code::EventWindowFull];
     let outcome = ItemOutcome { id: item.id(), codes, batch: 0 };
-    node.pool.applied(node.registry.applied, &[batch.reference()], &[outcome]);
+    node.pool.applied(node.now, node.registry.applied, &[batch.reference()], &[outcome]);
     let dropped = node.pool.take_dropped().remove(0);
     assert_eq!((dropped.id, &dropped.ids[..]), (item.id(), &item.ids()[2..]));
     assert_eq!((dropped.reason.code, dropped.reason.event), (Code::EventWindowFull, Some(2)));

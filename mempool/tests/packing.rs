@@ -39,13 +39,13 @@ fn batches_become_rarer_without_blocks_unless_they_are_full() {
         node.now = due;
         assert!(node.pack().is_some());
     }
-    // A batch of 1 MiB fits 16 events of 60,000 bytes, so the 17th event makes it due.
-    for seq in 10..27 {
+    // The first window of 512 KiB fits 8 events of 60,000 bytes, so the ninth event makes a batch due.
+    for seq in 10..19 {
         assert_ne!(node.pool.pack_at(), Some(node.now), "the batch is not full yet");
         node.submit(event_of(&account, seq, 4, 60_000));
     }
     assert_eq!(node.pool.pack_at(), Some(node.now));
-    assert_eq!(node.pack().unwrap().items().len(), 16);
+    assert_eq!(node.pack().unwrap().items().len(), 9);
 }
 
 #[test]
@@ -68,23 +68,32 @@ fn steady_events_get_one_batch_for_each_block_shortly_before_the_next() {
 }
 
 #[test]
-fn window_grows_with_timely_decisions_and_resets_after_resend() {
+fn window_grows_while_batches_are_decided_in_time_and_shrinks_when_they_are_late() {
     let account = test_sensor();
     let mut node = Node::new(&[&account]);
-    (1..=200).for_each(|seq| drop(node.submit(event_of(&account, seq, 4, 60_000))));
-    let pack_all = |node: &mut Node| -> Vec<_> { std::iter::from_fn(|| node.pack()).collect() };
-    let decide = |node: &mut Node, batches: &[CheckedBatch]| {
-        node.apply(&batches.iter().collect::<Vec<_>>(), Code::EventApplied);
-    };
-    let first = pack_all(&mut node);
-    assert_eq!(first.len(), 1, "a batch of 1 MiB exceeds the initial window");
-    decide(&mut node, &first);
-    let second = pack_all(&mut node);
-    assert_eq!(second.len(), 2);
-    node.wait(20_000_000);
-    assert!(!node.pool.due_resends(node.now).is_empty(), "the batches are overdue");
-    decide(&mut node, &second);
-    assert_eq!(pack_all(&mut node).len(), 1);
+    for seq in 1..=200 {
+        node.submit(event_of(&account, seq, 4, 60_000));
+    }
+    let mut in_flight = Vec::new();
+    for took_ms in [10, 10, 10, 2000, 10] {
+        let batches: Vec<CheckedBatch> = std::iter::from_fn(|| node.pack()).collect();
+        in_flight.push(batches.iter().map(|batch| batch.items().len()).sum::<usize>());
+        node.wait(took_ms * 1000);
+        node.apply(&Vec::from_iter(&batches), Code::EventApplied);
+    }
+    assert!(in_flight[..4].is_sorted() && in_flight[3] >= 64, "{in_flight:?}");
+    assert!(in_flight[0] == 9 && in_flight[4] < in_flight[3] * 2 / 3, "{in_flight:?}");
+}
+
+#[test]
+fn stream_stays_in_order_although_its_bundles_take_different_lanes() {
+    let account = test_sensor();
+    let mut node = Node::new(&[&account]);
+    for (seq, severity) in (1..).zip([1, 3, 6, 2, 4, 5]) {
+        node.submit(small_event(&account, seq, severity));
+    }
+    let items = node.pack().unwrap().items();
+    assert_eq!(Vec::from_iter(items.iter().map(|item| first_event(item).event().seq)), [1, 2, 3, 4, 5, 6]);
 }
 
 #[test]
@@ -255,7 +264,7 @@ fn restart_adopts_items_of_undecided_own_batches() {
     let batches: Vec<_> = before.batches.values().cloned().collect();
 
     let mut node = Node::new(&[&account]);
-    node.pool.applied(Height::new(1000), &[batches[0].reference()], &[]);
+    node.pool.applied(node.now, Height::new(1000), &[batches[0].reference()], &[]);
     batches.iter().for_each(|batch| drop(node.pool.add_own_batch(node.now, batch)));
     assert_eq!(node.pool.choose(&node.next_block(), &[]).len(), 2);
     // No block orders the batches, so they become too old and their items are packed again.
@@ -275,9 +284,9 @@ fn packing_pauses_while_certification_lags() {
     let account = test_sensor();
     let mut node = Node::new(&[&account]);
     node.submit(small_event(&account, 1, 4));
-    node.pool.applied(Height::new(1064), &[], &[]);
+    node.pool.applied(node.now, Height::new(1064), &[], &[]);
     assert!(node.pool.pack_at().is_some());
-    node.pool.applied(Height::new(1065), &[], &[]);
+    node.pool.applied(node.now, Height::new(1065), &[], &[]);
     assert_eq!(node.pool.pack_at(), None);
     assert!(node.pool.has_payload(&node.next_block()));
     node.pool.certified(Height::new(1065));

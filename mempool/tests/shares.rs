@@ -83,7 +83,7 @@ fn producers_share_a_batch_evenly() {
     let batch = node.pack().unwrap();
     let mut counts: BTreeMap<Kid, usize> = BTreeMap::new();
     batch.items().iter().for_each(|item| *counts.entry(first_event(item).producer()).or_default() += 1);
-    assert_eq!((counts[&flooder.kid()], counts[&quiet.kid()]), (10, 6));
+    assert_eq!((counts[&flooder.kid()], counts[&quiet.kid()]), (4, 5), "the first window has room for 9");
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn lanes_share_by_weight_and_lowest_never_starves() {
     }
     let mut lanes: BTreeMap<Lane, usize> = BTreeMap::new();
     node.pack().unwrap().items().iter().for_each(|item| *lanes.entry(item.lane()).or_default() += 1);
-    let expected = [(Lane::Critical, 9), (Lane::High, 4), (Lane::Normal, 2), (Lane::Low, 1)];
+    let expected = [(Lane::Critical, 5), (Lane::High, 2), (Lane::Normal, 1), (Lane::Low, 1)];
     assert_eq!(lanes, expected.into());
 }
 

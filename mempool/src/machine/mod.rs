@@ -394,7 +394,7 @@ impl BatchMachine {
     }
 
     fn on_applied(&mut self, block: &BlockSummary, outcomes: &[ItemOutcome]) {
-        self.pool.applied(block.height, &block.batches, outcomes);
+        self.pool.applied(self.now, block.height, &block.batches, outcomes);
         if !planted(Fault::DecidedBatchesDeleted) {
             for batch in &block.batches {
                 self.unordered.remove(&batch.id);

@@ -204,9 +204,10 @@ impl Node {
         change(&mut settings);
         let mut pool = Pool::new(settings);
         pool.enter_epoch(Epoch::ZERO, ValidatorIndex::new(0), 4);
-        pool.applied(registry.applied, &[], &[]);
+        let now = TimeUs::new(1_000_000);
+        pool.applied(now, registry.applied, &[], &[]);
         pool.certified(registry.applied);
-        Self { registry, pool, now: TimeUs::new(1_000_000), number: 0, batches: BTreeMap::new() }
+        Self { registry, pool, now, number: 0, batches: BTreeMap::new() }
     }
 
     pub fn limits(&self) -> Limits {
@@ -252,7 +253,7 @@ impl Node {
             }));
         }
         self.registry.applied = self.registry.applied.next();
-        self.pool.applied(self.registry.applied, &references, &outcomes);
+        self.pool.applied(self.now, self.registry.applied, &references, &outcomes);
         self.pool.certified(self.registry.applied);
     }
 }

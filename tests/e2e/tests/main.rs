@@ -16,8 +16,8 @@ use cybermesh_e2e::scenarios::kit_kills::{self, Kit};
 use cybermesh_e2e::scenarios::node_outage::{self, Down};
 use cybermesh_e2e::scenarios::{
     alerts, all_halt, bridge_setups, broker_outage, censoring_validator, clock_skew, commits_only,
-    connection_flood, consumer_acls, control_topics, drill, enforce, event_flood, forged_records, full,
-    gateway_kills, go_detector, governance, hostile_broker, hosts, idle, join, kafka, kills, lanes,
+    connection_flood, consumer_acls, control_topics, drill, enforce, event_flood, fair_flood, forged_records,
+    full, gateway_kills, go_detector, governance, hostile_broker, hosts, idle, join, kafka, kills, lanes,
     leader_kills, long_outage, lying_bridge, migration, missing_acls, policies, quotas, record_gap, removal,
     retention, retired_keys, rewritten_history, rolling_upgrade, scrub, steady_load, stream_failover,
     stream_fanout, takeover, throttled, tokens, topic_changes, wrong_password,
@@ -156,6 +156,10 @@ fn operation() -> Vec<Test> {
         }),
         scenario(&[Cluster, Release, Timed], "connection-flood", async |plan| {
             Ok(tables::connection_flood(&connection_flood::run(&plan, slack()).await?))
+        }),
+        scenario(&[Cluster, Release, Timed], "fair-flood", async |plan| {
+            fair_flood::run(&plan, slack()).await?;
+            Ok(Vec::new())
         }),
         scenario(&[Cluster, Release, Timed], "lanes", async |plan| {
             lanes::run(&plan, size(300, 1000), slack()).await

@@ -15,6 +15,7 @@ pub mod disk_faults;
 pub mod drill;
 pub mod enforce;
 pub mod event_flood;
+pub mod fair_flood;
 pub mod forged_records;
 pub mod full;
 pub mod gateway_kills;

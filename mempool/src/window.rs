@@ -1,0 +1,126 @@
+//! The window: the bytes of events that may be in this node's undecided batches.
+//!
+//! Batches pass the peers' checks and reach blocks in the order of their packing, so nothing overtakes the window. It
+//! therefore holds only two blocks of work beyond what an idle chain needs. All other events wait in the fair queue.
+//!
+//! Each decided batch shows how many bytes went through in how much time. The window is that rate, times the allowed time.
+
+/// The smallest window has 512 KiB, or up to 512 events.
+const BYTES_MIN: u64 = 512 * 1024;
+/// A batch may take two paces longer than it would on an idle chain, or twice as long.
+const PACES: u64 = 2;
+/// One batch moves the idle time an eighth of the way to its own time.
+const SMOOTHING: u64 = 8;
+
+/// What a decided batch has shown.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Delivery {
+    /// The weighted bytes of the batch.
+    pub(crate) bytes: u64,
+    /// The bytes of all undecided batches when this one was packed, including itself.
+    pub(crate) in_flight: u64,
+    /// The time from its packing to its result.
+    pub(crate) took_us: u64,
+}
+
+/// The window of one node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Window {
+    bytes: u64,
+    /// The time that a batch takes when it waits for no other, which is long between continents.
+    idle_us: u64,
+}
+
+impl Default for Window {
+    fn default() -> Self {
+        Self { bytes: BYTES_MIN, idle_us: 0 }
+    }
+}
+
+impl Window {
+    /// Returns the size in weighted bytes.
+    pub(crate) const fn bytes(self) -> u64 {
+        self.bytes
+    }
+
+    /// Adapts the window to a decided batch.
+    pub(crate) fn on_delivery(&mut self, Delivery { bytes, in_flight, took_us }: Delivery, pace_us: u64) {
+        // Behind a larger window, a slow batch may have waited for its predecessors, and says nothing about the network.
+        if self.bytes == BYTES_MIN {
+            self.idle_us = self.idle_us.saturating_add(took_us.saturating_sub(self.idle_us) / SMOOTHING);
+        }
+        self.idle_us = self.idle_us.min(took_us);
+
+        // Between continents, the time of a batch varies with the leader by far more than the pace.
+        let allowed_us = self.idle_us.saturating_add(pace_us.saturating_mul(PACES).max(self.idle_us));
+        let suitable = in_flight.saturating_mul(allowed_us).checked_div(took_us).unwrap_or(u64::MAX);
+        self.bytes = if took_us > allowed_us {
+            // One late batch may be chance, so the window at most halves with each round.
+            suitable.clamp(self.bytes.saturating_sub(bytes / 2), self.bytes).max(BYTES_MIN)
+        } else {
+            // A window that was hardly used does not grow, and a full one doubles at most with each round.
+            self.bytes.max(suitable.min(self.bytes.saturating_add(bytes)).min(in_flight.saturating_mul(2)))
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1024 * 1024;
+    const PACE_US: u64 = 200_000;
+
+    /// Keeps the window full on a chain that needs `delay_ms` for any batch, and passes `mib_per_s`. Returns the last time
+    /// of a batch in ms, and the share of the chain's rate that the window allows, in percent.
+    fn flood(window: &mut Window, delay_ms: u64, mib_per_s: u64) -> (u64, u64) {
+        let took_us = |in_flight| (delay_ms * 1000).max(in_flight * 1_000_000 / (mib_per_s * MIB));
+        for _ in 0..100 {
+            let in_flight = window.bytes();
+            window.on_delivery(
+                Delivery { bytes: in_flight / 2, in_flight, took_us: took_us(in_flight) },
+                PACE_US,
+            );
+        }
+        let took_us = took_us(window.bytes());
+        (took_us.div_ceil(1000), (window.bytes() * 100_000_000 / took_us).div_ceil(mib_per_s * MIB))
+    }
+
+    #[test]
+    fn flood_fills_the_chain_and_waits_two_paces_more_than_an_idle_chain() {
+        for (delay_ms, mib_per_s) in [(30, 20), (30, 2), (600, 20)] {
+            let (took_ms, percent) = flood(&mut Window::default(), delay_ms, mib_per_s);
+            assert!(
+                took_ms <= delay_ms + delay_ms.max(400) + 50 && percent == 100,
+                "{took_ms} ms and {percent} % at {mib_per_s} MiB/s"
+            );
+        }
+    }
+
+    #[test]
+    fn window_shrinks_when_the_chain_slows_down() {
+        let mut window = Window::default();
+        flood(&mut window, 30, 40);
+        assert!(window.bytes() > 15 * MIB);
+        assert!(flood(&mut window, 30, 4).0 <= 450);
+    }
+
+    #[test]
+    fn window_grows_although_the_delay_varies_by_several_paces() {
+        let mut window = Window::default();
+        for took_ms in [350, 650, 500, 620].into_iter().cycle().take(100) {
+            let in_flight = window.bytes();
+            window.on_delivery(Delivery { bytes: in_flight / 8, in_flight, took_us: took_ms * 1000 }, 50_000);
+        }
+        assert!(window.bytes() > 16 * MIB, "{window:?}");
+    }
+
+    #[test]
+    fn light_load_does_not_grow_the_window() {
+        let mut window = Window::default();
+        for _ in 0..100 {
+            window.on_delivery(Delivery { bytes: 100_000, in_flight: 200_000, took_us: 1000 }, PACE_US);
+        }
+        assert_eq!(window.bytes(), 512 * 1024);
+    }
+}
