@@ -8,10 +8,12 @@
 #   scripts/kafka.sh down <folder>    stops the broker and keeps its data
 #   scripts/kafka.sh up <folder>      restarts the broker on the same port
 #   scripts/kafka.sh stop <folder>    stops the broker and removes the folder
+#   scripts/kafka.sh topic <folder> <name> <partitions>   creates a topic on a broker without TLS
 #   scripts/kafka.sh acls <folder> <arguments…>   runs kafka-acls.sh as the superuser
 #   scripts/kafka.sh grant <folder> <arguments…>  runs deploy/kafka-rights.sh as the superuser
 #
 # KAFKA_VERSION defaults to 4.1.0, KAFKA_IP to 127.0.0.1 and KAFKA_HEAP to 320m. The jars are cached; all other files go to a temporary folder.
+# KAFKA_JIT=4 turns on Java's optimising compiler, as in production.
 # With KAFKA_SECURE=1 the broker requires TLS and a password (SCRAM). The user `cybermesh` is the superuser, and node-1 to node-4 have
 # the ACLs of a bridge, for the group `cybermesh` and for the group of their own name.
 # The user `consumer` has no ACL. All users share one password.
@@ -64,7 +66,7 @@ java_in() { # java_in <folder> <class> <arguments…>
     local folder=$1
     shift
     # A test's broker lives for minutes, in which Java's optimising compiler costs more CPU time than it saves.
-    exec java -Xmx"${KAFKA_HEAP:-320m}" -XX:TieredStopAtLevel=1 -Dorg.slf4j.simpleLogger.defaultLogLevel=warn \
+    exec java -Xmx"${KAFKA_HEAP:-320m}" -XX:TieredStopAtLevel="${KAFKA_JIT:-1}" -Dorg.slf4j.simpleLogger.defaultLogLevel=warn \
         -cp "$jars/*" "$@" >>"$folder/log" 2>&1
 }
 
@@ -202,6 +204,10 @@ case "${1:-}" in
     start) start "${2:-}" ;;
     up) up "${2:?which folder}" ;;
     down) down "${2:?which folder}" ;;
+    topic)
+        java_in "${2:?which folder}" org.apache.kafka.tools.TopicCommand --bootstrap-server "$(cat "$2/bootstrap")" \
+            --create --topic "${3:?which topic}" --partitions "${4:?how many partitions}"
+        ;;
     acls) acls "${2:?which folder}" "${@:3}" ;;
     grant) grant "${2:?which folder}" "${@:3}" ;;
     stop) stop "${2:?which folder}" ;;

@@ -5,9 +5,10 @@
 Each run starts a new cluster without Kafka for each program, and stores the subjects with `cybermesh bench`. The measured
 events have hybrid signatures, come from four producers of one tenant, and follow Zipf's law over these subjects. The ready
 policies are on, and the nodes prune. The programs take their rounds in turn, so that a change in the machine's load affects
-all alike. The table shows medians. `make bench ONLY=speed` runs this script, with tests/support on PYTHONPATH.
+all alike. The last program generates all load. The table shows medians.
+`make bench ONLY=speed` runs this script, with tests/support on PYTHONPATH.
 
-The run then gives each program an empty cluster with four bridges and Apache Kafka, and measures with `bench --broker`.
+The run then gives each program an empty cluster with four bridges, a gateway and Apache Kafka, and measures with `bench --broker`.
 """
 
 import argparse
@@ -32,6 +33,9 @@ SINGLE_FROM, BUNDLED_FROM, PRECISION = 2000, 5000, 0.05
 KAFKA_SINGLE_FROM, KAFKA_BUNDLED_FROM = 300, 2000
 PROBE_SECONDS = 6
 KAFKA_SCRIPT = Path(__file__).resolve().parents[2] / "scripts/kafka.sh"
+GATEWAY_SETTINGS = Path(__file__).resolve().parents[2] / "deploy/compose/gateway.toml"
+# This size of a bundle stands for plain JSON, which the gateway bundles. Its topic has 8 partitions.
+JSON, JSON_TOPIC, JSON_PARTITIONS = "JSON", "ai.anomalies.json", 8
 SYNCS = [f"cybermesh_engine_{store}_sync_seconds_count" for store in ("record", "payload", "state")]
 HEIGHT = "cybermesh_engine_certified_height"
 OLDEST = 'cybermesh_storage_oldest_height{window="blocks"}'
@@ -48,6 +52,8 @@ class AnyNodes(Nodes):
     """The nodes of a program of any age, whose answers may differ."""
 
     bench_options = ()
+    # The program that generates the load, if it is not the nodes' own.
+    generator = None
 
     def wait_until_ready(self) -> None:
         for name, node in zip(self.names, self.nodes):
@@ -65,7 +71,7 @@ class KafkaNodes(AnyNodes):
 
     def __init__(self, program: str, folder: Path, stack: ExitStack):
         # Linux shares the cores among sessions, so the broker gets its own, as each node does.
-        run([KAFKA_SCRIPT, "start", folder / "kafka"], start_new_session=True)
+        run([KAFKA_SCRIPT, "start", folder / "kafka"], start_new_session=True, env=os.environ | {"KAFKA_JIT": "4"})
         stack.callback(run, [KAFKA_SCRIPT, "stop", folder / "kafka"])
         self.bench_options = ("--broker", (folder / "kafka/bootstrap").read_text().strip())
 
@@ -85,6 +91,13 @@ class KafkaNodes(AnyNodes):
             )
             self.bridges.append(stack.enter_context(bridge))
             self.wait_until_healthy(bridge, "--metrics", metrics)
+
+        run([KAFKA_SCRIPT, "topic", folder / "kafka", JSON_TOPIC, JSON_PARTITIONS])
+        metrics = f"127.0.0.1:{free_port()}"
+        command = [program, "gateway", "--config", GATEWAY_SETTINGS, "--metrics", metrics, *self.bench_options]
+        command += ["--key", self.home / "producers/edge-1.key"]
+        self.gateway = stack.enter_context(Process(folder / "gateway.log", command, env=self.env))
+        self.wait_until_healthy(self.gateway, "--metrics", metrics)
 
 
 def read_metrics(cluster: AnyNodes, node: int = 0) -> dict[str, str]:
@@ -107,15 +120,15 @@ def usage(cluster: AnyNodes) -> tuple[float, float]:
         folder = Path(f"/proc/{node.child.pid}")
         ticks += sum(map(int, (folder / "stat").read_text().split()[13:15]))
         written += int(
-            dict(line.split(": ") for line in (folder / "io").read_text().splitlines())["write_bytes"]
+            dict(line.split(": ") for line in (folder / "io").read_text().splitlines())["wchar"]
         )
     return ticks * 10_000 / len(cluster.nodes), written / len(cluster.nodes)
 
 
-def bench(cluster: AnyNodes, rate: int, seconds: int, subjects: str, bundle: int | None) -> dict:
+def bench(cluster: AnyNodes, rate: int, seconds: int, subjects: str, bundle: int | str | None) -> dict:
     """Runs one round and returns its row, also if the cluster did not keep up. The entry `kept` tells which."""
     command = [
-        cluster.program,
+        cluster.generator or cluster.program,
         "bench",
         "--output",
         "json",
@@ -126,7 +139,8 @@ def bench(cluster: AnyNodes, rate: int, seconds: int, subjects: str, bundle: int
         "--subjects",
         subjects,
     ]
-    command += ["--bundle", bundle] if bundle else []
+    if bundle:
+        command += ["--json-topic", JSON_TOPIC] if bundle == JSON else ["--bundle", bundle]
     command += cluster.bench_options
     before = usage(cluster)
     variables = {"CYBERMESH_HOME": str(cluster.home)}
@@ -140,7 +154,7 @@ def bench(cluster: AnyNodes, rate: int, seconds: int, subjects: str, bundle: int
     )
     others = {other["code"]: other["events"] for other in result["other_outcomes"]}
     shown = (
-        f"{name} {row[name]}" for name in ("applied", "certified_p50_ms", "certified_p99", "us", "bytes")
+        f"{name} {row[name]}" for name in ("applied", "certified_p50_ms", "certified_p99", "events_block", "us", "bytes")
     )
     print(
         f"{cluster.program}: {rate}/s, {subjects}, bundle {bundle}:",
@@ -182,22 +196,32 @@ def steady(
     yield
 
 
-def highest(cluster: AnyNodes, figures: dict, name: str, seconds: int, subjects: str, bundle: int, rate: int):
+def highest(cluster: AnyNodes, figures: dict, name: str, seconds: int, subjects: str, bundle, rate: int):
     """Adds the highest rate with a p99 below 1 s. Short rounds raise the rate by half until one fails, and then bisect.
-    Only a round of full length counts, so the rate then falls until such a round is kept."""
-    kept, failed = 0, None
+    Only a round of full length counts, so the rate then falls until such a round is kept. The first failure of either
+    kind gets a second round, because one round can be slow by chance."""
+    kept, failed, may_repeat = 0, None, True
     while failed is None or failed - kept > max(failed * PRECISION, 50):
-        if bench(cluster, rate, min(seconds, PROBE_SECONDS), subjects, bundle)["kept"]:
+        is_kept = bench(cluster, rate, min(seconds, PROBE_SECONDS), subjects, bundle)["kept"]
+        yield
+        if is_kept:
             kept = rate
+        elif may_repeat:
+            may_repeat = False
+            continue
         else:
             failed = rate
         rate = rate * 3 // 2 if failed is None else (kept + failed) // 2
-        yield
+
+    may_repeat = True
     while kept and not (result := bench(cluster, kept, seconds, subjects, bundle))["kept"]:
-        kept = int(kept * (1 - 2 * PRECISION))
+        if not may_repeat:
+            kept = int(kept * (1 - 2 * PRECISION))
+        may_repeat = False
         yield
     figures[f"highest rate {name}, events/s"] = kept
     figures[f"CPU per event and replica at the highest rate {name}, µs"] = result["us"] if kept else 0.0
+    figures[f"events in a block at the highest rate {name}"] = int(result["events_block"]) if kept else 0
 
 
 def add_counting(cluster: AnyNodes):
@@ -245,12 +269,14 @@ def kafka_measurements(cluster: KafkaNodes, figures: dict, seconds: int, stored:
             BUNDLE,
             KAFKA_BUNDLED_FROM,
         ),
+        highest(cluster, figures, "of plain JSON through a gateway", seconds, zipf, JSON, KAFKA_BUNDLED_FROM),
     ]
 
 
 def measure(programs: list[str], bus: str, seconds: int, stored: int) -> list[dict[str, float]]:
     """Returns the figures of one run for each program, by their row in the table."""
     figures = [{} for _ in programs]
+    AnyNodes.generator = os.path.abspath(programs[-1])
     with ExitStack() as stack:
         plans = []
         for program, own in zip(programs, figures):

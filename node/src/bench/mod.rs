@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use cybermesh_client::{Client, Cluster};
-use cybermesh_local::bench::{Bench, Load, Round, highest, round};
+use cybermesh_local::bench::{Bench, Load, Round, Usage, highest, round};
 use cybermesh_local::produce::{BENCH_STREAM, Producer, registered};
 use cybermesh_service::process::block_on;
 use cybermesh_service::{Exit, Failure};
@@ -34,6 +34,11 @@ pub(crate) struct Arguments {
     /// Search for the highest rate that the cluster sustains.
     #[arg(long)]
     highest: bool,
+    /// Send plain JSON to this topic of a gateway, instead of signed bundles.
+    ///
+    /// The gateway must map the fields as that of compose does, which reads `ai.anomalies.json`.
+    #[arg(long, value_name = "TOPIC", conflicts_with_all = ["keys", "bundle"])]
+    json_topic: Option<String>,
     #[command(flatten)]
     passphrase: PassphraseFile,
     #[command(flatten)]
@@ -63,14 +68,20 @@ pub(crate) fn run(arguments: Arguments, _format: Format) -> Result<Answer, Failu
 
 async fn connect(arguments: &Arguments) -> Result<Bench, Failure> {
     let cluster = arguments.nodes.find()?;
-    let broker = if arguments.brokers.are_named() { Some(arguments.brokers.find(&cluster)?) } else { None };
+    let json_topic = arguments.json_topic.clone();
+    let uses_kafka = arguments.brokers.are_named() || json_topic.is_some();
+    let broker = if uses_kafka { Some(arguments.brokers.find(&cluster)?) } else { None };
 
     let mut clients = Vec::new();
     for node in &cluster.nodes {
         clients.push(Client::connect(&cluster.channels, node, cluster.chain).await?);
     }
-    let producers = open_producers(arguments, &cluster, &mut clients).await?;
-    Ok(Bench { nodes: cluster.nodes, clients, broker, producers })
+    let producers = if json_topic.is_some() {
+        Vec::new()
+    } else {
+        open_producers(arguments, &cluster, &mut clients).await?
+    };
+    Ok(Bench { nodes: cluster.nodes, clients, broker, json_topic, producers })
 }
 
 /// Opens the key files, and reads the tenant and next sequence number of each key from the chain.
@@ -137,6 +148,7 @@ fn answer(rounds: &[Round], searched: bool) -> Answer {
         "certified p50 ms",
         "certified p99",
         "certified p99.9",
+        "events/block",
         "µs/event and node",
         "own µs/event",
         "of ceiling",
@@ -160,7 +172,7 @@ fn answer(rounds: &[Round], searched: bool) -> Answer {
     if best.is_some() { answer } else { answer.with_exit(Exit::Unhealthy) }
 }
 
-/// Adds the CPU time of a round by process and thread, and the cost of signature verification alone.
+/// Adds the CPU time of a round by process and thread, the bytes of each node, and the cost of signature verification alone.
 fn costs(answer: Answer, round: &Round) -> Answer {
     let events = round.stats.applied().max(1);
     let Round { nodes, own_us, signature_ns, .. } = round;
@@ -168,16 +180,24 @@ fn costs(answer: Answer, round: &Round) -> Answer {
     let ceiling = round.ceiling();
     let text = ceiling.map_or_else(|| "unknown".into(), |rate| format!("{rate} events/s: {us}"));
     let line = |(name, us): (&str, u64)| vec![name.to_owned(), (us / events).to_string()];
-    let processes = nodes.iter().map(|(name, used)| (name.as_str(), used.us));
-    let processes = processes.chain([("this program", *own_us)]).map(line).collect();
+    let mut processes: Vec<_> = nodes.iter().map(|(name, used)| process_line(name, used, events)).collect();
+    processes.push(process_line("this program", &Usage { us: *own_us, ..Usage::default() }, events));
     let mut threads = BTreeMap::<&str, u64>::new();
     for (name, us) in nodes.iter().flat_map(|(_, used)| &used.threads) {
         *threads.entry(name).or_default() += us / nodes.len() as u64;
     }
     answer
         .field_as("ceiling by signatures alone", text, ceiling)
-        .table("processes", &["process", "µs/event"], processes)
+        .table("processes", &["process", "µs/event", "written B/event", "sent B/event"], processes)
         .table("threads", &["thread", "µs/event and node"], threads.into_iter().map(line).collect())
+}
+
+fn process_line(name: &str, used: &Usage, events: u64) -> Vec<String> {
+    let mut line = vec![name.to_owned()];
+    for total in [Some(used.us), used.written, used.sent] {
+        line.push(total.map_or_else(|| "–".into(), |total| (total / events).to_string()));
+    }
+    line
 }
 
 fn line(round: &Round) -> Vec<String> {
@@ -195,7 +215,7 @@ fn line(round: &Round) -> Vec<String> {
     let part = part.map_or_else(|| "–".into(), |part| format!("{part} %"));
     let counts = [round.load.rate, sent, applied, answered - applied, sent.saturating_sub(answered)];
     let times = [&stats.decided, &stats.certified].into_iter().flat_map(quantiles);
-    let costs = [nodes, per_event(round.own_us), part];
+    let costs = [(answered / round.blocks.max(1)).to_string(), nodes, per_event(round.own_us), part];
     counts.iter().map(ToString::to_string).chain(times).chain(costs).collect()
 }
 

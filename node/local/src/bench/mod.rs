@@ -12,14 +12,15 @@
 
 mod broker;
 mod connection;
-mod cpu;
 mod rounds;
 mod schedule;
+mod search;
 mod stats;
+mod usage;
 mod workload;
 
-pub use cpu::{CpuTime, processor_us};
 pub use rounds::{Bench, Round, highest, round};
 pub use schedule::Load;
 pub use stats::Stats;
+pub use usage::{Usage, processor_us};
 pub use workload::Subjects;

@@ -11,8 +11,9 @@ use futures::future::try_join_all;
 use tokio::time::Instant;
 
 use super::broker::BrokerRound;
-use super::cpu::{self, CpuMeter, CpuTime};
 use super::schedule::{self, Load, ScheduledBundle};
+use super::search::Search;
+use super::usage::{self, Meter, Usage};
 use super::{Stats, connection};
 use crate::produce::Producer;
 
@@ -24,8 +25,8 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(15);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// A rate counts as sustained if 99 % of the events are certified within this time, so no backlog builds up.
 const SUSTAINED_P99_US: u64 = 1_000_000;
-/// The search stops when its interval is 1/64 of the rate, which gives the result to about 1 %.
-const BISECTIONS: u32 = 6;
+/// A search has at most 32 rounds. It needs about a dozen, and twice as many after a slow round.
+const ROUNDS_MAX: usize = 32;
 
 /// The cluster under load, and the producers of the load.
 pub struct Bench {
@@ -35,7 +36,9 @@ pub struct Bench {
     pub clients: Vec<Client>,
     /// The brokers, if the events go through Kafka.
     pub broker: Option<Connection>,
-    /// The registered producers.
+    /// The topic of a gateway, if the events go there as plain JSON.
+    pub json_topic: Option<String>,
+    /// The registered producers, which plain JSON does not need.
     pub producers: Vec<Producer>,
 }
 
@@ -45,8 +48,10 @@ pub struct Round {
     pub load: Load,
     /// The outcomes and their latencies.
     pub stats: Stats,
-    /// CPU time of each local node, by node name.
-    pub nodes: Vec<(String, CpuTime)>,
+    /// The number of blocks during the round.
+    pub blocks: u64,
+    /// The usage of each node, by node name.
+    pub nodes: Vec<(String, Usage)>,
     /// The generator's own processor time in microseconds.
     pub own_us: u64,
     /// CPU time in ns to verify signatures, for each event.
@@ -73,30 +78,42 @@ impl Round {
 /// Runs one round, through the broker if there is one. All events of a producer go to the same node or partition, so
 /// that they arrive in order.
 pub async fn round(bench: &mut Bench, load: Load) -> Result<Round, Failure> {
-    let Bench { nodes, clients, broker, producers } = bench;
-    let connections = schedule::sign(clients.len(), producers, load)?;
-    let per_sample = cpu::VERIFY_BATCH.div_ceil(connections.len().max(1));
+    let Bench { nodes, clients, broker, json_topic, producers } = bench;
+    let connections =
+        if json_topic.is_some() { Vec::new() } else { schedule::sign(clients.len(), producers, load)? };
+    let per_sample = usage::VERIFY_BATCH.div_ceil(connections.len().max(1));
     let samples = connections.iter().flat_map(|connection| connection.iter().take(per_sample));
-    let signature_ns = cpu::signature_ns(samples.map(|due| due.bytes.as_slice()), producers);
+    let signature_ns = usage::signature_ns(samples.map(|due| due.bytes.as_slice()), producers);
 
-    let meter;
+    let (meter, first);
     let stats = if let Some(broker) = broker {
-        let prepared = BrokerRound::prepare(broker, connections)?;
+        let prepared = match json_topic {
+            Some(topic) => BrokerRound::of_json(broker, topic, clients.len(), load)?,
+            None => BrokerRound::of_bundles(broker, connections)?,
+        };
         let empty = Stats::new()?;
-        meter = CpuMeter::start(nodes);
+        (meter, first) = (Meter::start(nodes), height(clients).await?);
         let start = Instant::now().into_std() + START_DELAY;
         blocking(move || prepared.run(start, OUTCOME_TIMEOUT, empty)).await??
     } else {
-        meter = CpuMeter::start(nodes);
+        (meter, first) = (Meter::start(nodes), height(clients).await?);
         send_to_nodes(clients, connections).await?
     };
 
-    let round = Round { load, stats, nodes: meter.nodes(), own_us: meter.own_us(), signature_ns };
+    let blocks = height(clients).await?.saturating_sub(first);
+    let round = Round { load, stats, blocks, nodes: meter.nodes(), own_us: meter.own_us(), signature_ns };
     // A backlog would slow the next round down, and the next command would use its sequence numbers again.
     if !round.is_sustained() {
         wait_until_drained(clients).await?;
     }
     Ok(round)
+}
+
+/// Returns the height that the first node has applied.
+async fn height(clients: &mut [Client]) -> Result<u64, Failure> {
+    let Some(client) = clients.first_mut() else { return Ok(0) };
+    let (status, _) = client.status().await?;
+    Ok(status.applied)
 }
 
 async fn send_to_nodes(
@@ -132,30 +149,18 @@ async fn wait_until_drained(clients: &mut [Client]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Searches for the highest sustained rate: doubles the rate until a round fails, then bisects. The function
-/// returns all rounds.
+/// Searches for the highest sustained rate, and returns all rounds.
 pub async fn highest(bench: &mut Bench, load: Load) -> Result<Vec<Round>, Failure> {
-    let mut sustained = 0;
-    let mut failed = None::<u64>;
-    let mut rate = load.rate;
+    let mut search = Search::default();
+    let mut next = Some(load.rate);
     let mut rounds = Vec::new();
 
-    for _ in 0..BISECTIONS + 10 {
+    while let Some(rate) = next
+        && rounds.len() < ROUNDS_MAX
+    {
         let round = round(bench, Load { rate, ..load }).await?;
-        if round.is_sustained() {
-            sustained = rate;
-        } else {
-            failed = Some(rate);
-        }
+        next = search.after(rate, round.is_sustained());
         rounds.push(round);
-        let Some(failed) = failed else {
-            rate = rate.saturating_mul(2);
-            continue;
-        };
-        if failed.saturating_sub(sustained) <= (failed >> BISECTIONS).max(1) {
-            break;
-        }
-        rate = sustained.midpoint(failed);
     }
     Ok(rounds)
 }

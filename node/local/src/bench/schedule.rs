@@ -63,21 +63,13 @@ pub(super) fn sign(
     producers: &mut [Producer],
     load: Load,
 ) -> Result<Vec<Vec<ScheduledBundle>>, Failure> {
-    let count = load.rate.saturating_mul(load.seconds);
     let producer_count = producers.len();
-    if load.bytes(producer_count as u64) > BYTES_MAX {
-        let what = "the events of one round would need more than 4 GiB of memory";
-        return Err(Failure::usage(what, "lower --seconds or --rate"));
-    }
+    let count = load.events(producer_count as u64)?;
 
     // The numbers continue those of earlier rounds and runs, so that a new subject is new to the chain.
     let first = producers.iter().map(|producer| producer.seq.saturating_sub(1)).fold(0, u64::wrapping_add);
     let start_ms = now_ms();
-    let arrival = move |nth: u64| {
-        let at = Duration::from_nanos(nth.saturating_mul(1_000_000_000) / load.rate.max(1));
-        let at_ms = start_ms.saturating_add(u64::try_from(at.as_millis()).unwrap_or(u64::MAX));
-        (at, workload::finding(load.subjects, first.wrapping_add(nth), at_ms, load.payload))
-    };
+    let arrival = move |nth| load.arrival(start_ms, first, nth);
 
     let mut schedules: Vec<Vec<ScheduledBundle>> = (0..connections).map(|_| Vec::new()).collect();
     std::thread::scope(|scope| {
@@ -102,6 +94,22 @@ pub(super) fn sign(
 }
 
 impl Load {
+    /// Returns the number of events in a round, if they fit into memory.
+    pub(super) fn events(self, producers: u64) -> Result<u64, Failure> {
+        if self.bytes(producers) > BYTES_MAX {
+            let what = "the events of one round would need more than 4 GiB of memory";
+            return Err(Failure::usage(what, "lower --seconds or --rate"));
+        }
+        Ok(self.rate.saturating_mul(self.seconds))
+    }
+
+    /// Returns the time and the content of event `nth` of a round, whose first event has the number `first`.
+    pub(super) fn arrival(self, start_ms: u64, first: u64, nth: u64) -> (Duration, Event) {
+        let at = Duration::from_nanos(nth.saturating_mul(1_000_000_000) / self.rate.max(1));
+        let at_ms = start_ms.saturating_add(u64::try_from(at.as_millis()).unwrap_or(u64::MAX));
+        (at, workload::finding(self.subjects, first.wrapping_add(nth), at_ms, self.payload))
+    }
+
     /// Estimates the memory for the bundles of a round.
     fn bytes(self, producers: u64) -> u64 {
         let signature_bytes = match self.signature_mode {

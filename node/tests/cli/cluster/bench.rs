@@ -1,10 +1,14 @@
 //! Tests `cybermesh bench --broker`.
 
+use std::fs;
+
 use cybermesh_harness::Dev;
-use cybermesh_kafka::{Connection, scan};
+use cybermesh_kafka::source::Record;
+use cybermesh_kafka::{Connection, Sender, scan};
+use serde_json::json;
 
 #[test]
-fn bench_through_the_broker_finds_the_record_of_every_event() {
+fn bench_through_the_broker_finds_the_record_of_every_signed_or_json_event() {
     let dev = Dev::start();
     let broker = &dev.endpoints.brokers[0];
     let load = "--producers 1 --rate 30 --seconds 1 --bundle 8";
@@ -13,8 +17,22 @@ fn bench_through_the_broker_finds_the_record_of_every_event() {
     assert_eq!(answer["rounds"][0]["sent"], "30", "{answer}");
     assert_eq!(answer["rounds"][0]["applied"], "30", "{answer}");
 
+    let node = &answer["processes"][0];
+    for figure in [&answer["rounds"][0]["events_block"], &node["written_b_event"], &node["sent_b_event"]] {
+        assert!(figure.as_str().is_some_and(|text| text.parse::<u64>().unwrap() > 0), "{answer}");
+    }
+
     let connection = Connection { bootstrap: broker.clone(), ..Connection::default() };
     let mut bundles = 0;
     scan(&connection, &["ai.anomalies.v1".to_owned()], |_, _| bundles += 1).unwrap();
     assert_eq!(bundles, 4);
+
+    // The embedded broker creates a topic with its first record.
+    let sender = Sender::connect(&connection).unwrap();
+    sender.deliver(&[("ai.anomalies.json".into(), Record::default())]).remove(0).unwrap();
+    fs::write(dev.path("gateway.toml"), include_str!("../../../../deploy/compose/gateway.toml")).unwrap();
+    let mut gateway = dev.cli("gateway --config gateway.toml --key producers/edge-2.key").spawn();
+    gateway.until_record(&json!({ "event": "gateway_resume" }));
+    let answer = dev.cli("bench --json-topic ai.anomalies.json --rate 30 --seconds 1").as_json().run().json();
+    assert_eq!(answer["rounds"][0]["applied"], "30", "{answer}");
 }

@@ -1,5 +1,5 @@
-//! Measures CPU time through Linux's `/proc`: for each process, for each thread name, and for signature
-//! verification alone.
+//! Measures what a round costs: the CPU time of each process and thread name, the bytes that each node writes and sends,
+//! and the CPU time of signature verification alone. The sources are Linux's `/proc` and the nodes' metrics.
 //!
 //! Every replica verifies every bundle, so the cost of verification is an upper bound for the throughput of a
 //! cluster.
@@ -25,42 +25,57 @@ pub(super) const VERIFY_BATCH: usize = 256;
 /// Duration of the signature measurement: 50 clock ticks.
 const MEASURE_FOR: Duration = Duration::from_millis(500);
 
-/// Only `dev` knows the ids of its processes, which also give the time of each thread.
-fn used_by(node: &Endpoint) -> Option<CpuTime> {
+/// Only `dev` knows the ids of its processes, which also give the time of each thread and the written bytes.
+fn used_by(node: &Endpoint) -> Option<Usage> {
+    let metrics = metrics_of(node).unwrap_or_default();
+    let sent = sum_of(&metrics, r#"cybermesh_net_bytes_total{direction="out""#).map(|bytes| bytes as u64);
     if let Some(pid) = node.pid {
-        return used(pid);
+        return Some(Usage { sent, ..used(pid)? });
     }
 
-    let mut addresses = node.admin.as_ref()?.to_socket_addrs().ok()?;
-    let metrics = addresses.find_map(|address| admin::get(address, "/metrics").ok())?;
-    let seconds = metrics.lines().find_map(|line| line.strip_prefix("process_cpu_seconds_total "))?;
-    Some(CpuTime { us: (seconds.parse::<f64>().ok()? * 1e6) as u64, threads: BTreeMap::new() })
+    let seconds = sum_of(&metrics, "process_cpu_seconds_total ")?;
+    Some(Usage { us: (seconds * 1e6) as u64, sent, ..Usage::default() })
 }
 
-/// The CPU time that a process has used.
+fn metrics_of(node: &Endpoint) -> Option<String> {
+    let mut addresses = node.admin.as_ref()?.to_socket_addrs().ok()?;
+    addresses.find_map(|address| admin::get(address, "/metrics").ok())
+}
+
+/// Adds up the last word of all lines that begin with `prefix`. Returns `None` if there is no such line.
+fn sum_of(text: &str, prefix: &str) -> Option<f64> {
+    let lines = text.lines().filter(|line| line.starts_with(prefix));
+    lines.filter_map(|line| line.rsplit(' ').next()?.parse().ok()).reduce(|sum: f64, value| sum + value)
+}
+
+/// What a process has used.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct CpuTime {
+pub struct Usage {
     /// The processor time in microseconds.
     pub us: u64,
     /// CPU time in µs by thread name.
     pub threads: BTreeMap<String, u64>,
+    /// The bytes of all write calls, if they are known.
+    pub written: Option<u64>,
+    /// The bytes of the messages to peers, if they are known.
+    pub sent: Option<u64>,
 }
 
-/// Measures the CPU time of the nodes and of this process.
-pub(super) struct CpuMeter {
-    nodes: Vec<(Endpoint, CpuTime)>,
+/// Measures the nodes and this process.
+pub(super) struct Meter {
+    nodes: Vec<(Endpoint, Usage)>,
     own_us: u64,
 }
 
-impl CpuMeter {
+impl Meter {
     /// Starts the measurement.
     pub(super) fn start(nodes: &[Endpoint]) -> Self {
         let nodes = nodes.iter().filter_map(|node| Some((node.clone(), used_by(node)?))).collect();
         Self { nodes, own_us: own_us() }
     }
 
-    /// Returns the CPU time of each node since the start. Nodes that have exited are omitted.
-    pub(super) fn nodes(&self) -> Vec<(String, CpuTime)> {
+    /// Returns the usage of each node since the start. Nodes that have exited are omitted.
+    pub(super) fn nodes(&self) -> Vec<(String, Usage)> {
         self.nodes
             .iter()
             .filter_map(|(node, before)| Some((node.name.clone(), used_by(node)?.since(before))))
@@ -73,9 +88,11 @@ impl CpuMeter {
     }
 }
 
-impl CpuTime {
+impl Usage {
     fn since(mut self, before: &Self) -> Self {
         self.us = self.us.saturating_sub(before.us);
+        self.written = self.written.map(|bytes| bytes.saturating_sub(before.written.unwrap_or_default()));
+        self.sent = self.sent.map(|bytes| bytes.saturating_sub(before.sent.unwrap_or_default()));
         for (name, us) in &mut self.threads {
             *us = us.saturating_sub(before.threads.get(name).copied().unwrap_or_default());
         }
@@ -95,7 +112,7 @@ pub fn processor_us(process: &str) -> Option<u64> {
     time(&format!("/proc/{process}/stat")).map(|(_, us)| us)
 }
 
-fn used(pid: u32) -> Option<CpuTime> {
+fn used(pid: u32) -> Option<Usage> {
     let (_, us) = time(&format!("/proc/{pid}/stat"))?;
     let mut threads = BTreeMap::new();
     for thread in fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten() {
@@ -104,7 +121,10 @@ fn used(pid: u32) -> Option<CpuTime> {
             *threads.entry(name).or_default() += us;
         }
     }
-    Some(CpuTime { us, threads })
+
+    // The figure `write_bytes` counts whole pages of the kernel's cache, and varies by a factor of two for one load.
+    let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
+    Some(Usage { us, threads, written: sum_of(&io, "wchar:").map(|bytes| bytes as u64), sent: None })
 }
 
 fn time(file: &str) -> Option<(String, u64)> {
@@ -158,9 +178,10 @@ mod tests {
 
     #[test]
     fn time_of_ended_threads_counts_for_their_process() {
-        let used = |us, threads: &[(&str, u64)]| CpuTime {
+        let used = |us, threads: &[(&str, u64)]| Usage {
             us,
             threads: threads.iter().map(|(name, us)| ((*name).to_owned(), *us)).collect(),
+            ..Usage::default()
         };
         let before = used(100, &[("admission", 60), ("short", 30)]);
         let since = used(500, &[("admission", 360), ("late", 50)]).since(&before);
