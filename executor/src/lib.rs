@@ -38,14 +38,14 @@
 //!     let chain = Chain::new(genesis);
 //!     let initial = GenesisState::new(genesis)?;
 //!     let mut store = MemoryStore::default();
-//!     store.apply(Height::ZERO, &initial.writes, &initial.tree)?;
+//!     store.apply(Height::ZERO, &initial.tree.tree)?;
 //!
 //!     let mut parent = initial.parent;
 //!     for (header, batches) in blocks {
 //!         let batches = batches.iter().map(DecodedBatch::new).collect::<Result<Vec<_>, _>>()?;
 //!         let applied = apply(&store, &chain, signatures, &parent, &header, &batches)?;
 //!         // The executor only reads. The caller stores the result before the next block.
-//!         store.apply(header.height, &applied.writes, &applied.tree)?;
+//!         store.apply(header.height, &applied.tree.tree)?;
 //!         parent = Parent::of(&applied.decision);
 //!     }
 //!     Ok(parent.state_root)
@@ -64,7 +64,7 @@
 //! | `rules` | rules and pending rules with their budgets, room and expiry; requests, verdicts, offers and scores |
 //! | [`registry`] | keys and tenants, [agents](registry::agent), and their [silence](registry::reachability) |
 //! | [`context`] | a block's input and write buffer, its [records](context::outbound) and its [result](context::applied) |
-//! | [`tree`] | the Merkle tree, its proofs, and a [store in memory](tree::memory) |
+//! | [`tree`] | the rows in their Merkle tree, its proofs, and a [store in memory](tree::memory) |
 //! | [`parallel`] | the threads that encode and hash |
 //!
 //! The crate `cybermesh-model` has the rows, and the functions that clients share with the executor.

@@ -51,7 +51,7 @@ proptest! {
             let applied =
                 apply(&other.store, &other.chain, &AcceptAll, &other.parent, &header, &[decoded(items)]).unwrap();
             prop_assert_eq!(&applied, &expected);
-            other.store.apply(applied.decision.height, &applied.writes, &applied.tree).unwrap();
+            other.store.apply(applied.decision.height, &applied.tree.tree).unwrap();
             other.parent = Parent::of(&applied.decision);
         }
     }

@@ -245,7 +245,7 @@ fn round_trip<R: Row + Largest>(space: Space) {
             .unwrap();
     assert!(rows::read(&store, &key).unwrap() == Some(row), "{space:?}");
 
-    let proof = prove(&store, Height::ZERO, &key).unwrap().unwrap();
+    let proof = prove(&store, Height::ZERO, &key).unwrap();
     assert!(decode_canonical::<StateProof>(&encode_canonical(&proof)).unwrap().value.is_some());
 }
 

@@ -191,7 +191,7 @@ fn executor_refuses_a_deny_an_ignore_or_a_quota_that_reads_the_score_or_the_cond
 /// Expects that a proof and a snapshot's part can carry a row.
 fn expect_provable(site: &Site, key: &[u8]) {
     let (store, height) = (&site.chain.store, site.chain.parent.height);
-    let proof = prove(store, height, key).unwrap().unwrap();
+    let proof = prove(store, height, key).unwrap();
     let proof: StateProof = decode_canonical(&encode_canonical(&proof)).unwrap();
     check_state(&proof, &site.last.decision).unwrap();
     assert!(proof.value.is_some());

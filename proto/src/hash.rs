@@ -10,9 +10,25 @@ use crate::domain::Domain;
 use crate::wire::Fixed;
 
 /// A SHA-256 value.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 #[serde(transparent)]
 pub struct Digest(Fixed<32>);
+
+impl Ord for Digest {
+    /// Orders by the bytes. The first 8 almost always decide, and need no call of `memcmp`.
+    #[inline]
+    fn cmp(&self, other: &Self) -> core::cmp::Ordering {
+        let first = |digest: &Self| digest.as_bytes().first_chunk().map(|first| u64::from_be_bytes(*first));
+        first(self).cmp(&first(other)).then_with(|| self.as_bytes().cmp(other.as_bytes()))
+    }
+}
+
+impl PartialOrd for Digest {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<core::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 impl Digest {
     /// The all-zero digest, which marks a missing predecessor.

@@ -182,7 +182,7 @@ impl Bench {
             (times[times.len() / 2], times[times.len() * 99 / 100])
         };
         let read = every(&|key| assert!(version.get(&key).unwrap().is_some()));
-        let proof = every(&|key| assert!(version.proof(&key).unwrap().unwrap().value.is_some()));
+        let proof = every(&|key| assert!(version.proof(&key).unwrap().value.is_some()));
         println!(
             "\nread: median {:.0} µs, p99 {:.0} µs; with proof: {:.0} and {:.0} µs",
             read.0, read.1, proof.0, proof.1

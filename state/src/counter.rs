@@ -3,7 +3,7 @@
 use std::cell::Cell;
 
 thread_local! {
-    static COUNTS: [Cell<u64>; 5] = const { [const { Cell::new(0) }; 5] };
+    static COUNTS: [Cell<u64>; 4] = const { [const { Cell::new(0) }; 4] };
 }
 
 /// A kind of work of both databases.
@@ -15,8 +15,6 @@ pub enum Counter {
     Bytes,
     /// Synced writes.
     Syncs,
-    /// Keys that enter a database in table files.
-    IngestedKeys,
     /// Lookups, seeks and steps of iterators.
     Reads,
 }

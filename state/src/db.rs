@@ -1,6 +1,6 @@
 //! A RocksDB wrapper that checksums every row, syncs every write and stops working after a failed write.
 //!
-//! **Durability.** [`Db::write`] and [`Db::ingest`] are the only write paths, and return after all rows are on disk.
+//! **Durability.** [`Db::write`] is the only write path, and returns after all rows are on disk.
 //!
 //! **Poisoning.** After a write or a file deletion fails, every later read and write returns
 //! [`StateError::Poisoned`]. The kernel may have dropped the pages that it failed to write, so a retry could
@@ -29,10 +29,10 @@ use crate::counter::Counter;
 use crate::error::{Result, StateError, is_out_of_space};
 use crate::expiry::{Expiry, Floors};
 use crate::failpoints::{self, Failpoint, SyncKind};
-use crate::family::{self, AccessPattern, Family, MemoryBudget};
+use crate::family::{self, Family, MemoryBudget};
 use crate::{checksum, directory};
 
-pub(crate) use cursor::Snapshot;
+pub(crate) use cursor::{RowCursor, Snapshot};
 pub(crate) use format::{Migration, check_exists};
 
 /// The static description of a database: its name, column families and failpoints.
@@ -149,6 +149,12 @@ impl Db {
             Access::ReadOnly => DB::open_cf_descriptors_read_only(&options, path, families, false),
             Access::ReadWrite | Access::Create => DB::open_cf_descriptors(&options, path, families),
         };
+
+        // A development build had the same format number, and other families.
+        let is_foreign = |name: &String| spec.families.iter().all(|family| family.name != name);
+        if inner.is_err() && DB::list_cf(&options, path).is_ok_and(|names| names.iter().any(is_foreign)) {
+            return Err(StateError::Unreleased { store: spec.name });
+        }
 
         Ok(Self {
             spec,
@@ -293,16 +299,6 @@ impl Db {
         let mut options = ReadOptions::default();
         options.set_iterate_lower_bound(from);
         options.set_iterate_upper_bound(below);
-        match family.shape {
-            // A scan within one prefix can use the prefix bloom filter. Any other scan needs a total-order
-            // seek.
-            AccessPattern::Grouped(shared)
-                if matches!(order, Direction::Forward) && same_prefix(from, below, shared) =>
-            {
-                options.set_prefix_same_as_start(true);
-            }
-            _ => options.set_total_order_seek(true),
-        }
 
         let mode = match order {
             Direction::Forward => IteratorMode::From(from, Direction::Forward),
@@ -323,6 +319,11 @@ impl Db {
     #[cfg(feature = "fixtures")]
     pub(crate) const fn raw(&self) -> &DB {
         &self.inner
+    }
+
+    /// Returns the memory limits with which the database was opened.
+    pub(crate) const fn memory(&self) -> &MemoryBudget {
+        &self.memory
     }
 
     /// Returns the bytes used by the block cache, which all stores share.
@@ -378,8 +379,4 @@ impl<'a> Batch<'a> {
 fn verify_row<'a>(family: &Family, key: &[u8], stored: &'a [u8]) -> Result<&'a [u8]> {
     checksum::verify(family.name, key, stored)
         .ok_or_else(|| family.damaged(key, crate::error::CHECKSUM_MISMATCH))
-}
-
-fn same_prefix(from: &[u8], below: &[u8], shared: usize) -> bool {
-    from.get(..shared).is_some_and(|start| below.get(..shared) == Some(start))
 }

@@ -69,6 +69,15 @@ pub enum StateError {
         /// The protocol version that introduced the format.
         protocol: u32,
     },
+    /// A build from before the first release wrote the store, in a layout that has no migration.
+    #[error(
+        "the {store} was written by a development build of CyberMesh, whose layout this version cannot read; \
+         create a new cluster, or delete the node's stores and let it join again (docs/operating/backup.md)"
+    )]
+    Unreleased {
+        /// The name of the store.
+        store: &'static str,
+    },
     /// A store, or data that it should contain, does not exist.
     #[error("{store}: cannot find {location}")]
     Missing {
@@ -92,6 +101,12 @@ pub enum StateError {
         height: Height,
         /// The newest applied height.
         newest: Height,
+    },
+    /// The caller has used up its budget for lookups among old events. The same lookup succeeds later.
+    #[error("too many lookups among old events; try again in {retry_after_ms} ms")]
+    Busy {
+        /// The time after which the budget allows a lookup.
+        retry_after_ms: u64,
     },
     /// A size or count exceeds its limit.
     #[error("{what}: {size} is above the limit of {limit}")]
@@ -120,10 +135,12 @@ impl StateError {
             Self::Poisoned { .. } | Self::Disk { .. } | Self::Damaged { .. } | Self::Tree(_) => true,
             Self::Mismatch { .. }
             | Self::TooNew { .. }
+            | Self::Unreleased { .. }
             | Self::Full { .. }
             | Self::Missing { .. }
             | Self::Pruned { .. }
             | Self::Ahead { .. }
+            | Self::Busy { .. }
             | Self::TooLarge { .. } => false,
         }
     }

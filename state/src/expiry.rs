@@ -25,7 +25,7 @@ pub(crate) enum Floor {
     Decisions,
     /// Undo records. The floor is the lowest height that they can restore.
     Undo,
-    /// The index keys of each block. The floor is the first height whose keys are in no table file of the index.
+    /// The index entries of each block. The floor is the first height whose entries are in no run of the index.
     Unindexed,
 }
 
@@ -49,26 +49,15 @@ impl Floors {
     }
 }
 
-/// The position of the height in the keys of a family.
+/// A family whose rows expire below a floor. The height follows the layout version in each key, so whole files expire.
 #[derive(Clone, Copy)]
-pub(crate) enum HeightAt {
-    /// The height follows the layout version, so whole files expire.
-    Start,
-    /// The function finds the height.
-    Other(fn(&[u8]) -> Option<Height>),
-}
-
-/// A family whose rows expire below a floor.
-#[derive(Clone, Copy)]
-pub(crate) struct Expiry(pub(crate) Family, pub(crate) Floor, pub(crate) HeightAt);
+pub(crate) struct Expiry(pub(crate) Family, pub(crate) Floor);
 
 impl Expiry {
     /// Makes compaction drop the rows below the floor in `expired`.
     pub(crate) fn configure(self, options: &mut Options, expired: Floors) {
-        if matches!(self.2, HeightAt::Start) {
-            // RocksDB never deletes a whole file of level 0, so each file leaves that level at once.
-            options.set_level_zero_file_num_compaction_trigger(1);
-        }
+        // RocksDB never deletes a whole file of level 0, so each file leaves that level at once.
+        options.set_level_zero_file_num_compaction_trigger(1);
         options.set_compaction_filter("expiry", move |_: u32, key: &[u8], _: &[u8]| {
             if self.covers(key, &expired) { CompactionDecision::Remove } else { CompactionDecision::Keep }
         });
@@ -76,12 +65,7 @@ impl Expiry {
 
     /// Returns whether a row of the family is below the floor in `expired`.
     pub(crate) fn covers(self, key: &[u8], expired: &Floors) -> bool {
-        let Self(_, floor, position) = self;
-        let height_of = match position {
-            HeightAt::Start => leading_height,
-            HeightAt::Other(find) => find,
-        };
-        height_of(key).is_some_and(|height| height < expired.get(floor))
+        leading_height(key).is_some_and(|height| height < expired.get(self.1))
     }
 }
 

@@ -41,10 +41,6 @@ cybermesh_proto::numbered! {
         ImportMovedAside = 14 "import moved aside",
         /// The imported store is in its place, and the old store is not yet deleted.
         ImportInstalled = 15 "import installed",
-        /// After a table file of the index is written, and before RocksDB has it.
-        IndexWritten = 16 "index written",
-        /// After RocksDB has a table file of the index, and before the mark that says so.
-        IndexIngested = 17 "index ingested",
     }
 }
 

@@ -1,12 +1,11 @@
 //! Column families and all RocksDB options, with the reason for each choice.
 //!
 //! The [`AccessPattern`] of a family selects its options. Hashes do not compress and are read by key, so they
-//! get a bloom filter and no compression. Bodies and ordered rows use LZ4. A family whose rows share key
-//! prefixes, such as the positions of an item, gets a prefix bloom filter.
+//! get a bloom filter and no compression. Bodies and ordered rows use LZ4.
 
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, Cache, DBCompactionStyle, DBCompressionType, DBRecoveryMode,
-    LogLevel, LruCacheOptions, Options, SliceTransform, UniversalCompactOptions,
+    BlockBasedIndexType, BlockBasedOptions, Cache, DBCompactionStyle, DBCompressionType, DBRecoveryMode, Env,
+    LogLevel, LruCacheOptions, Options, UniversalCompactOptions,
 };
 
 use crate::error::StateError;
@@ -57,8 +56,6 @@ pub(crate) enum AccessPattern {
     Ordered,
     /// Large rows, mostly of hashes, that expire soon and usually unread. Compression would not pay.
     Transient,
-    /// Incompressible rows that are grouped by a key prefix of the given length.
-    Grouped(usize),
 }
 
 /// A column family.
@@ -87,19 +84,23 @@ impl Family {
 pub struct MemoryBudget {
     pub(crate) cache: Cache,
     pub(crate) buffer_bytes: usize,
-    pub(crate) row_bytes: usize,
 }
 
 impl MemoryBudget {
     /// Creates a budget in which all stores share one block cache of `cache_bytes` for data, indexes and
-    /// filters. The cache of rows gets another half of that size. Each store gets
-    /// `buffer_bytes` for its memtables.
+    /// filters. Each store gets `buffer_bytes` for its memtables.
     #[must_use]
     pub fn new(cache_bytes: usize, buffer_bytes: usize) -> Self {
         let mut options = LruCacheOptions::default();
         options.set_capacity(cache_bytes);
         options.set_num_shard_bits(CACHE_SHARD_BITS);
-        Self { cache: Cache::new_lru_cache_opts(&options), buffer_bytes, row_bytes: cache_bytes / 2 }
+        Self { cache: Cache::new_lru_cache_opts(&options), buffer_bytes }
+    }
+
+    /// Returns the number of entries in a run of the index. The default of 4 million takes 84 MiB until it is written, and
+    /// makes 620 runs in 30 days at 1,000 events a second.
+    pub(crate) const fn run_entries(&self) -> usize {
+        self.buffer_bytes / 8
     }
 
     /// Returns the target size of a table file. Expired rows leave the disk file by file, so smaller files
@@ -115,6 +116,16 @@ impl Default for MemoryBudget {
     fn default() -> Self {
         Self::new(64 * 1024 * 1024, 32 * 1024 * 1024)
     }
+}
+
+/// Gives the compactions of all stores in this process the lowest priority.
+///
+/// All nodes write the same bytes, so all compact in the same seconds, and blocks must not wait for that. Flushes keep their
+/// priority, because a write waits for them.
+pub fn lower_compaction_priority() -> Result<(), StateError> {
+    let mut threads = Env::new().map_err(|cause| StateError::disk("stores", "find their threads", cause))?;
+    threads.lower_thread_pool_cpu_priority();
+    Ok(())
 }
 
 /// Returns the database-wide options.
@@ -198,11 +209,6 @@ pub(crate) fn options(family: &Family, memory: &MemoryBudget) -> Options {
         }
         AccessPattern::Ordered => options.set_compression_type(DBCompressionType::Lz4),
         AccessPattern::Transient => {}
-        AccessPattern::Grouped(shared) => {
-            table.set_bloom_filter(BLOOM_BITS, false);
-            table.set_whole_key_filtering(false);
-            options.set_prefix_extractor(SliceTransform::create_fixed_prefix(shared));
-        }
     }
 
     if family.shape == AccessPattern::Rewritten {

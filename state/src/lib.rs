@@ -22,7 +22,8 @@
 //! write. An interrupted pruning, import, rollback or migration leaves a store that opens.
 //!
 //! **Limits.** Rows and their proofs exist only for the newest heights; an older state is [`StateError::Pruned`]. No root
-//! covers `index`, `unindexed`, `runs` or `segments`, so a missing row there goes unnoticed. Damage to the newest record
+//! covers `index`, `unindexed`, `runs` or `segments`. A missing page of `index` is noticed, but a missing row of the others
+//! is not. Damage to the newest record
 //! of a write-ahead log looks like a torn write.
 //!
 //! # Column families
@@ -36,15 +37,15 @@
 //! | `decisions`, `headers` | h | the block's decision and header |
 //! | `heads` | h | the newest sequence number of each outbound partition |
 //! | `rows` | subtree, hash of the state key | the current rows |
-//! | `keys` | state key | the order of all rows but scores |
 //! | `entries` | subtree | its root, row count and salt |
 //! | `undo` | h | the values that block h + 1 replaced |
 //! | `tiles` | log, level, first index | hashes of the audit and history logs |
 //! | `audit` | index | an audit leaf |
 //! | `items` | h | the block's batches and outcomes |
-//! | `index` | item or case, position | nothing but the key |
-//! | `unindexed` | h | the block's keys for `index` |
-//! | `segments` | part, table, tenant, last h | the columns that searches read |
+//! | `index` | last h of a run, last entry | a page of the index by ID and by case |
+//! | `unindexed` | h | the block's entries for `index` |
+//! | `segments` | table, tenant, last h | the columns that searches read |
+//! | `parts` | last h, table, tenant, column | a large column of a segment |
 //! | `outbox` | h | the block's outbound leaves |
 //! | `runs` | topic, partition, first sequence number | the block that has these records |
 //!
@@ -80,12 +81,12 @@ pub mod store;
 pub use databases::Store;
 pub use db::WaitForSpace;
 pub use error::{StateError, end_process};
-pub use family::MemoryBudget;
+pub use family::{MemoryBudget, lower_compaction_priority};
 pub use owner::{InstanceId, Owner};
 pub use payload::{Payload, PayloadStore};
 pub use record::{FoundRecord, RecordFile};
 pub use store::{
-    Commit, HeadSummary, Horizon, InitialLoader, InitialState, ItemPosition, Page, Rewind, StateReader,
+    Commit, HeadSummary, Horizon, InitialLoader, InitialState, ItemPosition, Lookup, Page, StateReader,
     StateStore, Version, is_final, search,
 };
 

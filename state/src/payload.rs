@@ -28,7 +28,7 @@ use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
 use crate::bytes::number_from;
 use crate::db::{Access, Batch, Db, DbSpec, WaitForSpace};
 use crate::error::{Result, StateError, ensure_within};
-use crate::expiry::{Expiry, Floor, HeightAt};
+use crate::expiry::{Expiry, Floor};
 use crate::failpoints::{Failpoint, SyncKind};
 use crate::family::{AccessPattern, DEFAULT, Family, MemoryBudget};
 use crate::owner::Owner;
@@ -55,9 +55,9 @@ pub(crate) const SPEC: DbSpec = DbSpec {
     name: NAME,
     families: &[MARKS, BATCHES, BLOCKS, HEIGHTS, BODIES, CERTIFICATES, EPOCH_CHANGES, DEFAULT],
     expiring: &[
-        Expiry(BLOCKS, BLOCK_KIND.floor, HeightAt::Start),
-        Expiry(CERTIFICATES, BLOCK_KIND.floor, HeightAt::Start),
-        Expiry(BATCHES, BATCH_KIND.floor, HeightAt::Start),
+        Expiry(BLOCKS, BLOCK_KIND.floor),
+        Expiry(CERTIFICATES, BLOCK_KIND.floor),
+        Expiry(BATCHES, BATCH_KIND.floor),
     ],
     migrations: &[],
     sync: SyncKind::Payload,

@@ -1,15 +1,23 @@
-//! The indexes by ID and by case give the same answers from memory and from table files, for each tenant.
+//! The indexes by ID and by case give the same answers from memory and from runs, for each tenant, at a bounded cost.
 
 use std::collections::BTreeMap;
 
 use cybermesh_blocks::{BlockShape, TENANT, TestBlock};
-use cybermesh_proto::{Digest, Height, ItemId};
-use cybermesh_state::{Horizon, ItemPosition, Page, PayloadStore, StateReader, StateStore};
+use cybermesh_executor::context::applied::DecidedItem;
+use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::{Code, Digest, Height, ItemId};
+use cybermesh_state::counter::Counter;
+use cybermesh_state::{
+    Horizon, ItemPosition, MemoryBudget, Page, Payload, PayloadStore, StateError, StateReader, StateStore,
+    damage,
+};
+use cybermesh_support::until;
 
 use crate::common::{CASE, TestDir, commit_blocks, commit_edited, commit_one_case, horizon, memory, owner};
+use crate::scrub::pass;
 
-/// One name is a prefix of the other. The longest name fills the prefix that the bloom filter covers.
-const TENANTS: [&str; 3] = [TENANT, "acme2", "a-tenant-with-a-name-of-more-than-34-bytes"];
+/// One name is a prefix of the other.
+const TENANTS: [&str; 3] = [TENANT, "acme2", "initech"];
 const SHAPE: BlockShape = BlockShape {
     seed: 1,
     items: 30,
@@ -48,7 +56,7 @@ fn expect_all_found(reader: &StateReader, blocks: &[TestBlock]) {
         for (index, item) in (0..).zip(&block.applied.items) {
             let position = ItemPosition { height: block.header.height, index };
             assert_eq!(reader.positions_of(&item.id).unwrap(), [position]);
-            assert_eq!(reader.ids_with_prefix(&item.id.0.as_bytes()[..8]).unwrap(), [item.id]);
+            assert_eq!(reader.own_lookup().by_prefix(&item.id.0.as_bytes()[..5]).unwrap(), [position]);
             if let Some(found_by) = &item.search_keys {
                 cases.entry((&found_by.tenant, &found_by.correlation)).or_default().push(position);
             }
@@ -57,26 +65,29 @@ fn expect_all_found(reader: &StateReader, blocks: &[TestBlock]) {
     assert!(cases.values().any(|positions| positions.len() > 6));
     for ((tenant, case), expected) in cases {
         assert_eq!(
-            all_pages(|from, limit| reader.by_correlation_id(tenant, case, from, limit).unwrap()),
+            all_pages(|from, limit| reader
+                .own_lookup()
+                .by_correlation_id(tenant, case, from, limit)
+                .unwrap()),
             expected
         );
-        assert_eq!(reader.by_correlation_id("globex", case, None, 10).unwrap(), Page::default());
+        assert_eq!(reader.own_lookup().by_correlation_id("globex", case, None, 10).unwrap(), Page::default());
     }
-    let by_prefix = reader.by_correlation_id(TENANT, "case of ip 10.0.0", None, 10).unwrap();
+    let by_prefix = reader.own_lookup().by_correlation_id(TENANT, "case of ip 10.0.0", None, 10).unwrap();
     assert_eq!(by_prefix, Page::default(), "a prefix is another case");
     assert_eq!(reader.positions_of(&ItemId(Digest::ZERO)).unwrap(), []);
-    assert!(reader.by_correlation_id(TENANT, "x", None, 1001).is_err());
+    assert!(reader.own_lookup().by_correlation_id(TENANT, "x", None, 1001).is_err());
 }
 
 #[test]
-fn memory_and_table_files_give_the_same_answers_for_each_tenant() {
+fn memory_and_runs_give_the_same_answers_for_each_tenant() {
     let dir = TestDir::new(1);
     let mut store = dir.open();
     let mut blocks = Vec::new();
     for round in 0..3 {
         commit_for_tenants(&mut store, &mut blocks, 10);
-        let in_files = store.reader().count_rows("index").unwrap();
-        assert_eq!(in_files, round * 10 * (30 + 29), "a commit writes no key of the index");
+        // Ten blocks have 590 entries, which take four pages.
+        assert_eq!(store.reader().count_rows("index"), Ok(round * 4), "a commit writes no page");
         expect_all_found(store.reader(), &blocks);
         drop(store);
         store = dir.open();
@@ -86,13 +97,13 @@ fn memory_and_table_files_give_the_same_answers_for_each_tenant() {
     }
     store.prune(&Horizon { undo: Height::new(28), ..horizon(0, 0) }).unwrap();
     store.compact().unwrap();
-    assert_eq!(store.reader().count_rows("unindexed").unwrap(), 2, "only a rollback needs these rows");
+    assert_eq!(store.reader().count_rows("unindexed").unwrap(), 10, "a rollback can reach only the last run");
     drop(store);
     expect_all_found(dir.open().reader(), &blocks);
 }
 
 #[test]
-fn search_during_the_writing_of_a_file_misses_no_key() {
+fn search_during_the_writing_of_a_run_misses_no_entry() {
     let dir = TestDir::new(1);
     let mut store = dir.open();
     let reader = store.reader().clone();
@@ -105,32 +116,158 @@ fn search_during_the_writing_of_a_file_misses_no_key() {
         });
         while !writer.is_finished() {
             let newest = reader.newest().height.get();
-            let found = reader.by_correlation_id(TENANT, CASE, None, 1000).unwrap().positions;
+            let found = reader.own_lookup().by_correlation_id(TENANT, CASE, None, 1000).unwrap().positions;
             let heights: Vec<_> = found.iter().map(|position| position.height.get()).collect();
             assert_eq!(heights, Vec::from_iter(1..=newest.max(found.len() as u64)));
         }
     });
     drop((store, reader));
-    assert_eq!(dir.open().reader().by_correlation_id(TENANT, CASE, None, 1000).unwrap().positions.len(), 100);
+    assert_eq!(
+        dir.open().reader().own_lookup().by_correlation_id(TENANT, CASE, None, 1000).unwrap().positions.len(),
+        100
+    );
 }
 
 #[test]
-fn keys_leave_memory_when_a_file_is_due_or_their_limit_is_reached() {
+fn entries_leave_memory_when_a_run_is_due_or_their_limit_is_reached() {
     let dir = TestDir::new(1);
-    let mut store = dir.open();
-    let path = dir.directory().join("payload");
-    PayloadStore::create(&path, &owner(), &memory()).unwrap();
-    let payload = PayloadStore::open(&path, &owner(), &memory()).unwrap();
-    let in_files = |store: &StateStore| store.reader().count_rows("index").unwrap();
-    // A block has 74,999 keys. A file is due at 131,072 keys, and a commit writes it at twice that number.
-    let large = BlockShape { items: 37_500, batch_items: 1000, subjects: 100_000, ..SHAPE };
-    for blocks_in_files in [0, 2] {
+    // With this budget, a run is due at 16,384 entries, and a commit writes it at twice that number.
+    let mut store = StateStore::open(&dir.path(), &owner(), &MemoryBudget::new(1 << 20, 128 << 10)).unwrap();
+    let payload = payload_of(&dir);
+    let in_memory = |store: &StateStore| store.reader().memory_usage().unwrap()[3] / 21;
+
+    // A block has 9,999 entries.
+    let large = BlockShape { items: 5000, batch_items: 1000, subjects: 100_000, ..SHAPE };
+    for expected in [9999, 0] {
         commit_blocks(&mut store, &large, 1);
         store.reader().reclaim(&payload, 0).unwrap();
-        assert_eq!(in_files(&store), blocks_in_files * 74_999);
+        assert_eq!(in_memory(&store), expected);
     }
     commit_blocks(&mut store, &large, 4);
-    assert_eq!(in_files(&store), 2 * 74_999);
-    commit_blocks(&mut store, &SHAPE, 1);
-    assert_eq!(in_files(&store), 6 * 74_999);
+    assert_eq!(in_memory(&store), 4 * 9999);
+    commit_blocks(&mut store, &large, 1);
+    assert_eq!(in_memory(&store), 9999);
+
+    commit_blocks(&mut store, &BlockShape { items: 0, ..SHAPE }, 1);
+    store.prune(&horizon(8, 8)).unwrap();
+    store.reader().reclaim(&payload, 0).unwrap();
+    assert_eq!(in_memory(&store), 0, "pruned entries need no run");
+}
+
+fn payload_of(dir: &TestDir) -> PayloadStore {
+    let path = dir.directory().join("payload");
+    PayloadStore::create(&path, &owner(), &memory()).unwrap();
+    PayloadStore::open(&path, &owner(), &memory()).unwrap()
+}
+
+/// Commits a block of one applied event and one other item as a run of its own. `edit` may change the event.
+fn commit_run(store: &mut StateStore, edit: impl FnOnce(&mut DecidedItem)) -> (ItemId, Decision) {
+    let mut block =
+        cybermesh_blocks::next_block(store.reader(), &owner(), &BlockShape { items: 2, ..SHAPE }).unwrap();
+    let event = block.applied.items.iter_mut().find(|item| item.search_keys.is_some()).unwrap();
+    event.outcome = Code::EventApplied.number();
+    edit(event);
+    let id = event.id;
+
+    store.commit(&block.commit()).unwrap();
+    store.reader().flush_index().unwrap();
+    (id, block.applied.decision)
+}
+
+/// Returns the result of `work`, and the number of its reads.
+fn counted<T>(work: impl FnOnce() -> T) -> (T, u64) {
+    let before = Counter::Reads.get();
+    (work(), Counter::Reads.get() - before)
+}
+
+#[test]
+fn lookups_in_620_runs_are_bounded_and_an_empty_budget_is_never_an_unknown_id() {
+    let dir = TestDir::new(1);
+    let mut store = dir.open();
+    let events = Vec::from_iter((0..620).map(|_| commit_run(&mut store, |_| {})));
+    let reader = store.reader();
+    let unknown = ItemId(Digest::ZERO);
+    let (old, Decision { time_us, .. }) = events[100];
+
+    // Each lookup opens one cursor, and then reads one page of a run.
+    assert_eq!(counted(|| reader.has_final_outcome(&unknown)), (Ok(false), 621));
+    assert_eq!(counted(|| reader.own_lookup().has_final_outcome(&unknown, Height::new(619))), (Ok(false), 3));
+    assert_eq!(counted(|| reader.has_final_outcome(&events[619].0)), (Ok(true), 2));
+    let near = |time_ms| {
+        let mut lookup = reader.admission_lookup("acme");
+        lookup.begin_at_time(time_ms).unwrap();
+        counted(|| lookup.has_final_outcome(&old, Height::ZERO))
+    };
+    assert_eq!(near(time_us.ms()), (Ok(true), 2));
+    assert_eq!(near(0), (Ok(true), 102), "the event is backdated");
+    assert_eq!(near(u64::MAX), (Ok(true), 521), "the event is dated ahead");
+
+    let mut answers =
+        std::iter::repeat_with(|| reader.admission_lookup("acme").has_final_outcome(&unknown, Height::ZERO));
+    let refusal = answers.by_ref().take(10_000).find(|answer| *answer != Ok(false));
+    assert!(matches!(refusal, Some(Err(StateError::Busy { .. }))), "{refusal:?}");
+    assert_eq!(near(time_us.ms()), (Ok(true), 2), "a short lookup needs no budget");
+    assert_eq!(reader.lookup_for(b"analyst").has_final_outcome(&old, Height::ZERO), Ok(true));
+    assert_eq!(reader.admission_lookup("globex").has_final_outcome(&old, Height::ZERO), Ok(true));
+    until("the budget refills", || near(u64::MAX).0 == Ok(true));
+}
+
+#[test]
+fn first_final_outcome_wins_although_later_runs_have_duplicates() {
+    let dir = TestDir::new(1);
+    let mut store = dir.open();
+    let (id, _) = commit_run(&mut store, |event| event.outcome = Code::EventDatedAhead.number());
+    for _ in 0..8 {
+        commit_run(&mut store, |event| {
+            *event = DecidedItem { id, outcome: Code::EventSeqUsed.number(), search_keys: None, ..*event };
+        });
+    }
+
+    for since in [0, 5, 9].map(Height::new) {
+        let first = store.reader().own_lookup().first_final(&id, since).unwrap();
+        assert_eq!(first.map(|position| position.height.get()), Some(1), "since {since}");
+    }
+}
+
+#[test]
+fn id_that_shares_eight_bytes_with_a_decided_one_is_unknown() {
+    let dir = TestDir::new(1);
+    let mut store = dir.open();
+    let (id, _) = commit_run(&mut store, |_| {});
+    let mut other = *id.0.as_bytes();
+    other[31] ^= 1;
+    assert_eq!(store.reader().positions_of(&ItemId(Digest::new(other))), Ok(Vec::new()));
+}
+
+#[test]
+fn lost_page_fails_the_lookups_that_need_it_and_the_scrub() {
+    // The run has four pages.
+    for page in 0..4 {
+        let dir = TestDir::new(1);
+        let mut store = dir.open();
+        let blocks = commit_blocks(&mut store, &SHAPE, 10);
+        store.reader().flush_index().unwrap();
+        damage::delete_row(store.reader(), "index", page).unwrap();
+
+        let items = blocks.iter().flat_map(|block| &block.applied.items);
+        let answers = Vec::from_iter(items.map(|item| store.reader().positions_of(&item.id)));
+        assert!(!answers.contains(&Ok(Vec::new())), "page {page}");
+        assert!(
+            answers.iter().any(|answer| matches!(answer, Err(StateError::Damaged { .. }))),
+            "page {page}"
+        );
+
+        let payload = payload_of(&dir);
+        for block in &blocks {
+            let height = block.header.height;
+            let batches =
+                block.batches.iter().map(|batch| Payload::Batch(height, batch.reference.id, &batch.bytes));
+            payload.put(&Vec::from_iter(batches)).unwrap();
+        }
+        let found = pass(store.reader(), &payload);
+        assert!(
+            found.iter().any(|damage| damage.error.to_string().contains("a page of the run is missing")),
+            "{found:?}"
+        );
+    }
 }

@@ -60,7 +60,7 @@ fn commit(
     let height = store.reader().newest().height.next();
     let update =
         |state: &dyn TreeView| state.tree().update(&writes, |id| cybermesh_blocks::salt(height, id)).unwrap();
-    memory.apply(height, &writes, &update(memory)).unwrap();
+    memory.apply(height, &update(memory).tree).unwrap();
     let shape = BlockShape { items: 1, ..BlockShape::default() };
     let block =
         cybermesh_blocks::block_with_state(store.reader(), &owner(), &shape, writes.clone(), update(store));
@@ -87,13 +87,10 @@ fn expect_equal_states(height: Height, found: &dyn TreeView, expected: &dyn Tree
         assert_eq!(tree::prove(found, height, &key), tree::prove(expected, height, &key));
     }
     for scope in SCOPES {
-        assert!(found.tree().oldest_scores(scope).eq(expected.tree().oldest_scores(scope)));
-        for old in expected.tree().oldest_scores(scope) {
-            assert_eq!(found.row(old.subtree, old.hash), expected.row(old.subtree, old.hash));
-        }
+        assert!(found.tree().oldest_scores(scope, 1).eq(expected.tree().oldest_scores(scope, 1)));
         for id in [Space::Subjects, Space::Rules].map(|space| keys::subtree(space, scope)) {
             for from in [Digest::ZERO, Digest::new([0x80; 32]), key_hash(&key(0))] {
-                assert!(found.rows_from(&id, from).unwrap().eq(expected.rows_from(&id, from).unwrap()));
+                assert!(found.tree().rows_from(&id, from).eq(expected.tree().rows_from(&id, from)));
                 let request =
                     PartRequest { from, ..PartRequest::all(height, TreeName::new(id.clone()).unwrap()) };
                 assert_eq!(tree::part(found, &request), tree::part(expected, &request));
@@ -124,8 +121,8 @@ proptest! {
         let dir = TestDir::new(rows);
         let mut store = dir.open();
         let mut memory = MemoryStore::default();
-        let (writes, tree) = cybermesh_blocks::genesis_rows(rows).unwrap();
-        memory.apply(Height::ZERO, &writes, &tree).unwrap();
+        let (_, tree) = cybermesh_blocks::genesis_rows(rows).unwrap();
+        memory.apply(Height::ZERO, &tree.tree).unwrap();
         let mut certified = 0;
         let mut floor = 0;
         for step in steps {
@@ -147,9 +144,7 @@ proptest! {
             expect_equal_states(store.reader().newest().height, &store, &memory);
         }
         expect_equal_history(&store, &memory, certified);
-        // A store keeps no past row or key outside its undo records.
-        let ordered = memory.tree().entries().filter(|(id, _)| Space::of(id) == Some(Space::Rules));
-        let expected = [memory.tree().row_count(), ordered.map(|(_, entry)| entry.rows).sum()];
-        prop_assert_eq!(["rows", "keys"].map(|name| store.reader().count_rows(name).unwrap() as u64), expected);
+        // A store keeps no past row outside its undo records.
+        prop_assert_eq!(store.reader().count_rows("rows").unwrap() as u64, memory.tree().row_count());
     }
 }

@@ -62,7 +62,7 @@ fn pruned_journal_is_invisible_before_and_after_compaction() {
     let dir = TestDir::new(10);
     let mut store = dir.open();
     let blocks = commit_one_case(&mut store, &BlockShape::default(), 12);
-    let cursor = store.reader().by_correlation_id(TENANT, CASE, None, 1).unwrap().next;
+    let cursor = store.reader().own_lookup().by_correlation_id(TENANT, CASE, None, 1).unwrap().next;
     store.prune(&horizon(10, 9)).unwrap();
     drop(store);
     let store = dir.open();
@@ -79,13 +79,16 @@ fn pruned_journal_is_invisible_before_and_after_compaction() {
             assert_eq!(is_pruned(reader.header(height)), number < 8);
         }
         let floor = Height::new(9);
-        assert_eq!(reader.by_correlation_id(TENANT, CASE, None, 1).unwrap().positions[0].height, floor);
-        assert!(is_pruned(reader.by_correlation_id(TENANT, CASE, cursor, 1)));
+        assert_eq!(
+            reader.own_lookup().by_correlation_id(TENANT, CASE, None, 1).unwrap().positions[0].height,
+            floor
+        );
+        assert!(is_pruned(reader.own_lookup().by_correlation_id(TENANT, CASE, cursor, 1)));
         assert_eq!(reader.time_of(floor).unwrap(), blocks[8].applied.decision.time_us);
         if round == 0 { reader.flush_index() } else { store.compact() }.unwrap();
     }
     let rows = ["index", "unindexed", "outbox", "decisions"].map(|name| reader.count_rows(name).unwrap());
-    assert_eq!(rows, [4 * (40 + 39), 2, 4, 5]);
+    assert_eq!(rows, [2, 4, 4, 5]);
 }
 
 fn is_pruned<T>(result: Result<T, StateError>) -> bool {
@@ -151,7 +154,7 @@ fn height_pruned_during_read_returns_pruned() {
                 // The oldest height is pruned next, so reading it provokes the race.
                 let key = cybermesh_blocks::key(subject);
                 let results = [
-                    reader.at(reader.oldest_version()).and_then(|version| version.proof(&key)).map(drop),
+                    reader.at(reader.oldest_version()).map(|version| drop(version.proof(&key))),
                     reader.heads(reader.oldest()).map(drop),
                 ];
                 read += results.into_iter().map(is_pruned).filter(|is_pruned| !is_pruned).count();
@@ -192,19 +195,20 @@ fn pruning_nine_tenths_shrinks_the_disk_in_proportion() {
     let dir = TestDir::new(500);
     let mut store = dir.open();
     let shape = BlockShape { items: 200, rows: 100, subjects: 500, ..BlockShape::default() };
-    commit_blocks(&mut store, &shape, 100);
-    store.reader().flush_index().unwrap();
+    for _ in 0..10 {
+        commit_blocks(&mut store, &shape, 10);
+        store.reader().flush_index().unwrap();
+    }
     store.compact().unwrap();
     let size = |store: &StateStore, names: &[&str]| -> u64 {
         let all = store.reader().table_bytes().unwrap();
         all.iter().filter(|(name, _)| names.contains(name)).map(|(_, bytes)| *bytes).sum()
     };
-    let of_height = ["index", "items", "outbox", "segments"];
+    let of_height = ["index", "items", "outbox", "segments", "parts"];
     let of_state = ["undo"];
     let before = [size(&store, &of_height), size(&store, &of_state)];
     store.prune(&horizon(91, 91)).unwrap();
     store.reader().merge_all_segments(true).unwrap();
-    // The snapshots of the versions keep deleted rows.
     drop(store);
     let store = dir.open();
     store.compact().unwrap();

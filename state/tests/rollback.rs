@@ -4,12 +4,9 @@ use cybermesh_blocks::BlockShape;
 use cybermesh_executor::context::applied::Quarantined;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_model::view::View as _;
-use cybermesh_proto::state_proof::{key_hash, subtree_of};
 use cybermesh_proto::{Height, TimeUs, ValidatorIndex};
 use cybermesh_state::search::{Column, Order, Paging, SLICE_BYTES, events};
-use cybermesh_state::{
-    Commit, Payload, PayloadStore, Rewind, StateError, StateReader, StateStore, Store, damage,
-};
+use cybermesh_state::{Commit, Payload, PayloadStore, StateError, StateReader, StateStore, Store, damage};
 
 use crate::common::{TestDir, commit_blocks, horizon, memory, owner};
 use crate::scrub::pass;
@@ -60,7 +57,7 @@ impl Node {
         for reader in readers {
             reader.flush_index().unwrap();
         }
-        for family in Store::State.families().filter(|family| *family != "segments") {
+        for family in Store::State.families().filter(|family| !["segments", "parts"].contains(family)) {
             let [found, expected] = readers.map(|reader| Vec::from_iter(reader.all_rows(family).unwrap()));
             assert!(found == expected, "{family} differs: {} and {} rows", found.len(), expected.len());
         }
@@ -147,16 +144,14 @@ fn rewound_state_has_the_rows_of_each_height_down_to_the_floor() {
         commit_blocks(&mut store, &RIGHT, 1);
     }
     store.prune(&horizon(2, 2)).unwrap();
-    let mut rewound = Rewind::new(store.reader());
+    let mut rewound = store.reader().current();
     for version in versions[2..].iter().rev() {
-        assert_eq!(rewound.undo_block(), Ok(Some(version.height().next())));
-        assert_eq!(rewound.tree(), version.tree());
+        rewound = store.reader().version_before(&rewound).unwrap().unwrap();
+        assert_eq!((rewound.height(), rewound.tree()), (version.height(), version.tree()));
         for key in (0..RIGHT.subjects).map(cybermesh_blocks::key) {
             assert_eq!(rewound.first(&key, &[0xff]), version.first(&key, &[0xff]));
             assert_eq!(rewound.get(&key), version.get(&key));
-            let row = rewound.row(subtree_of(&key).unwrap(), key_hash(&key)).ok();
-            assert_eq!(row.map(|(_, value)| value), version.get(&key).unwrap());
         }
     }
-    assert_eq!(rewound.undo_block(), Ok(None));
+    assert!(store.reader().version_before(&rewound).unwrap().is_none());
 }

@@ -1,15 +1,16 @@
 //! Runs the real executor on the in-memory store and on RocksDB. Both stores must produce identical
 //! decisions, also after a restart or a full replay. Every proof from the RocksDB store must verify.
 
-use cybermesh_effects::items::{event, governance, signed};
+use cybermesh_effects::items::{bundle, event, governance, signed};
 use cybermesh_effects::policies::{TRUSTED, compiled};
 use cybermesh_effects::scenario::Scenario;
-use cybermesh_effects::system_items::set_policy;
+use cybermesh_effects::system_items::{parameters, register, set_policy};
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
 use cybermesh_executor::block::genesis::GenesisState;
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
 use cybermesh_executor::context::applied::OutboundBody;
 use cybermesh_fixtures::fake::AcceptAll;
+use cybermesh_fixtures::rng::Rng;
 use cybermesh_model::policy::Policy;
 use cybermesh_model::rows::{Mode, Space, keys};
 use cybermesh_model::subject::Subject;
@@ -20,7 +21,7 @@ use cybermesh_proto::message::outbox_leaf_hash;
 use cybermesh_proto::message::pb::control::v1::Leaf;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_state::{Commit, InitialState, InstanceId, Owner, Rewind, StateError, StateStore};
+use cybermesh_state::{Commit, InitialState, InstanceId, Owner, StateError, StateStore};
 use cybermesh_verify::check_state;
 use prost::Message as _;
 use tempfile::TempDir;
@@ -114,6 +115,102 @@ fn disk_and_memory_stores_yield_equal_decisions() {
     }
 }
 
+/// Records a random chain whose blocks are large enough for several threads, and evict subjects.
+fn record_flood(seed: u64, blocks: u64) -> (TestChain, Vec<RecordedBlock>) {
+    let (mut scenario, mut chain) = Scenario::new(seed);
+    let first = chain.clone();
+    let flooder = Account::producer("flooder", "acme");
+    let mut rng = Rng::new(seed);
+    let mut seqs = 1..;
+    let mut evicted = 0;
+
+    let mut recorded = Vec::new();
+    for number in 0..blocks {
+        let mut items = scenario.block(&chain, 20);
+        let now_ms = scenario.now_ms;
+        if number == 0 {
+            let actions = [register(&flooder), parameters(&[("scores_max", 900)])];
+            let signed =
+                |(action, nonce)| governance(chain.chain.id, 9, nonce, action, &["admin-1", "admin-2"]);
+            items.splice(..0, actions.into_iter().zip(1 << 40..).map(signed));
+        }
+        for _ in 0..rng.below(5) {
+            let finding = |seq| event(&flooder, 0, seq, now_ms, "user", &rng.below(3000).to_string());
+            items.push(bundle(&flooder, &Vec::from_iter(seqs.by_ref().take(200).map(finding))));
+        }
+
+        let (header, batch) = (chain.header(now_ms), chain.batch(items.clone()));
+        let applied = chain.batches(now_ms, vec![items]);
+        evicted += applied.evicted;
+        recorded.push(RecordedBlock { header, batch, decision: applied.decision, now_ms });
+    }
+    assert!(evicted > 1000, "only {evicted} subjects were evicted");
+
+    // A rollback follows the parents of the headers, which the test chain does not link. One plain run gives the decisions.
+    let dir = TestDir::new(&first);
+    let mut store = dir.open();
+    let mut parent = first.parent;
+    for block in &mut recorded {
+        block.header.parent = store.reader().newest().block;
+        block.decision = commit(&mut store, &first, &parent, block);
+        parent = Parent::of(&block.decision);
+    }
+    (first, recorded)
+}
+
+/// The simulator executes each block once for all nodes, so only this test sees a result that depends on a node's past.
+#[test]
+fn threads_dropped_results_restarts_and_rollbacks_change_no_decision() {
+    let (first, blocks) = record_flood(61, 14);
+    for threads in [1, 2, 5] {
+        let chain = TestChain { chain: first.chain.clone().with_threads(threads), ..first.clone() };
+        let dir = TestDir::new(&first);
+        let mut store = dir.open();
+        let mut rng = Rng::new(threads as u64);
+        let mut held = Vec::new();
+
+        for step in 0_u64.. {
+            let height = store.reader().newest().height.get() as usize;
+            let Some(block) = blocks.get(height) else { break };
+            let parent =
+                height.checked_sub(1).map_or(first.parent, |last| Parent::of(&blocks[last].decision));
+
+            // An early result of another block is dropped before or after the real one is computed.
+            let other = [DecodedBatch::new(&blocks[rng.below(14) as usize].batch).unwrap()];
+            let early = apply(&store, &chain.chain, &AcceptAll, &parent, &block.header, &other).unwrap();
+            let early = step.is_multiple_of(2).then_some(early);
+            assert_eq!(
+                commit(&mut store, &chain, &parent, block),
+                block.decision,
+                "{threads} threads, step {step}"
+            );
+            drop(early);
+
+            match step % 7 {
+                1 | 4 => held.push(store.reader().current()),
+                3 => {
+                    drop(store);
+                    store = dir.open();
+                    store.restore_from(Height::new(rng.below(height as u64 + 1))).unwrap();
+                }
+                6 => {
+                    store.roll_back(Height::new(height as u64 - rng.below(3))).unwrap();
+                    store = dir.open();
+                }
+                _ => {}
+            }
+        }
+
+        for version in held {
+            let decision = &blocks[version.height().get() as usize - 1].decision;
+            for user in ["0", "1", "1500", "2999"] {
+                let key = keys::score("acme", &Subject::parse("user", user).unwrap());
+                check_state(&version.proof(&key).unwrap(), decision).unwrap();
+            }
+        }
+    }
+}
+
 #[test]
 fn replay_into_new_store_yields_same_decision() {
     let (first, _, blocks) = record_scenario(21, 12);
@@ -137,15 +234,14 @@ fn blocks_have_the_same_results_on_a_rewound_state_and_after_a_rollback() {
     for (number, block) in blocks.iter().enumerate() {
         parents.push(Parent::of(&commit(&mut store, &first, &parents[number], block)));
     }
-    let mut before = Rewind::new(store.reader());
+    let mut before = store.reader().current();
     for (block, parent) in blocks.iter().zip(&parents).rev() {
-        assert_eq!(before.undo_block(), Ok(Some(block.header.height)));
+        before = store.reader().version_before(&before).unwrap().unwrap();
         let ready = [DecodedBatch::new(&block.batch).unwrap()];
         let applied = apply(&before, &first.chain, &AcceptAll, parent, &block.header, &ready).unwrap();
         assert_eq!(applied.decision, block.decision);
     }
-    assert_eq!(before.undo_block(), Ok(None));
-    drop(before);
+    assert!(store.reader().version_before(&before).unwrap().is_none());
     store.roll_back(Height::ZERO).unwrap();
     let mut store = dir.open();
     for (block, parent) in blocks.iter().zip(&parents) {
@@ -169,7 +265,7 @@ fn rows_are_proven_at_every_height() {
     drop(store);
     let mut store = dir.open();
     store.restore_from(Height::ZERO).unwrap();
-    let prove = |height, key| store.reader().at(height).unwrap().proof(key).unwrap().unwrap();
+    let prove = |height, key| store.reader().at(height).unwrap().proof(key).unwrap();
     for block in &blocks {
         for key in &wanted {
             let proof = prove(block.header.height, key);

@@ -81,11 +81,17 @@ fn one_pass_names_a_changed_byte_in_every_family() {
     let mut state = dir.open();
     state.reader().flush_index().unwrap();
     state.compact().unwrap();
-    (0..2).for_each(|_| commit(&mut state, &open_payload(&dir)));
+    // The columns of a large block have rows in `parts`.
+    commit_shaped(
+        &mut state,
+        &open_payload(&dir),
+        &BlockShape { items: 2000, batch_items: 100, subjects: 2000, ..SHAPE },
+    );
+    commit(&mut state, &open_payload(&dir));
     let mut families = Vec::new();
     for family in Store::State.families() {
         // Row 1,024 is the first of a second step.
-        let nth = if ["rows", "keys"].contains(&family) { 1024 } else { 1 };
+        let nth = if family == "rows" { 1024 } else { 1 };
         damage::corrupt(state.reader(), family, nth).unwrap();
         families.push((Store::State, family));
     }
@@ -152,17 +158,14 @@ fn scrub_and_start_name_the_subtree_of_a_damaged_missing_or_extra_row() {
 }
 
 #[test]
-fn forged_row_yields_neither_a_proof_nor_a_part() {
+fn row_that_is_forged_on_disk_is_never_served() {
     let dir = closed_stores(30, 0);
     let mut state = dir.open();
     let key = cybermesh_blocks::key(0);
+    let before = state.reader().current().proof(&key).unwrap().value;
     damage::forge_row(state.reader(), &key, b"forged").unwrap();
     commit_shaped(&mut state, &open_payload(&dir), &BlockShape { rows: 0, ..SHAPE });
-    let version = state.reader().current();
-    assert!(version.proof(&key).unwrap_err().is_corruption());
-    assert!(
-        StateError::from(tree::part(&version, &all_rules(version.height())).unwrap_err()).is_corruption()
-    );
+    assert_eq!(state.reader().current().proof(&key).unwrap().value, before);
 }
 
 fn all_rules(height: Height) -> PartRequest {
@@ -180,7 +183,6 @@ fn changed_hash_in_an_old_tile_of_the_history_is_found() {
 #[test]
 fn lost_row_is_found() {
     let cases = [
-        (Store::State, "keys", 50, "Rules of acme differ from the tree"),
         (Store::State, "heads", 1, "missing row"),
         (Store::State, "decisions", 1, "missing row"),
         (Store::State, "outbox", 1, "the leaves differ"),

@@ -257,10 +257,11 @@ fn full_disk_stops_merges_but_not_the_deletion_of_pruned_segments() {
     let mut store = dir.open();
     commit_blocks(&mut store, &BlockShape { items: 2000, subjects: 2000, ..SHAPE }, 2);
     commit_blocks(&mut store, &SHAPE, 10);
-    assert!(store.reader().count_rows("segments").unwrap() > 12, "no part has a row of its own");
+    assert!(store.reader().count_rows("parts").unwrap() > 0, "no part has a row of its own");
     store.prune(&horizon(5, 5)).unwrap();
     store.reader().merge_all_segments(false).unwrap();
-    assert_eq!(store.reader().count_rows("segments").unwrap(), 8);
+    store.compact().unwrap();
+    assert_eq!(["segments", "parts"].map(|family| store.reader().count_rows(family).unwrap()), [8, 0]);
     store.reader().merge_all_segments(true).unwrap();
     assert_eq!(store.reader().count_rows("segments").unwrap(), 1);
 }
@@ -361,10 +362,10 @@ fn missing_part_fails_searches_and_the_scrub_but_not_the_merge() {
     let mut store = dir.open();
     commit_blocks(&mut store, &BlockShape { items: 2000, subjects: 2000, ..SHAPE }, 5);
     let reader = store.reader();
-    let rows = reader.count_rows("segments").unwrap();
-    damage::delete_row(reader, "segments", rows - 1).unwrap();
+    let rows = reader.count_rows("parts").unwrap();
+    damage::delete_row(reader, "parts", rows - 1).unwrap();
     reader.merge_all_segments(true).unwrap();
-    assert_eq!(reader.count_rows("segments").unwrap(), rows - 1);
+    assert_eq!(reader.count_rows("parts").unwrap(), rows - 1);
     let error = find_all(reader, &all_events(reader)).unwrap_err();
     assert!(error.to_string().contains("a part of the segment is missing"), "{error}");
 

@@ -147,12 +147,7 @@ fn certificate(decision: &Decision) -> DecisionCertificate {
 }
 
 fn all_rows(state: &dyn TreeView) -> Vec<Row> {
-    state
-        .tree()
-        .entries()
-        .flat_map(|(id, _)| state.rows_from(id, Digest::ZERO).unwrap())
-        .map(Result::unwrap)
-        .collect()
+    state.tree().entries().flat_map(|(id, _)| state.tree().rows_from(id, Digest::ZERO)).collect()
 }
 
 #[test]

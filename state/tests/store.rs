@@ -75,7 +75,7 @@ fn rows_of_every_height_are_read_and_proven() {
         let at = store.reader().at(height).unwrap();
         for key in keys.iter().step_by(7) {
             assert_eq!(at.get(key).unwrap().as_ref(), rows.get(key));
-            let proof = at.proof(key).unwrap().unwrap();
+            let proof = at.proof(key).unwrap();
             assert_eq!(proof.value.as_ref().map(|value| value.as_slice()), rows.get(key).map(Vec::as_slice));
             if height > Height::ZERO {
                 root(store.reader(), &proof, height);
@@ -294,4 +294,14 @@ fn future_height_returns_ahead() {
     assert_eq!(store.reader().items(Height::new(31)).unwrap_err(), ahead);
     assert_eq!(store.reader().heads(Height::new(31)).unwrap_err(), ahead);
     assert_eq!(store.reader().at(Height::new(31)).err(), Some(ahead));
+}
+
+#[test]
+fn store_of_a_development_build_is_refused_with_advice() {
+    let dir = TestDir::new(1);
+    let options = rocksdb::Options::default();
+    let families = rocksdb::DB::list_cf(&options, dir.path()).unwrap();
+    rocksdb::DB::open_cf(&options, dir.path(), families).unwrap().create_cf("keys", &options).unwrap();
+
+    assert!(matches!(dir.try_open(), Err(StateError::Unreleased { .. })));
 }

@@ -24,7 +24,7 @@ fn commit_uncertified(store: &mut StateStore, certified: u64, blocks: usize) {
 
 fn expect_proven(version: &Version, decision: &Decision) {
     for key in (0..SHAPE.subjects).map(cybermesh_blocks::key) {
-        let proof = version.proof(&key).unwrap().unwrap();
+        let proof = version.proof(&key).unwrap();
         check_state(&proof, decision).unwrap();
         assert_eq!(proof.value.map(|value| value.as_slice().to_vec()), version.get(&key).unwrap());
     }
@@ -157,8 +157,8 @@ fn forged_undo_record_restores_no_version() {
 fn unknown_tenant_and_invalid_key_have_no_proof() {
     let dir = TestDir::new(30);
     let version = dir.open().reader().current();
-    assert_eq!(version.proof(&keys::subtree(Space::Rules, "initech")), Ok(None));
-    assert_eq!(version.proof(b"no scope"), Ok(None));
-    let empty = version.proof(&keys::subtree(Space::Streams, cybermesh_blocks::TENANT)).unwrap().unwrap();
+    assert_eq!(version.proof(&keys::subtree(Space::Rules, "initech")), None);
+    assert_eq!(version.proof(b"no scope"), None);
+    let empty = version.proof(&keys::subtree(Space::Streams, cybermesh_blocks::TENANT)).unwrap();
     assert_eq!((empty.value, empty.subtree.entry), (None, None));
 }

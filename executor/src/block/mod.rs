@@ -159,6 +159,7 @@ fn execute(
     let attempt = |has_savepoints| {
         let mut ctx = BlockContext::new(chain, signatures, view, header)?;
         ctx.has_savepoints = has_savepoints;
+        ctx.tree = Some(view.tree());
         execute_in(ctx, view, parent, header, batches)
     };
     match attempt(false) {
@@ -189,7 +190,7 @@ fn execute_in(
     policy_change::review(&mut ctx)?;
     rule::report_left_out(&mut ctx);
     reachability::expire(&mut ctx)?;
-    let evicted = subject_expiry::run(&mut ctx, view)?;
+    let evicted = subject_expiry::run(&mut ctx, view.tree());
     subject::publish(&mut ctx);
     finish(ctx, parent, header, items, &outcomes, evicted)
 }

@@ -17,6 +17,7 @@ use crate::context::{BlockContext, ItemResult, PendingRecord, code_of};
 use crate::events::event::Sender;
 use crate::events::{event, redrive};
 use crate::governance::{log_report, members};
+use crate::rules::subject;
 use crate::tree::Tree;
 use crate::{governance, parallel};
 
@@ -37,6 +38,8 @@ pub(crate) fn execute_all<'b>(
     let count = batches.iter().flat_map(|batch| &batch.items).map(|item| item.raw.transaction_count()).sum();
     let mut decided = Vec::with_capacity(count);
     let mut outcomes = Vec::with_capacity(count);
+    subject::load_all(ctx, tree, batches)?;
+    ctx.records.reserve(count);
 
     for (batch, number) in batches.iter().zip(0..) {
         let first = ctx.index;

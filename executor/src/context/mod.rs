@@ -20,7 +20,7 @@ use cybermesh_model::in_force::InForce;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
     Administrators, Budget, Conduct, Due, EpochRow, Groups, Key, KeyRow, Policies, ProducerId, RecentRoots,
-    Space, Terms, keys,
+    RuleAction, Space, Terms, keys,
 };
 use cybermesh_model::subject::Subject;
 use cybermesh_model::view::{Result, View, ViewError};
@@ -36,7 +36,9 @@ use cybermesh_proto::wire::{Blob, Text};
 use cybermesh_proto::{Code, Epoch, Height, ItemId, Kid, Protocol, TimeUs};
 use secret::{Purpose, Secret};
 use smallvec::SmallVec;
-use state::State;
+use state::{Place, State};
+
+use crate::tree::Tree;
 
 /// The outcome of an item. An error aborts the block, unless it is a [`ViewError::Bound`].
 pub(crate) type ItemResult = Result<Code>;
@@ -100,7 +102,7 @@ pub(crate) struct Producer {
     pub(crate) reach: Reach,
     pub(crate) owner: Text<64>,
     pub(crate) conduct_key: Key,
-    groups: Groups,
+    pub(crate) groups: Groups,
 }
 
 impl Producer {
@@ -144,6 +146,8 @@ pub(crate) struct BlockContext<'a> {
     pub(crate) chain: &'a Chain,
     pub(crate) signatures: &'a dyn SignatureCheck,
     pub(crate) state: State<'a>,
+    /// The state before the block, which keeps the decoded policies of earlier blocks. A replay has none.
+    pub(crate) tree: Option<&'a Tree>,
     pub(crate) epoch: Epoch,
     /// The rules and limits of the block's epoch.
     pub(crate) protocol: &'static Protocol,
@@ -167,6 +171,19 @@ pub(crate) struct BlockContext<'a> {
     pub(crate) left_out: BTreeSet<(Text<64>, Subject)>,
     /// The policies of the tenants that this block has needed so far.
     in_force: BTreeMap<String, Arc<InForce>>,
+    /// The row of the subject of each transaction that is a bundle's event. A replay has none.
+    pub(crate) subject_places: Vec<Option<Place>>,
+    /// What the block has found out about its subjects, by the number of their place.
+    subject_memos: Vec<SubjectMemo>,
+}
+
+/// The answers about a subject that hold for many of a block's events.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct SubjectMemo {
+    /// Whether the policies spare the subject.
+    pub(crate) is_spared: Option<bool>,
+    /// A policy's rule with this action stood when the table of rules had seen this number of removals.
+    pub(crate) rule_stood: Option<(RuleAction, u64)>,
 }
 
 std::thread_local! {
@@ -213,6 +230,7 @@ impl<'a> BlockContext<'a> {
             chain,
             signatures,
             state,
+            tree: None,
             epoch: Epoch::ZERO,
             protocol: &Protocol::RELEASED,
             height: Height::ZERO,
@@ -229,6 +247,8 @@ impl<'a> BlockContext<'a> {
             changed_rules: Vec::new(),
             left_out: BTreeSet::new(),
             in_force: BTreeMap::new(),
+            subject_places: Vec::new(),
+            subject_memos: Vec::new(),
         })
     }
 
@@ -237,13 +257,28 @@ impl<'a> BlockContext<'a> {
         if let Some(known) = self.in_force.get(tenant) {
             return Ok(Arc::clone(known));
         }
-        let mut rows = vec![self.state.get_or_default::<Policies>(&keys::single(Space::Policies))?];
-        if tenant != ALL_TENANTS {
-            rows.push(self.state.get_or_default(&keys::subtree(Space::Policies, tenant))?);
-        }
-        let in_force = Arc::new(InForce::new(rows));
+        let in_force = match self.tree {
+            Some(tree) if !self.state.policies.has_changes() => tree.in_force(tenant)?,
+            _ => {
+                let mut rows = vec![self.state.get_or_default::<Policies>(&keys::single(Space::Policies))?];
+                if tenant != ALL_TENANTS {
+                    rows.push(self.state.get_or_default(&keys::subtree(Space::Policies, tenant))?);
+                }
+                Arc::new(InForce::new(rows))
+            }
+        };
         self.in_force.insert(tenant.into(), Arc::clone(&in_force));
         Ok(in_force)
+    }
+
+    /// Prepares the memos of the subjects with places below `count`.
+    pub(crate) fn begin_subject_memos(&mut self, count: usize) {
+        self.subject_memos = vec![SubjectMemo::default(); count];
+    }
+
+    /// Returns the memo of a subject, if the block has loaded the subject in advance.
+    pub(crate) fn memo(&mut self, subject: Place) -> Option<&mut SubjectMemo> {
+        self.subject_memos.get_mut(subject.number())
     }
 
     /// Returns the track record of a key.
@@ -294,6 +329,7 @@ impl<'a> BlockContext<'a> {
     /// Makes [`Self::in_force`] read the rows again.
     pub(crate) fn forget_policies(&mut self) {
         self.in_force.clear();
+        self.subject_memos.fill(SubjectMemo::default());
     }
 
     /// Runs `work` for one item. If `work` panics or breaks a bound, its changes are rolled back and the result

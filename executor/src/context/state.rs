@@ -17,23 +17,25 @@ use cybermesh_model::score::SubjectRow;
 use cybermesh_model::view::{Replaced, Result, View, ViewError, Writes};
 use cybermesh_proto::Kid;
 use cybermesh_proto::reader::Reader;
-use cybermesh_proto::wire::encode_canonical;
 
 use super::secret::Secret;
 use crate::parallel;
+use crate::tree::StoredRow;
 
 macro_rules! state {
     ($($field:ident: $row:ty,)+) => {
         /// The buffered rows, in one table for each row type.
         pub(crate) struct State<'v> {
             pub(crate) view: &'v dyn View,
+            /// The place of each key's row in the registry. Each event looks up the keys of its subject's entries.
+            key_places: BTreeMap<Kid, Place>,
             $(pub(crate) $field: Table<$row>,)+
         }
 
         impl<'v> State<'v> {
             /// Creates an empty buffer over `view`.
             pub(crate) fn new(view: &'v dyn View) -> Self {
-                Self { view, $($field: Table::default(),)+ }
+                Self { view, key_places: BTreeMap::new(), $($field: Table::default(),)+ }
             }
 
             /// Sets the savepoint for [`Self::roll_back`].
@@ -48,6 +50,7 @@ macro_rules! state {
 
             /// Forgets the absent rows, and counts the others. The view must be empty, or deleted rows would return.
             pub(crate) fn compact(&mut self) -> usize {
+                self.key_places.clear();
                 [$(self.$field.compact(),)+].into_iter().sum()
             }
 
@@ -134,9 +137,13 @@ impl State<'_> {
         R::table(self).slot_index(view, key).map(Place)
     }
 
-    /// Returns whether a key has a row.
+    /// Returns whether a key has a row, without decoding it.
     pub(crate) fn has<R: Buffered>(&mut self, key: &[u8]) -> Result<bool> {
-        Ok(self.get::<R>(key)?.is_some())
+        let table = R::table(self);
+        match table.indices.get(key) {
+            Some(index) => Ok(table.at(Place(*index)).is_some()),
+            None => Ok(self.view.get(key)?.is_some()),
+        }
     }
 
     /// Returns the row under a key, or the default row.
@@ -213,7 +220,15 @@ impl State<'_> {
 
     /// Returns the row of a registered key.
     pub(crate) fn registered(&mut self, kid: &Kid) -> Result<Option<&KeyRow>> {
-        self.get(&keys::by_kid(KeyRow::SPACE, kid))
+        let place = match self.key_places.get(kid) {
+            Some(place) => *place,
+            None => {
+                let place = self.place::<KeyRow>(&keys::inline_by_kid(KeyRow::SPACE, kid))?;
+                self.key_places.insert(*kid, place);
+                place
+            }
+        };
+        Ok(self.keys.at(place))
     }
 
     /// Returns the current parameters.
@@ -226,8 +241,15 @@ impl State<'_> {
 type Change = (Key, Option<Vec<u8>>, Option<Vec<u8>>);
 
 /// The position of a row in its table, which saves further lookups of its key.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Place(usize);
+
+impl Place {
+    /// Returns the number of the place. The places of a table are numbered from 0.
+    pub(crate) const fn number(self) -> usize {
+        self.0
+    }
+}
 
 /// A cached row with its original bytes.
 struct Slot<R> {
@@ -244,11 +266,15 @@ pub(crate) struct Table<R> {
     slots: Vec<Slot<R>>,
     /// The replaced rows since the savepoint, if one is set.
     undo: Option<Vec<(usize, Option<R>)>>,
+    /// The number of writes and deletions so far.
+    changes: u64,
+    /// The number of deletions and rollbacks so far. A row that existed still exists while this number stays the same.
+    pub(crate) removals: u64,
 }
 
 impl<R> Default for Table<R> {
     fn default() -> Self {
-        Self { indices: BTreeMap::new(), slots: Vec::new(), undo: None }
+        Self { indices: BTreeMap::new(), slots: Vec::new(), undo: None, changes: 0, removals: 0 }
     }
 }
 
@@ -287,6 +313,8 @@ impl<R: Row> Table<R> {
     pub(crate) fn set(&mut self, Place(index): Place, row: Option<R>) {
         let Some(slot) = self.slots.get_mut(index) else { return };
         slot.changed = true;
+        self.changes = self.changes.saturating_add(1);
+        self.removals = self.removals.saturating_add(row.is_none().into());
         let before = std::mem::replace(&mut slot.now, row);
         if let Some(undo) = &mut self.undo {
             undo.push((index, before));
@@ -330,12 +358,14 @@ impl<R: Row> Table<R> {
         while let Some((index, before)) = self.undo.as_mut().and_then(Vec::pop) {
             if let Some(slot) = self.slots.get_mut(index) {
                 slot.now = before;
+                self.removals = self.removals.saturating_add(1);
             }
         }
     }
 
     fn compact(&mut self) -> usize {
         let mut old = std::mem::take(self);
+        self.changes = old.changes;
         for (key, index) in old.indices {
             if let Some(row) = old.slots.get_mut(index).and_then(|slot| slot.now.take()) {
                 self.indices.insert(key, self.slots.len());
@@ -352,7 +382,7 @@ impl<R: Row> Table<R> {
         let changed: Vec<_> = self.indices.into_iter().filter(is_changed).collect();
 
         let encode = |(key, index): &(Key, usize)| {
-            let bytes = encode_canonical(slots.get(*index)?.now.as_ref()?);
+            let bytes = slots.get(*index)?.now.as_ref()?.to_bytes();
             debug_assert!(decode::<R>(key, &bytes).is_ok(), "the written {} cannot be decoded", R::NAME);
             Some(bytes)
         };
@@ -373,9 +403,47 @@ impl<R: Row> Table<R> {
         slots.map(|slot| i64::from(slot.now.is_some()).saturating_sub(slot.stored.is_some().into())).sum()
     }
 
-    /// Takes over a row that the caller has read from the view. Returns whether the block has left the row as it was.
-    pub(crate) fn load_unchanged(&mut self, key: &[u8], stored: Vec<u8>) -> Result<bool> {
-        Ok(self.load(key, stored)?.is_some_and(|slot| slot.now.as_ref().map(encode_canonical) == slot.stored))
+    /// Returns the number of places.
+    pub(crate) const fn len(&self) -> usize {
+        self.slots.len()
+    }
+
+    /// Returns whether the block has written or deleted any row of this table.
+    pub(crate) const fn has_changes(&self) -> bool {
+        self.changes > 0
+    }
+
+    /// Takes over the rows of the state before the block, whose keys ascend. Returns the place of each.
+    pub(crate) fn load_all(&mut self, keys: &[&[u8]], rows: Vec<Option<StoredRow>>) -> Result<Vec<Place>> {
+        let mut places = Vec::with_capacity(keys.len());
+        let mut added = Vec::with_capacity(keys.len());
+        self.slots.reserve(keys.len());
+        for (key, row) in keys.iter().zip(rows) {
+            if let Some(index) = self.indices.get(*key) {
+                places.push(Place(*index));
+                continue;
+            }
+            let index = self.add_slot(key, row.map(|row| row.value().to_vec()))?;
+            places.push(Place(index));
+            added.push((key.to_vec(), index));
+        }
+        // Sorted keys become a map without a search for each.
+        self.indices.append(&mut BTreeMap::from_iter(added));
+        Ok(places)
+    }
+
+    /// Deletes a row of the state before the block, unless the block has changed its bytes. Returns whether it did. The
+    /// deletion cannot be rolled back.
+    pub(crate) fn delete_unchanged(&mut self, row: &StoredRow) -> bool {
+        let index = *self.indices.entry(row.key().to_vec()).or_insert(self.slots.len());
+        match self.slots.get(index) {
+            // Most such rows are cold, and need not be decoded.
+            None => self.slots.push(Slot { now: None, stored: Some(row.value().to_vec()), changed: false }),
+            Some(slot) if slot.changed && slot.now.as_ref().map(R::to_bytes) != slot.stored => return false,
+            Some(_) => {}
+        }
+        self.set(Place(index), None);
+        true
     }
 
     fn load(&mut self, key: &[u8], stored: Vec<u8>) -> Result<Option<&Slot<R>>> {
@@ -395,10 +463,15 @@ impl<R: Row> Table<R> {
     }
 
     fn insert(&mut self, key: &[u8], stored: Option<Vec<u8>>) -> Result<usize> {
+        let index = self.add_slot(key, stored)?;
+        self.indices.insert(key.to_vec(), index);
+        Ok(index)
+    }
+
+    fn add_slot(&mut self, key: &[u8], stored: Option<Vec<u8>>) -> Result<usize> {
         let now = stored.as_deref().map(|bytes| decode(key, bytes)).transpose()?;
         let index = self.slots.len();
         self.slots.push(Slot { now, stored, changed: false });
-        self.indices.insert(key.to_vec(), index);
         Ok(index)
     }
 }

@@ -26,6 +26,8 @@ pub(crate) struct Match<'p> {
     pub(crate) running: &'p Running,
     pub(crate) clause: &'p Clause,
     pub(crate) position: u8,
+    /// The row that counts the matches of the clause's policy.
+    pub(crate) activity: Place,
 }
 
 impl Match<'_> {
@@ -64,13 +66,8 @@ impl Counting<'_> {
         };
 
         let id = found.running.counter_id(found.position, is_doubted);
-        let stored = ctx.state.subjects.at(self.place).unwrap_or(&SubjectRow::default()).counter(id);
-        let mut counter = stored.clone();
-        for kid in BTreeSet::from_iter(stored.counts.iter().map(|kept| kept.kid)) {
-            if registry::row(ctx, &kid)?.stolen {
-                counter.counts.retain(|kept| kept.kid != kid);
-            }
-        }
+        let mut counter = ctx.state.subjects.at(self.place).unwrap_or(&SubjectRow::default()).counter(id);
+        drop_stolen_counts(ctx, &mut counter)?;
         if counter.until_ms > ctx.now_ms && !self.stands(ctx, found.action(), held)? {
             counter.reopen(count.at_ms);
         }
@@ -94,7 +91,7 @@ impl Counting<'_> {
                 counter.counts.retain(|kept| kept.kid != offence.main_key);
             }
         }
-        if counter != stored {
+        if !ctx.state.subjects.at(self.place).unwrap_or(&SubjectRow::default()).has_counter(&counter) {
             self.store(ctx, trigger, counter);
         }
         Ok(())
@@ -125,12 +122,28 @@ impl Counting<'_> {
         let EventContext { subject, producer, .. } = self.input;
         let tenant = producer.tenant.as_str();
         Ok(match held {
-            None => ctx.state.has::<RuleRow>(&keys::rule(subject, tenant, Origin::Policy, action.into()))?,
+            None => self.has_rule(ctx, action)?,
             Some(Held::Shadow) => true,
             Some(_) => pending::with_rules(ctx, subject, tenant, action)?
                 .iter()
                 .any(|found| found.rule.origin != Origin::Shared),
         })
+    }
+
+    /// Returns whether a policy's rule with this action exists. An attacker who is blocked already sends many events.
+    fn has_rule(&self, ctx: &mut BlockContext<'_>, action: RuleAction) -> Result<bool> {
+        let now = Some((action, ctx.state.rules.removals));
+        if ctx.memo(self.place).is_some_and(|memo| memo.rule_stood == now) {
+            return Ok(true);
+        }
+
+        let EventContext { subject, producer, .. } = self.input;
+        let key = keys::rule(subject, producer.tenant.as_str(), Origin::Policy, action.into());
+        let stands = ctx.state.has::<RuleRow>(&key)?;
+        if stands && let Some(memo) = ctx.memo(self.place) {
+            memo.rule_stood = now;
+        }
+        Ok(stands)
     }
 
     /// Writes a counter. The row must outlive its window and its offences, however fast scores fade.
@@ -217,4 +230,18 @@ impl Counting<'_> {
         }
         Ok(!held.is_some_and(Held::is_limit))
     }
+}
+
+/// Removes the counts of keys that were revoked as stolen.
+fn drop_stolen_counts(ctx: &mut BlockContext<'_>, counter: &mut Counter) -> Result<()> {
+    let mut stolen = BTreeSet::new();
+    for run in counter.counts.chunk_by(|count, next| count.kid == next.kid) {
+        if let Some(Count { kid, .. }) = run.first()
+            && registry::row(ctx, kid)?.stolen
+        {
+            stolen.insert(*kid);
+        }
+    }
+    counter.counts.retain(|count| !stolen.contains(&count.kid));
+    Ok(())
 }

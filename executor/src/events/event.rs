@@ -5,7 +5,7 @@
 
 use cybermesh_model::chain::Topic;
 use cybermesh_model::history::{self, Person};
-use cybermesh_model::rows::{Key, KeyListRow, RuleAction, Space, Terms, keys};
+use cybermesh_model::rows::{KeyListRow, RuleAction, Space, Stream, Terms, keys};
 use cybermesh_model::view::Result;
 use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::event_type::{is_evidence, is_exempt, is_unnumbered};
@@ -14,9 +14,11 @@ use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{Class, Code};
 
+use super::policy_effect::KeyPolicies;
 use super::window::SeqClaim;
 use super::{policy_effect, window};
 use crate::context::decoded::DecodedEvent;
+use crate::context::state::Place;
 use crate::context::{BlockContext, EventContext, ItemResult, PendingRecord, Producer, code_of};
 use crate::registry::agent;
 use crate::rules::request::Request;
@@ -39,7 +41,8 @@ pub(crate) struct Sender {
     has_required_signatures: bool,
     /// Whether the events name the key's tenant and this network.
     is_at_home: bool,
-    stream_key: Key,
+    stream: Place,
+    pub(crate) policies: KeyPolicies,
 }
 
 impl Sender {
@@ -57,13 +60,14 @@ impl Sender {
             terms,
             has_required_signatures: producer.demand != Demand::AllKeys || has_all_signatures(ctx, signed)?,
             is_at_home: event.tenant == producer.tenant.as_str() && event.network == ctx.chain.network,
-            stream_key: keys::stream(producer.id(), event.stream),
+            stream: ctx.state.place::<Stream>(&keys::stream(producer.id(), event.stream))?,
+            policies: KeyPolicies::look_up(ctx, &producer)?,
             producer,
         }))
     }
 
     fn claim(&self, ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> Result<SeqClaim> {
-        window::claim(ctx, self.producer.id(), &self.stream_key, signed)
+        window::claim(ctx, self.producer.id(), self.stream, signed)
     }
 }
 
@@ -104,12 +108,11 @@ pub(crate) fn apply(
         SeqClaim::TooManyStreams => return Ok(Code::EventTooManyStreams),
     }
 
-    let producer = &sender.producer;
-    let (code, denial) = apply_effect(ctx, decoded, producer)?;
+    let Sender { producer, policies, .. } = sender;
+    let (code, denial) = apply_effect(ctx, decoded, producer, policies)?;
     if !is_exempt(&signed.event().r#type) {
-        let facts = producer.facts(signed, decoded.subject);
         let bytes = || charged_bytes(signed, code.is_applied());
-        policy_effect::charge(ctx, producer.tenant.as_str(), &facts, producer.kid, bytes)?;
+        policy_effect::charge(ctx, policies, producer, decoded, bytes)?;
     }
     if let Some(message) = denial {
         ctx.records.push(PendingRecord::Denial { index: ctx.index, message });
@@ -148,6 +151,7 @@ pub(crate) fn apply_effect(
     ctx: &mut BlockContext<'_>,
     decoded: DecodedEvent<'_>,
     producer: &Producer,
+    policies: &KeyPolicies,
 ) -> Result<(Code, Option<String>)> {
     let event = decoded.signed.event();
     if event.created_at_ms > ctx.now_ms.saturating_add(ctx.parameters.ahead_ms) {
@@ -162,7 +166,7 @@ pub(crate) fn apply_effect(
 
     let first_change = ctx.changed_rules.len();
     let code = match kind {
-        EventKind::Finding | EventKind::Evidence => match policy_effect::judge(ctx, &input)? {
+        EventKind::Finding | EventKind::Evidence => match policy_effect::judge(ctx, policies, &input)? {
             Some(message) => return Ok((Code::PolicyDenied, Some(message))),
             None => Code::EventApplied,
         },

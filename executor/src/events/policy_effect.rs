@@ -1,33 +1,92 @@
 //! Applies the policies of a tenant to one event. See `docs/spec/effects.md`, section 11.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use cybermesh_model::condition::Facts;
 use cybermesh_model::in_force::InForce;
 use cybermesh_model::policy::{Action, Clause};
-use cybermesh_model::rows::{Conduct, Meter, ProducerId, Usage, keys};
+use cybermesh_model::rows::{Activity, Conduct, Meter, ProducerId, Usage, keys};
 use cybermesh_model::view::Result;
-use cybermesh_proto::Kid;
 use cybermesh_proto::event_type::{PERSON_ERASE, is_evidence};
+use smallvec::SmallVec;
 
 use super::counting::{Counting, Match};
-use crate::context::{BlockContext, EventContext};
-use crate::rules::{budget, subject};
+use crate::context::decoded::DecodedEvent;
+use crate::context::state::Place;
+use crate::context::{BlockContext, EventContext, Producer};
+use crate::rules::subject;
+
+/// The policies as they concern one key. Only a transaction of the administrators changes policies or groups, so this
+/// value holds for a whole bundle.
+pub(crate) struct KeyPolicies {
+    in_force: Arc<InForce>,
+    /// The clauses that an event of the key can match.
+    candidates: Vec<Candidate>,
+    has_quotas: bool,
+    /// The key's track record.
+    conduct: Place,
+}
+
+struct Candidate {
+    /// The index among the policies in force.
+    policy: usize,
+    position: u8,
+    /// The row that counts the policy's matches.
+    activity: Place,
+}
+
+impl KeyPolicies {
+    pub(crate) fn look_up(ctx: &mut BlockContext<'_>, producer: &Producer) -> Result<Self> {
+        let tenant = producer.tenant.as_str();
+        let in_force = ctx.in_force(tenant)?;
+
+        let mut candidates = Vec::new();
+        for (policy, running) in in_force.policies.iter().enumerate() {
+            let clauses = running.policy().clauses.iter().zip(0..);
+            let mut open = clauses.filter(|(clause, _)| clause.condition.admits(&producer.groups)).peekable();
+            if open.peek().is_some() {
+                let activity = ctx.state.place::<Activity>(&keys::activity(tenant, &running.policy().id))?;
+                candidates.extend(open.map(|(_, position)| Candidate { policy, position, activity }));
+            }
+        }
+
+        let has_quotas = in_force.all_quotas().next().is_some();
+        Ok(Self {
+            in_force,
+            candidates,
+            has_quotas,
+            conduct: ctx.state.place::<Conduct>(&producer.conduct_key)?,
+        })
+    }
+
+    fn matching(&self, matches: impl Fn(&Clause) -> bool) -> SmallVec<[Match<'_>; 4]> {
+        let clauses = self.candidates.iter().filter_map(|&Candidate { policy, position, activity }| {
+            let running = self.in_force.policies.get(policy)?;
+            let clause = running.policy().clauses.get(usize::from(position))?;
+            Some(Match { running, clause, position, activity })
+        });
+        clauses.filter(|found| matches(found.clause)).collect()
+    }
+}
 
 /// Charges an event that has used its sequence number to its quotas.
 pub(crate) fn charge(
     ctx: &mut BlockContext<'_>,
-    tenant: &str,
-    facts: &Facts<'_>,
-    kid: Kid,
+    policies: &KeyPolicies,
+    producer: &Producer,
+    DecodedEvent { signed, subject }: DecodedEvent<'_>,
     bytes: impl Fn() -> u64,
 ) -> Result<()> {
+    if !policies.has_quotas {
+        return Ok(());
+    }
+
     let now_ms = ctx.now_ms;
-    for (account, quota) in ctx.in_force(tenant)?.quotas(facts, kid) {
+    for (account, quota) in policies.in_force.quotas(&producer.facts(signed, subject), producer.kid) {
         if quota.events.is_none() && quota.bytes.is_none() {
             continue;
         }
-        let key = keys::usage(tenant, &account);
+        let key = keys::usage(producer.tenant.as_str(), &account);
         let stored = ctx.state.get::<Usage>(&key)?.map_or((None, None), |usage| (usage.events, usage.bytes));
         let events = quota.events.map(|rate| Meter::of(rate, stored.0).charged(1, now_ms));
         let bytes = quota.bytes.map(|rate| Meter::of(rate, stored.1).charged(bytes(), now_ms));
@@ -37,30 +96,37 @@ pub(crate) fn charge(
 }
 
 /// Applies the clauses to a finding or to evidence. Returns the message of a clause that denies the event.
-pub(crate) fn judge(ctx: &mut BlockContext<'_>, input: &EventContext<'_>) -> Result<Option<String>> {
+pub(crate) fn judge(
+    ctx: &mut BlockContext<'_>,
+    policies: &KeyPolicies,
+    input: &EventContext<'_>,
+) -> Result<Option<String>> {
     let producer = input.producer;
     let tenant = producer.tenant.as_str();
-    let in_force = ctx.in_force(tenant)?;
+    let in_force = &*policies.in_force;
     let mut facts = producer.facts(input.signed, Some(input.subject));
 
-    let filters = matching(&in_force, |clause| clause.action.is_filter() && clause.matches(&facts));
+    let filters = policies.matching(|clause| clause.action.is_filter() && clause.matches(&facts));
     if let Some(denial) = filters.iter().find(|found| found.does(Action::Deny)) {
-        record_match(ctx, tenant, denial)?;
+        record_match(ctx, denial);
         return Ok(Some(denial.running.denial(denial.clause)));
     }
 
-    let conduct = ctx.conduct(producer)?;
-    let place = subject::place(ctx, tenant, input.subject)?;
+    let new_key = Conduct::default();
+    let conduct = ctx.state.conduct.at(policies.conduct).unwrap_or(&new_key);
+    let is_quarantined = conduct.quarantined;
+    facts.conduct_bp = conduct.bp(ctx.now_ms);
+
+    let place = subject::place_of_event(ctx, input)?;
     let own = subject::sift(ctx, place, producer.owner.as_str())?;
     let event_type = input.signed.event().r#type.as_str();
     let is_heard = input.subject.kind().has_score()
         && ctx.state.subjects.at(place).is_none_or(|row| input.at_ms >= row.counts_from_ms)
         && event_type != PERSON_ERASE
         && producer.standing_bp > 0
-        && !conduct.quarantined
+        && !is_quarantined
         && input.subject.producer() != Some(producer.kid);
 
-    facts.conduct_bp = conduct.bp(ctx.now_ms);
     let is_ignored = filters.iter().any(|found| found.does(Action::Ignore));
     if is_heard && !is_ignored && !is_evidence(event_type) {
         subject::add(ctx, place, input, own.as_ref(), facts.conduct_bp);
@@ -69,15 +135,21 @@ pub(crate) fn judge(ctx: &mut BlockContext<'_>, input: &EventContext<'_>) -> Res
         facts.score = row.score(ctx.now_ms, &ctx.parameters);
     }
 
-    let mut others = matching(&in_force, |clause| !clause.action.is_filter() && clause.matches(&facts));
-    filters.iter().chain(&others).try_for_each(|found| record_match(ctx, tenant, found))?;
+    let mut others = policies.matching(|clause| !clause.action.is_filter() && clause.matches(&facts));
+    for found in filters.iter().chain(&others) {
+        record_match(ctx, found);
+    }
     // An ignored event may be forged, and must not turn the findings of others into a rule.
     others.retain(|found| !(is_ignored && found.clause.reads_score()));
-    if !is_heard || others.is_empty() || in_force.spares(input.subject) {
+    if !is_heard || others.is_empty() {
+        return Ok(None);
+    }
+    let is_spared = || in_force.spares(input.subject);
+    if ctx.memo(place).map_or_else(is_spared, |memo| *memo.is_spared.get_or_insert_with(is_spared)) {
         return Ok(None);
     }
 
-    let mut counting = Counting { input, facts: &facts, in_force: &in_force, place, cited: BTreeSet::new() };
+    let mut counting = Counting { input, facts: &facts, in_force, place, cited: BTreeSet::new() };
     others.iter().try_for_each(|found| counting.count(ctx, found))?;
     for kid in counting.cited {
         let key = keys::conduct(ProducerId { tenant, kid });
@@ -86,18 +158,12 @@ pub(crate) fn judge(ctx: &mut BlockContext<'_>, input: &EventContext<'_>) -> Res
     Ok(None)
 }
 
-fn matching(in_force: &InForce, matches: impl Fn(&Clause) -> bool) -> Vec<Match<'_>> {
-    let mut found = Vec::new();
-    for running in &in_force.policies {
-        let clauses = running.policy().clauses.iter().zip(0..).filter(|(clause, _)| matches(clause));
-        found.extend(clauses.map(|(clause, position)| Match { running, clause, position }));
-    }
-    found
-}
-
-fn record_match(ctx: &mut BlockContext<'_>, tenant: &str, found: &Match<'_>) -> Result<()> {
+fn record_match(ctx: &mut BlockContext<'_>, found: &Match<'_>) {
     let revision = &found.running.revision;
-    budget::record(ctx, tenant, &revision.policy.id, |activity| {
+    ctx.state.activity.update(found.activity, |activity| {
+        if activity.policy != revision.policy.id {
+            activity.policy.clone_from(&revision.policy.id);
+        }
         if activity.revision != revision.number {
             activity.revision = revision.number;
             activity.matches = vec![0; revision.policy.clauses.len()];
@@ -105,5 +171,5 @@ fn record_match(ctx: &mut BlockContext<'_>, tenant: &str, found: &Match<'_>) -> 
         if let Some(count) = activity.matches.get_mut(usize::from(found.position)) {
             *count = count.saturating_add(1);
         }
-    })
+    });
 }

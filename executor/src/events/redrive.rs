@@ -68,7 +68,9 @@ fn attempt(ctx: &mut BlockContext<'_>, signed: &SignedRedrive) -> Result<bool> {
         return Ok(false);
     }
     let sender = Sender::look_up(ctx, origin)?;
-    let Ok(Sender { producer, .. }) = event::authorize(sender.as_ref(), origin) else { return Ok(false) };
+    let Ok(Sender { producer, policies, .. }) = event::authorize(sender.as_ref(), origin) else {
+        return Ok(false);
+    };
     // Reading the view is enough: a key registered in this block has no earlier event to redrive.
     let Some(known) = active_key_at(ctx.state.view, &producer.kid, ctx.height)? else { return Ok(false) };
 
@@ -83,7 +85,7 @@ fn attempt(ctx: &mut BlockContext<'_>, signed: &SignedRedrive) -> Result<bool> {
 
     let subject = subject_of(origin);
     let retried = DecodedEvent { signed: signed.event(), subject: subject.as_ref() };
-    let (code, _) = event::apply_effect(ctx, retried, producer)?;
+    let (code, _) = event::apply_effect(ctx, retried, producer, policies)?;
     Ok(code.is_applied())
 }
 

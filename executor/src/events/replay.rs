@@ -17,6 +17,7 @@ use cybermesh_proto::{Code, Height, Kid};
 use prost::Message as _;
 
 use super::event;
+use super::policy_effect::KeyPolicies;
 use crate::context::decoded::{DecodedEvent, subject_of};
 use crate::context::secret::Secret;
 use crate::context::state::State;
@@ -92,7 +93,8 @@ impl<'a> Replay<'a> {
         let Some(producer) = producer else { return Ok((Code::AuthnDenyRevoked, None)) };
         let subject = subject_of(signed);
         let decoded = DecodedEvent { signed, subject: subject.as_ref() };
-        let done = self.ctx.run_atomically(|ctx| event::apply_effect(ctx, decoded, &producer))?;
+        let policies = KeyPolicies::look_up(&mut self.ctx, &producer)?;
+        let done = self.ctx.run_atomically(|ctx| event::apply_effect(ctx, decoded, &producer, &policies))?;
         Ok(done.unwrap_or((Code::ExecutorFault, None)))
     }
 

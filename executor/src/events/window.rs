@@ -13,6 +13,7 @@ use cybermesh_proto::event::BareEvent;
 
 use super::marks::StreamMarks;
 use crate::context::BlockContext;
+use crate::context::state::Place;
 
 /// The maximum number of chunks that one event scans for holes.
 const CHUNKS_SCANNED_MAX: u32 = 4;
@@ -40,19 +41,18 @@ struct Window<'r, 'a> {
     stream: Stream,
 }
 
-/// Claims the sequence number of an event. `key` is that of the event's stream.
+/// Claims the sequence number of an event. `place` has the row of the event's stream.
 ///
 /// While a stream has no holes, each event only moves the window's row in place. A bundle thus claims its range without
 /// a read or a copy for each event.
 pub(crate) fn claim(
     ctx: &mut BlockContext<'_>,
     producer: ProducerId<'_>,
-    key: &[u8],
+    place: Place,
     event: &BareEvent,
 ) -> Result<SeqClaim> {
     let number = event.event().stream;
     let seq = event.event().seq;
-    let place = ctx.state.place::<Stream>(key)?;
     let stream = match ctx.state.streams.take(place) {
         Some(stream) => stream,
         None if begin_stream(ctx, producer)? => Stream::default(),

@@ -84,7 +84,7 @@ pub(crate) fn has_tenant(state: &mut State<'_>, name: &str) -> Result<bool> {
 
 /// Returns the row of a key that has signed an applied event.
 pub(crate) fn row<'c>(ctx: &'c mut BlockContext<'_>, kid: &Kid) -> Result<&'c KeyRow> {
-    ctx.state.get_required(&keys::inline_by_kid(Space::Keys, kid))
+    ctx.state.registered(kid)?.ok_or_else(|| ViewError::Fault(format!("the state has no key {kid}")))
 }
 
 /// The row of a key that has not ended.

@@ -9,14 +9,52 @@ use cybermesh_model::view::Result;
 use cybermesh_proto::message::pb::control::v1::Reputation;
 use smallvec::SmallVec;
 
+use crate::context::decoded::{DecodedBatch, DecodedEvent, DecodedItem};
 use crate::context::secret::Purpose;
 use crate::context::state::Place;
 use crate::context::{BlockContext, EventContext, outbound};
 use crate::registry;
+use crate::tree::Tree;
 
 /// Loads a subject's row.
 pub(crate) fn place(ctx: &mut BlockContext<'_>, tenant: &str, subject: &Subject) -> Result<Place> {
     ctx.state.place::<SubjectRow>(&keys::inline_score(tenant, subject))
+}
+
+/// Loads the subjects of all bundled events of a block together, which costs far fewer cache misses than one by one.
+pub(crate) fn load_all(ctx: &mut BlockContext<'_>, tree: &Tree, batches: &[DecodedBatch]) -> Result<()> {
+    let transactions = batches.iter().flat_map(|batch| &batch.items).flat_map(DecodedItem::transactions);
+    let keys = Vec::from_iter(transactions.map(|transaction| {
+        // An event that names another tenant than its key's is refused before it needs its subject.
+        let DecodedEvent { signed, subject } = transaction.bundled_event()?;
+        Some(keys::inline_score(&signed.event().tenant, subject?))
+    }));
+
+    let mut sorted =
+        Vec::from_iter(keys.iter().zip(0_usize..).filter_map(|(key, at)| Some((key.as_deref()?, at))));
+    sorted.sort_unstable_by_key(|(key, _)| *key);
+    let groups = || sorted.chunk_by(|(key, _), (next, _)| key == next);
+    let distinct = Vec::from_iter(groups().filter_map(|group| Some(group.first()?.0)));
+    let places = ctx.state.subjects.load_all(&distinct, tree.rows(&distinct))?;
+
+    ctx.subject_places = vec![None; keys.len()];
+    for (group, place) in groups().zip(places) {
+        for (_, at) in group {
+            if let Some(slot) = ctx.subject_places.get_mut(*at) {
+                *slot = Some(place);
+            }
+        }
+    }
+    ctx.begin_subject_memos(ctx.state.subjects.len());
+    Ok(())
+}
+
+/// Returns the row of the subject of the event that is being executed.
+pub(crate) fn place_of_event(ctx: &mut BlockContext<'_>, input: &EventContext<'_>) -> Result<Place> {
+    match ctx.subject_places.get(ctx.index as usize) {
+        Some(Some(place)) => Ok(*place),
+        _ => place(ctx, input.producer.tenant.as_str(), input.subject),
+    }
 }
 
 /// Returns the entries of a loaded row.

@@ -6,15 +6,17 @@
 //! `docs/spec/effects.md`, section 4.
 
 use cybermesh_model::rows::{Space, keys};
-use cybermesh_model::score::{HALVINGS_MAX, SubjectRow};
-use cybermesh_model::view::Result;
+use cybermesh_model::score::HALVINGS_MAX;
 use cybermesh_proto::state_proof::scope_of;
 
 use crate::context::BlockContext;
-use crate::tree::{OldScore, TreeView};
+use crate::tree::Tree;
+
+/// The first search also takes 16 scores that may have expired, or that the block has changed.
+const SPARE_SCORES: u64 = 16;
 
 /// Deletes scores that existed before this block. Returns how many went because their tenant was above its limit.
-pub(crate) fn run(ctx: &mut BlockContext<'_>, store: &dyn TreeView) -> Result<u64> {
+pub(crate) fn run(ctx: &mut BlockContext<'_>, tree: &Tree) -> u64 {
     let mut changed: Vec<(String, usize)> = Vec::new();
     ctx.state.subjects.for_each_changed(|key, _| {
         let scope = scope_of(key).unwrap_or_default();
@@ -28,29 +30,21 @@ pub(crate) fn run(ctx: &mut BlockContext<'_>, store: &dyn TreeView) -> Result<u6
     let mut evicted = 0_u64;
     for (scope, changed) in changed {
         let subtree = keys::subtree(Space::Subjects, scope.as_str());
-        let before = store.tree().entry(&subtree).map_or(0, |entry| entry.rows);
+        let before = tree.entry(&subtree).map_or(0, |entry| entry.rows);
         let mut scores = before.saturating_add_signed(ctx.state.subjects.growth(&subtree));
         let examined = changed.saturating_mul(ctx.protocol.scores_per_change);
-        for score in store.tree().oldest_scores(scope.as_str()).take(examined) {
-            let is_expired = ctx.now_ms.saturating_sub(score.ages_from_ms) >= lifetime_ms;
+        let expected = scores.saturating_sub(ctx.parameters.scores_max).saturating_add(SPARE_SCORES);
+        let expected = usize::try_from(expected).unwrap_or(usize::MAX).min(examined);
+        for score in tree.oldest_scores(scope.as_str(), expected).take(examined) {
+            let is_expired = ctx.now_ms.saturating_sub(score.ages_from_ms()) >= lifetime_ms;
             if !is_expired && scores <= ctx.parameters.scores_max {
                 break;
             }
-            if delete(ctx, store, score)? {
+            if ctx.state.subjects.delete_unchanged(&score) {
                 scores = scores.saturating_sub(1);
                 evicted = evicted.saturating_add((!is_expired).into());
             }
         }
     }
-    Ok(evicted)
-}
-
-/// Deletes a score, unless this block has changed it. Returns whether the score was deleted.
-fn delete(ctx: &mut BlockContext<'_>, store: &dyn TreeView, score: OldScore<'_>) -> Result<bool> {
-    let (key, value) = store.row(score.subtree, score.hash)?;
-    if !ctx.state.subjects.load_unchanged(&key, value)? {
-        return Ok(false);
-    }
-    ctx.state.delete::<SubjectRow>(key)?;
-    Ok(true)
+    evicted
 }

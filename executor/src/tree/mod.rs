@@ -1,70 +1,68 @@
-//! The state tree in memory: tenants, their subtrees, and the hashes of the rows. [`cybermesh_proto::state_proof`]
-//! defines the hashing.
+//! The state in memory: tenants, their subtrees, and the rows with their hashes. [`cybermesh_proto::state_proof`] defines
+//! the hashing.
 //!
-//! A [`Tree`] never changes. A block makes a new one that shares all unchanged nodes, so an early result is dropped by
-//! dropping its tree, and a reader holds a tree without a lock. The tree contains no row, but knows which rows exist
-//! and which scores are oldest. Nothing of it survives a crash: [`Builder`] rebuilds it from the rows and the salts.
+//! A [`Tree`] is the state after one block, and never changes for its owner. A block makes a new one that shares all
+//! unchanged rows, so an early result is dropped by dropping its tree. Nothing of it survives a crash: [`Builder`] rebuilds
+//! it from the rows and the salts on disk.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `subtree` | the rows of one subtree |
+//! | `table`, `versioned` | the tree of a tenant's subjects, which changes in place, and its earlier versions |
+//! | `trie` | every other tree, which copies the changed paths |
+//! | `branch`, `prove` | walks through both kinds, and the proofs |
 
+mod branch;
+mod hashes;
 pub mod memory;
 mod prove;
+mod subtree;
+mod table;
 mod trie;
+mod versioned;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::ops::Bound::{Excluded, Included};
+use std::sync::{Arc, Mutex, PoisonError};
 
+use cybermesh_model::in_force::InForce;
 use cybermesh_model::rows::{Space, keys};
-use cybermesh_model::score::SubjectRow;
 use cybermesh_model::view::{Result, Row, View, ViewError, Writes};
 use cybermesh_proto::Digest;
-use cybermesh_proto::limits::{STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
 use cybermesh_proto::scope::tenant_of;
-use cybermesh_proto::state_proof::{Entry, key_hash, scope_of, subtree_of, value_hash};
+use cybermesh_proto::state_proof::{Entry, key_hash, next_hash, scope_of, subtree_of, value_hash};
+use rpds::RedBlackTreeSetSync;
 
 use crate::parallel;
+use branch::Branch;
+pub use hashes::SubtreeHashes;
 pub use prove::{part, prove, prove_entry};
-use trie::{Leaf, NEVER, Trie, Value};
+pub use subtree::StoredRow;
+use subtree::{Subtree, is_of_subjects};
+use trie::{Leaf, Trie, Value};
 
-/// The builder adds 16,384 leaves at a time, so a start needs little memory beyond the tree.
-const BUILD_STEP: usize = 16 * 1024;
-
-/// Rows in ascending order of their hashed keys, read on demand. The caller stops at the first error.
-pub type Scan<'a> = Box<dyn Iterator<Item = Result<Row>> + 'a>;
+/// A scan takes 64 rows at a time, so that it holds no lock while its caller works.
+const SCAN_STEP: usize = 64;
 
 /// The rows after one block, with their tree.
 pub trait TreeView: View {
     /// The tree of the rows.
     fn tree(&self) -> &Tree;
-
-    /// The rows of a subtree whose hashed keys are at least `from`.
-    fn rows_from(&self, subtree: &[u8], from: Digest) -> Result<Scan<'_>>;
-
-    /// The row of a leaf of the tree.
-    fn row(&self, subtree: &[u8], hash: Digest) -> Result<Row> {
-        self.rows_from(subtree, hash)?.next().ok_or_else(|| ViewError::differs(subtree))?
-    }
 }
 
-/// The tree of one state. Clones share all nodes.
+/// The state after one block. Clones share all rows.
 #[derive(Clone, Default)]
 pub struct Tree {
     tenants: Trie<Arc<Tenant>>,
+    /// The keys of all rows but those of subjects, which no search by key needs.
+    ordered: RedBlackTreeSetSync<Box<[u8]>>,
+    /// The decoded policies of the tenants that have asked for them. A change of any policy begins an empty map.
+    policies: Arc<Mutex<BTreeMap<String, Arc<InForce>>>>,
 }
 
 struct Tenant {
     name: String,
     subtrees: Trie<Arc<Subtree>>,
-}
-
-struct Subtree {
-    id: Vec<u8>,
-    salt: Digest,
-    rows: Trie<RowLeaf>,
-}
-
-#[derive(Clone, Copy)]
-struct RowLeaf {
-    value: Digest,
-    stamp: u64,
 }
 
 /// The tree after some writes.
@@ -78,27 +76,16 @@ pub struct TreeUpdate {
     pub subtrees: Vec<Vec<u8>>,
 }
 
-/// A subject's row with its age.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct OldScore<'a> {
-    /// The id of the score's subtree.
-    pub subtree: &'a [u8],
-    /// The hash of the score's key.
-    pub hash: Digest,
-    /// The time from which the row ages, in ms.
-    pub ages_from_ms: u64,
-}
-
 impl Tree {
     /// Returns the state root.
     #[must_use]
     pub const fn root(&self) -> Digest {
-        self.tenants.hash
+        self.tenants.summary.hash
     }
 
     /// Returns the names of the tenants and `*`, ascending by hash.
     pub fn tenants(&self) -> impl Iterator<Item = &str> {
-        self.tenants.leaves_from(Digest::ZERO).map(|(_, tenant)| tenant.name.as_str())
+        values(&self.tenants).map(|tenant| tenant.name.as_str())
     }
 
     /// Returns whether the tree has an entry for a tenant or for `*`.
@@ -109,9 +96,7 @@ impl Tree {
 
     /// Returns the ids and entries of all subtrees.
     pub fn entries(&self) -> impl Iterator<Item = (&[u8], Entry)> {
-        let tenants = self.tenants.leaves_from(Digest::ZERO);
-        let subtrees = tenants.flat_map(|(_, tenant)| tenant.subtrees.leaves_from(Digest::ZERO));
-        subtrees.map(|(_, subtree)| (subtree.id.as_slice(), subtree.entry()))
+        self.subtrees().map(|subtree| (subtree.id.as_slice(), subtree.entry()))
     }
 
     /// Returns the entry of a subtree, or `None` if the subtree has no rows.
@@ -123,29 +108,94 @@ impl Tree {
     /// Returns the number of all rows.
     #[must_use]
     pub fn row_count(&self) -> u64 {
-        self.entries().map(|(_, entry)| entry.rows).sum()
+        self.subtrees().map(|subtree| subtree.summary().len).sum()
     }
 
-    /// Returns the hash of a row's value, or `None` if the subtree has no row with this hashed key.
+    /// Returns the bytes of the keys and values of all rows.
     #[must_use]
-    pub fn value_hash(&self, subtree: &[u8], hash: &Digest) -> Option<Digest> {
-        Some(self.subtree(subtree)?.rows.get(hash)?.value)
+    pub fn row_bytes(&self) -> u64 {
+        self.subtrees().map(|subtree| subtree.bytes).sum()
     }
 
-    /// Returns the hashed keys of a subtree from `from` on, ascending.
-    pub fn hashes_from(&self, subtree: &[u8], from: Digest) -> impl Iterator<Item = Digest> + use<'_> {
-        self.subtree(subtree)
-            .into_iter()
-            .flat_map(move |found| found.rows.leaves_from(from))
-            .map(|leaf| leaf.0)
+    /// Returns the bytes of the keys and values of a subtree.
+    #[must_use]
+    pub fn bytes_of(&self, subtree: &[u8]) -> u64 {
+        self.subtree(subtree).map_or(0, |found| found.bytes)
     }
 
-    /// Returns the scores of a scope by their age and then by hashed key.
-    pub fn oldest_scores(&self, scope: &str) -> impl Iterator<Item = OldScore<'_>> + use<'_> {
-        self.subtree(&keys::subtree(Space::Subjects, scope)).into_iter().flat_map(|found| {
-            let leaves = found.rows.oldest();
-            leaves.map(|(hash, leaf)| OldScore { subtree: &found.id, hash: *hash, ages_from_ms: leaf.stamp })
-        })
+    /// Returns the row under a key.
+    #[must_use]
+    pub fn row(&self, key: &[u8]) -> Option<StoredRow> {
+        self.subtree(subtree_of(key)?)?.get(&key_hash(key))
+    }
+
+    /// Returns the rows under many keys. Neighbouring keys of one subtree are looked up together, which is faster.
+    #[must_use]
+    pub fn rows(&self, keys: &[impl AsRef<[u8]>]) -> Vec<Option<StoredRow>> {
+        let mut rows = Vec::with_capacity(keys.len());
+        for (id, group) in by_subtree(keys, AsRef::as_ref) {
+            match id.and_then(|id| self.subtree(id)) {
+                Some(subtree) => {
+                    let hashes = Vec::from_iter(group.iter().map(|key| key_hash(key.as_ref())));
+                    rows.extend(subtree.get_many(&hashes));
+                }
+                None => rows.extend(group.iter().map(|_| None)),
+            }
+        }
+        rows
+    }
+
+    /// Returns the rows of a subtree whose hashed keys are at least `from`, ascending by these hashes.
+    pub fn leaves_from(
+        &self,
+        subtree: &[u8],
+        from: Digest,
+    ) -> impl Iterator<Item = (Digest, StoredRow)> + use<'_> {
+        let subtree = self.subtree(subtree);
+        let mut from = Some(from);
+        let steps = std::iter::from_fn(move || {
+            let first = from?;
+            let step = subtree?.read(|root| Vec::from_iter(root.leaves_from(first).take(SCAN_STEP).cloned()));
+            from = step.last().filter(|_| step.len() == SCAN_STEP).and_then(|(last, _)| next_hash(last));
+            Some(step)
+        });
+        steps.flatten()
+    }
+
+    /// Works like [`Self::leaves_from`], and copies each row.
+    pub fn rows_from(&self, subtree: &[u8], from: Digest) -> impl Iterator<Item = Row> + use<'_> {
+        self.leaves_from(subtree, from).map(|(_, row)| row.to_row())
+    }
+
+    /// Returns the rows of a scope's subjects by their age and then by hashed key. The first search finds `expected` rows,
+    /// and each further one four times as many.
+    pub fn oldest_scores(&self, scope: &str, expected: usize) -> impl Iterator<Item = StoredRow> + use<'_> {
+        let subtree = self.subtree(&keys::subtree(Space::Subjects, scope));
+        let mut done = 0;
+        let mut wanted = Some(expected.max(1));
+        let steps = std::iter::from_fn(move || {
+            let count = wanted?;
+            let found = subtree?.read(|root| Vec::from_iter(root.oldest(count).iter().map(|leaf| leaf.0)));
+            wanted = (found.len() == count).then(|| count.saturating_mul(4));
+            let rows = subtree?.get_many(found.get(done..)?);
+            done = found.len();
+            Some(rows)
+        });
+        steps.flatten().flatten()
+    }
+
+    /// Returns the policies that apply to a tenant, or those of `*` alone. They are decoded once for many blocks.
+    pub fn in_force(&self, tenant: &str) -> Result<Arc<InForce>> {
+        let mut decoded = self.policies.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = decoded.get(tenant) {
+            return Ok(Arc::clone(known));
+        }
+        let in_force = Arc::new(InForce::read(self, tenant)?);
+        // Only the chain's own tenants are kept, which bounds the map.
+        if self.has_tenant(tenant) {
+            decoded.insert(tenant.into(), Arc::clone(&in_force));
+        }
+        Ok(in_force)
     }
 
     /// Applies writes. `salt` returns the new salt for the id of each changed subtree.
@@ -166,34 +216,71 @@ impl Tree {
             return Err(ViewError::Fault("the keys of the writes are not strictly ascending".into()));
         }
 
+        let mut tree = self.clone();
         let mut key_hashes = Vec::with_capacity(writes.len());
         let mut changed = Vec::new();
-        for group in writes.chunk_by(|(key, _), (next, _)| subtree_of(key) == subtree_of(next)) {
-            let id = group.first().and_then(|(key, _)| subtree_of(key));
+        for (id, group) in by_subtree(writes, |(key, _)| key) {
             let id = id.ok_or_else(|| ViewError::Fault("the key of a write has no scope".into()))?;
-            let before = self.subtree(id).map(|subtree| subtree.rows.clone()).unwrap_or_default();
             let changes = parallel::map(threads, group, &|writes| {
-                writes.iter().map(|(key, value)| change_of(&before, key, value.as_deref())).collect()
+                writes.iter().map(|(key, value)| change_of(key, value.as_deref())).collect()
             });
-            let mut changes = changes.into_iter().collect::<Result<Vec<_>, _>>()?;
+            let mut changes = changes.into_iter().collect::<Result<Vec<_>>>()?;
             key_hashes.extend(changes.iter().map(|(hash, _)| *hash));
             changes.sort_unstable_by_key(|(hash, _)| *hash);
-            let rows = before.update_at(0, &changes, threads);
-            changed.push(Subtree { id: id.to_vec(), salt: salt(id), rows });
+            changed.push(tree.changed_subtree(id, salt(id), changes, threads)?);
         }
 
-        let subtrees = changed.iter().map(|subtree| subtree.id.clone()).collect();
-        Ok(TreeUpdate { tree: self.with_subtrees(changed), key_hashes, subtrees })
+        let subtrees: Vec<_> = changed.iter().map(|subtree| subtree.id.clone()).collect();
+        if subtrees.iter().any(|id| Space::of(id) == Some(Space::Policies)) {
+            tree.policies = Arc::default();
+        }
+        tree.replace_subtrees(changed);
+        Ok(TreeUpdate { tree, key_hashes, subtrees })
+    }
+
+    /// Returns a subtree after its sorted changes, and records its new and deleted keys.
+    fn changed_subtree(
+        &mut self,
+        id: &[u8],
+        salt: Digest,
+        changes: Vec<Leaf<Option<StoredRow>>>,
+        threads: usize,
+    ) -> Result<Subtree> {
+        let replaced = match self.subtree(id) {
+            Some(before) => before.get_many(&Vec::from_iter(changes.iter().map(|(hash, _)| *hash))),
+            None => vec![None; changes.len()],
+        };
+        for ((hash, new), old) in changes.iter().zip(&replaced) {
+            match (old, new) {
+                _ if old == new => {
+                    return Err(ViewError::Fault(format!(
+                        "the write to the hashed key {hash} changes nothing"
+                    )));
+                }
+                _ if is_of_subjects(id) => {}
+                (None, Some(row)) => self.ordered.insert_mut(row.key().into()),
+                (Some(row), None) => drop(self.ordered.remove_mut(row.key())),
+                _ => {}
+            }
+        }
+
+        Ok(match self.subtree(id) {
+            Some(before) => before.update(salt, &changes, &replaced, threads),
+            None => {
+                let leaves = changes.into_iter().filter_map(|(hash, row)| Some((hash, row?)));
+                Subtree::build(id, salt, &Vec::from_iter(leaves))
+            }
+        })
     }
 
     /// Replaces subtrees. An empty subtree loses its entry, and so does a tenant without subtrees.
-    fn with_subtrees(&self, subtrees: Vec<Subtree>) -> Self {
+    fn replace_subtrees(&mut self, subtrees: Vec<Subtree>) {
         let mut by_tenant: BTreeMap<Digest, (String, Vec<_>)> = BTreeMap::new();
         for subtree in subtrees {
             let name = tenant_of(scope_of(&subtree.id).unwrap_or_default());
             let (_, changes) =
                 by_tenant.entry(key_hash(name.as_bytes())).or_insert_with(|| (name.into(), Vec::new()));
-            changes.push((key_hash(&subtree.id), (subtree.rows.len > 0).then(|| Arc::new(subtree))));
+            changes.push((key_hash(&subtree.id), (subtree.summary().len > 0).then(|| Arc::new(subtree))));
         }
 
         let mut tenants = Vec::with_capacity(by_tenant.len());
@@ -201,9 +288,9 @@ impl Tree {
             changes.sort_unstable_by_key(|(hash, _)| *hash);
             let before = self.tenants.get(&hash).map(|tenant| tenant.subtrees.clone()).unwrap_or_default();
             let subtrees = before.update(&changes);
-            tenants.push((hash, (subtrees.len > 0).then(|| Arc::new(Tenant { name, subtrees }))));
+            tenants.push((hash, (subtrees.summary.len > 0).then(|| Arc::new(Tenant { name, subtrees }))));
         }
-        Self { tenants: self.tenants.update(&tenants) }
+        self.tenants = self.tenants.update(&tenants);
     }
 
     fn tenant(&self, name: &str) -> Option<&Tenant> {
@@ -212,6 +299,28 @@ impl Tree {
 
     fn subtree(&self, id: &[u8]) -> Option<&Subtree> {
         self.tenant(tenant_of(scope_of(id)?))?.subtrees.get(&key_hash(id)).map(Arc::as_ref)
+    }
+
+    fn subtrees(&self) -> impl Iterator<Item = &Arc<Subtree>> {
+        values(&self.tenants).flat_map(|tenant| values(&tenant.subtrees))
+    }
+}
+
+impl View for Tree {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        Ok(self.row(key).map(|row| row.value().to_vec()))
+    }
+
+    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>> {
+        // `range` panics on a reversed range.
+        let mut keys = self.ordered.range::<[u8], _>((Included(from), Excluded(below.max(from))));
+        Ok(keys.next().and_then(|key| self.row(key)).map(|row| row.to_row()))
+    }
+}
+
+impl TreeView for Tree {
+    fn tree(&self) -> &Tree {
+        self
     }
 }
 
@@ -232,84 +341,71 @@ impl std::fmt::Debug for Tree {
 /// Builds a tree from rows that ascend by subtree id and then by hashed key.
 #[derive(Default)]
 pub struct Builder {
+    /// The tree, which has only its order of keys so far.
+    tree: Tree,
     subtrees: Vec<Subtree>,
-    last: Option<Digest>,
-    /// The leaves that the last subtree does not contain yet.
-    pending: Vec<Leaf<Option<RowLeaf>>>,
+    /// The id and the rows of the subtree that is not complete yet.
+    id: Vec<u8>,
+    leaves: Vec<Leaf<StoredRow>>,
 }
 
 impl Builder {
     /// Adds the next row, and returns the hash of its key.
     pub fn add(&mut self, key: &[u8], value: &[u8]) -> Result<Digest> {
         let id = subtree_of(key).ok_or_else(|| ViewError::Fault("the key of a row has no scope".into()))?;
-        let hash = key_hash(key);
-        let last = self.subtrees.last().map(|subtree| subtree.id.as_slice());
-        if (last, self.last) >= (Some(id), Some(hash)) {
+        let (hash, row) = StoredRow::leaf(key, value)?;
+        if (self.id.as_slice(), self.leaves.last().map(|(last, _)| *last)) >= (id, Some(hash)) {
             return Err(ViewError::Fault("the rows of a new tree are not strictly ascending".into()));
         }
 
-        if last != Some(id) {
-            self.flush();
-            self.subtrees.push(Subtree { id: id.to_vec(), salt: Digest::ZERO, rows: Trie::default() });
-        } else if self.pending.len() >= BUILD_STEP {
-            self.flush();
+        if self.id != id {
+            self.complete_subtree();
+            self.id = id.to_vec();
         }
-        self.pending.push((hash, Some(RowLeaf::of(key, value)?)));
-        self.last = Some(hash);
+        if !is_of_subjects(id) {
+            self.tree.ordered.insert_mut(key.into());
+        }
+        self.leaves.push((hash, row));
         Ok(hash)
     }
 
     /// Returns the tree. `salt` returns the salt for the id of each subtree.
     pub fn finish(mut self, salt: impl Fn(&[u8]) -> Digest) -> Tree {
-        self.flush();
+        self.complete_subtree();
         for subtree in &mut self.subtrees {
             subtree.salt = salt(&subtree.id);
         }
-        Tree::default().with_subtrees(self.subtrees)
+        self.tree.replace_subtrees(self.subtrees);
+        self.tree
     }
 
-    fn flush(&mut self) {
-        if let Some(subtree) = self.subtrees.last_mut() {
-            subtree.rows = subtree.rows.update(&self.pending);
+    fn complete_subtree(&mut self) {
+        let leaves = std::mem::take(&mut self.leaves);
+        if !leaves.is_empty() {
+            self.subtrees.push(Subtree::build(&self.id, Digest::ZERO, &leaves));
         }
-        self.pending.clear();
-    }
-}
-
-impl Subtree {
-    const fn entry(&self) -> Entry {
-        Entry { root: self.rows.hash, rows: self.rows.len, salt: self.salt }
     }
 }
 
 /// Returns the change of a subtree that a write causes.
-fn change_of(before: &Trie<RowLeaf>, key: &[u8], value: Option<&[u8]>) -> Result<Leaf<Option<RowLeaf>>> {
-    let hash = key_hash(key);
-    let leaf = value.map(|value| RowLeaf::of(key, value)).transpose()?;
-    if before.get(&hash).map(|old| old.value) == leaf.map(|new| new.value) {
-        return Err(ViewError::Fault(format!("the write to the hashed key {hash} changes nothing")));
-    }
-    Ok((hash, leaf))
+fn change_of(key: &[u8], value: Option<&[u8]>) -> Result<Leaf<Option<StoredRow>>> {
+    let Some(value) = value else { return Ok((key_hash(key), None)) };
+    StoredRow::leaf(key, value).map(|(hash, row)| (hash, Some(row)))
 }
 
-impl RowLeaf {
-    fn of(key: &[u8], value: &[u8]) -> Result<Self> {
-        if key.len() > STATE_KEY_BYTES_MAX || value.len() > STATE_VALUE_BYTES_MAX {
-            return Err(ViewError::Fault(format!("a row with a key of {} bytes is too large", key.len())));
-        }
-        let stamp = if Space::of(key) == Some(Space::Subjects) { SubjectRow::peek_age(value) } else { None };
-        Ok(Self { value: value_hash(value), stamp: stamp.unwrap_or(NEVER) })
-    }
+/// Splits items into the runs whose keys lie in one subtree, each with the id of that subtree.
+fn by_subtree<T>(mut items: &[T], key_of: fn(&T) -> &[u8]) -> impl Iterator<Item = (Option<&[u8]>, &[T])> {
+    std::iter::from_fn(move || {
+        let id = subtree_of(key_of(items.first()?));
+        let is_inside = |item: &&T| id.is_some_and(|id| key_of(item).starts_with(id));
+        let group = items.split_off(..items.iter().take_while(is_inside).count().max(1))?;
+        Some((id, group))
+    })
 }
 
-impl Value for RowLeaf {
-    fn hash(&self) -> Digest {
-        self.value
-    }
-
-    fn stamp(&self) -> u64 {
-        self.stamp
-    }
+/// Returns the contents of all leaves of a trie, ascending by their hashed keys.
+fn values<V: Value>(trie: &Trie<V>) -> impl Iterator<Item = &V> {
+    Branch::Trie(trie).leaves_from(Digest::ZERO).map(|(_, value)| value)
 }
 
 impl Value for Arc<Subtree> {
@@ -320,6 +416,6 @@ impl Value for Arc<Subtree> {
 
 impl Value for Arc<Tenant> {
     fn hash(&self) -> Digest {
-        value_hash(self.subtrees.hash.as_bytes())
+        value_hash(self.subtrees.summary.hash.as_bytes())
     }
 }

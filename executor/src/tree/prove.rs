@@ -1,59 +1,46 @@
 //! Builds the proofs of single keys and of subtrees, and the parts of a snapshot.
-//!
-//! Every row is compared with its leaf first, so a damaged store never yields a false proof.
 
 use cybermesh_model::view::{Result, Row, ViewError};
+use cybermesh_proto::Height;
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::snapshot::{PART_BYTES, PART_ROWS_MAX, PartRequest, SnapshotPart};
 use cybermesh_proto::state_proof::{
     EntryProof, Siblings, StateKey, StateLeaf, StateProof, StateValue, key_hash, scope_of, subtree_of,
-    value_hash,
 };
 use cybermesh_proto::state_range::StateRange;
 use cybermesh_proto::wire::{Blob, List};
-use cybermesh_proto::{Digest, Height};
 
-use super::trie::{Trie, Value};
-use super::{Tree, TreeView};
+use super::branch::Branch;
+use super::trie::Value;
+use super::{StoredRow, Tree, TreeView};
 
 /// Proves the entry of a subtree, or that the subtree is empty. The result is `None` for an unknown tenant.
 #[must_use]
 pub fn prove_entry(tree: &Tree, subtree: &[u8]) -> Option<EntryProof> {
     let name = tenant_of(scope_of(subtree)?);
-    let (neighbour, siblings) = path(&tree.tenant(name)?.subtrees, subtree);
-    let (_, tenant_siblings) = path(&tree.tenants, name.as_bytes());
+    let (neighbour, siblings) = path(Branch::Trie(&tree.tenant(name)?.subtrees), subtree);
+    let (_, tenant_siblings) = path(Branch::Trie(&tree.tenants), name.as_bytes());
     Some(EntryProof { entry: tree.entry(subtree), neighbour, siblings, tenant_siblings })
 }
 
 /// Proves the value or the absence of a key in the state after `height`. The result is `None` for an invalid key or
 /// an unknown tenant.
-pub fn prove(state: &dyn TreeView, height: Height, key: &[u8]) -> Result<Option<StateProof>> {
+#[must_use]
+pub fn prove(state: &dyn TreeView, height: Height, key: &[u8]) -> Option<StateProof> {
     let tree = state.tree();
-    let Some(id) = subtree_of(key) else { return Ok(None) };
-    let Some(name) = StateKey::new(key.to_vec()) else { return Ok(None) };
-    let Some(subtree) = prove_entry(tree, id) else { return Ok(None) };
-    let (neighbour, siblings) = tree.subtree(id).map(|found| path(&found.rows, key)).unwrap_or_default();
-
-    let value = state.get(key)?;
-    if value.as_deref().map(value_hash) != tree.value_hash(id, &key_hash(key)) {
-        return Err(ViewError::differs(id));
-    }
-    let value = value.and_then(StateValue::new);
-    Ok(Some(StateProof {
-        version: StateProof::VERSION,
-        height,
-        key: name,
-        value,
-        neighbour,
-        siblings,
-        subtree,
-    }))
+    let id = subtree_of(key)?;
+    let name = StateKey::new(key.to_vec())?;
+    let subtree = prove_entry(tree, id)?;
+    let (neighbour, siblings) =
+        tree.subtree(id).map(|found| found.read(|root| path(root, key))).unwrap_or_default();
+    let value = tree.row(key).and_then(|row| StateValue::new(row.value().to_vec()));
+    Some(StateProof { version: StateProof::VERSION, height, key: name, value, neighbour, siblings, subtree })
 }
 
 /// Returns the leaf of another key at which a key's path ends, and the siblings of that path.
-fn path<V: Value>(trie: &Trie<V>, key: &[u8]) -> (Option<StateLeaf>, Siblings) {
+fn path<V: Value>(root: Branch<'_, V>, key: &[u8]) -> (Option<StateLeaf>, Siblings) {
     let hash = key_hash(key);
-    let (leaf, siblings) = trie.path(&hash);
+    let (leaf, siblings) = root.path(&hash);
     // A path has at most one sibling for each of the 256 bits of a hash.
     (leaf.filter(|leaf| leaf.key != hash), List::truncated(siblings))
 }
@@ -66,41 +53,35 @@ pub fn part(state: &dyn TreeView, request: &PartRequest) -> Result<Option<Snapsh
     let tree = state.tree();
     let name = request.tree.as_slice();
     if name.is_empty() {
-        return part_of(&tree.tenants, request, |_, tenant| {
-            Ok((tenant.name.clone().into_bytes(), tenant.subtrees.hash.as_bytes().to_vec()))
+        return part_of(Branch::Trie(&tree.tenants), request, |tenant| {
+            (tenant.name.clone().into_bytes(), tenant.subtrees.summary.hash.as_bytes().to_vec())
         });
     }
 
     if let Some(subtree) = tree.subtree(name) {
-        let mut rows = state.rows_from(name, request.from)?;
-        return part_of(&subtree.rows, request, |hash, leaf| match rows.next().transpose()? {
-            Some((key, value)) if key_hash(&key) == *hash && value_hash(&value) == leaf.value => {
-                Ok((key, value))
-            }
-            _ => Err(ViewError::differs(name)),
-        });
+        return subtree.read(|root| part_of(root, request, StoredRow::to_row));
     }
 
     match str::from_utf8(name).ok().and_then(|name| tree.tenant(name)) {
-        Some(tenant) => {
-            part_of(&tenant.subtrees, request, |_, found| Ok((found.id.clone(), found.entry().to_bytes())))
-        }
+        Some(tenant) => part_of(Branch::Trie(&tenant.subtrees), request, |found| {
+            (found.id.clone(), found.entry().to_bytes())
+        }),
         None => Ok(None),
     }
 }
 
-/// Builds a part of one tree. `read` returns the key and the value of the next leaf.
+/// Builds a part of one tree. `read` returns the key and the value of a leaf.
 fn part_of<V: Value>(
-    trie: &Trie<V>,
+    root: Branch<'_, V>,
     request: &PartRequest,
-    mut read: impl FnMut(&Digest, &V) -> Result<Row>,
+    read: impl Fn(&V) -> Row,
 ) -> Result<Option<SnapshotPart>> {
     let PartRequest { height, from, mut to, .. } = *request;
     let mut hashes = Vec::new();
     let mut rows = Vec::new();
     let mut bytes = 0_usize;
-    for (hash, leaf) in trie.leaves_from(from).take_while(|(hash, _)| *hash <= request.to) {
-        let row = read(hash, leaf)?;
+    for (hash, leaf) in root.leaves_from(from).take_while(|(hash, _)| *hash <= request.to) {
+        let row = read(leaf);
         bytes = bytes.saturating_add(row.0.len()).saturating_add(row.1.len());
         if let Some(last) = hashes.last()
             && (rows.len() >= PART_ROWS_MAX || bytes > PART_BYTES)
@@ -113,7 +94,7 @@ fn part_of<V: Value>(
     }
 
     let prove_to = |to| {
-        let proof = trie.prove_range(&from, &to);
+        let proof = root.prove_range(&from, &to);
         let shape = Blob::new(proof.shape)?;
         let leaves = List::new(proof.leaves)?;
         let outside = List::new(proof.outside)?;
@@ -132,11 +113,12 @@ fn part_of<V: Value>(
 
 #[cfg(test)]
 mod tests {
+    use cybermesh_proto::Digest;
     use cybermesh_proto::limits::STATE_RANGE_SHAPE_MAX;
     use cybermesh_proto::snapshot::TreeName;
 
     use super::*;
-    use crate::tree::RowLeaf;
+    use crate::tree::trie::Trie;
 
     #[test]
     fn part_with_too_large_a_shape_keeps_all_rows_that_fit() {
@@ -146,10 +128,10 @@ mod tests {
             let mut hash = [0; 32];
             hash[..2].copy_from_slice(&(pair * 64).to_be_bytes());
             hash[if pair < 500 { 2 } else { 10 }] = twin;
-            leaves.push((Digest::new(hash), Some(RowLeaf { value: Digest::ZERO, stamp: 0 })));
+            leaves.push((Digest::new(hash), Digest::ZERO));
         }
         let request = PartRequest::all(Height::ZERO, TreeName::default());
-        let part = part_of(&Trie::default().update(&leaves), &request, |_, _| Ok((vec![1], vec![1])));
+        let part = part_of(Branch::Trie(&Trie::build(0, &leaves)), &request, |_| (vec![1], vec![1]));
         let part = part.unwrap().unwrap();
         assert!(part.rows.len() < leaves.len());
         assert!(part.range.shape.as_slice().len() > STATE_RANGE_SHAPE_MAX / 2);

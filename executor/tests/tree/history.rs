@@ -116,15 +116,15 @@ impl History {
         }
         writes.sort();
         let update = self.store.tree().update(&writes, salt).unwrap();
-        self.store.apply(next, &writes, &update).unwrap();
+        self.store.apply(next, &update.tree).unwrap();
         self.heights.push(Expected { rows, salts, root: update.tree.root() });
     }
 
     pub fn tree(&self, number: usize) -> Tree {
-        self.store.at(height(number)).unwrap().tree().clone()
+        self.store.at(height(number)).unwrap()
     }
 
     pub fn prove(&self, number: usize, key: &[u8]) -> Option<StateProof> {
-        tree::prove(&self.store.at(height(number)).unwrap(), height(number), key).unwrap()
+        tree::prove(&self.store.at(height(number)).unwrap(), height(number), key)
     }
 }

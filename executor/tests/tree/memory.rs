@@ -13,7 +13,7 @@ use super::reference::Rows;
 /// Reads all rows along the leaves of the tree.
 fn all_rows(view: &dyn TreeView) -> Rows {
     let subtrees = view.tree().entries();
-    subtrees.flat_map(|(id, _)| view.rows_from(id, Digest::ZERO).unwrap()).map(Result::unwrap).collect()
+    subtrees.flat_map(|(id, _)| view.tree().rows_from(id, Digest::ZERO)).collect()
 }
 
 proptest! {
@@ -49,16 +49,14 @@ fn empty_block_keeps_the_root() {
 }
 
 #[test]
-fn store_accepts_only_the_next_height_with_its_own_tree() {
+fn store_accepts_only_the_next_height() {
     let mut store = history().store;
-    let writes = vec![(key(1), None), (key(3), None)];
-    let update = store.tree().update(&writes, |_| Digest::ZERO).unwrap();
+    let tree = store.tree().update(&vec![(key(1), None), (key(3), None)], |_| Digest::ZERO).unwrap().tree;
     for number in [0, 2, 4] {
-        assert!(store.apply(height(number), &writes, &update).is_err(), "height {number}");
+        assert!(store.apply(height(number), &tree).is_err(), "height {number}");
     }
-    assert!(MemoryStore::default().apply(height(1), &writes, &update).is_err());
-    assert!(store.apply(height(3), &writes[..1].to_vec(), &update).is_err());
-    assert_eq!(store.apply(height(3), &writes, &update), Ok(()));
+    assert!(MemoryStore::default().apply(height(1), &tree).is_err());
+    assert_eq!(store.apply(height(3), &tree), Ok(()));
 }
 
 #[test]

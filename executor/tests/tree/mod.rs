@@ -9,3 +9,4 @@ mod proofs;
 mod ranges;
 mod reference;
 mod refusals;
+mod table;

@@ -11,7 +11,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn scores_come_by_age_and_then_by_hash(blocks in blocks()) {
+    fn scores_come_by_age_and_then_by_hash(blocks in blocks(), first_search in 0_usize..40) {
         let history = History::of(&blocks);
         for (number, state) in history.heights.iter().enumerate() {
             for scope in ["acme", "acme-2", "*"] {
@@ -23,7 +23,8 @@ proptest! {
                 }
                 expected.sort();
                 let tree = history.tree(number);
-                let found: Vec<_> = tree.oldest_scores(scope).map(|old| (old.ages_from_ms, old.hash)).collect();
+                let found: Vec<_> =
+                    tree.oldest_scores(scope, first_search).map(|old| (old.ages_from_ms(), key_hash(old.key()))).collect();
                 prop_assert_eq!(found, expected);
             }
         }

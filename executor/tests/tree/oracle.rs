@@ -73,8 +73,8 @@ fn deleting_one_row_after_the_other_ends_with_the_empty_root() {
 }
 
 #[test]
-fn builder_gives_the_root_of_the_definition_for_a_subtree_of_several_steps() {
-    let id = super::history::subtree(0);
+fn builder_gives_the_root_of_the_definition_for_a_large_table() {
+    let id = super::history::subtree(super::history::SPAN);
     let rows = (0..40_000_u32).map(|number| ([&id, &number.to_be_bytes()[..]].concat(), vec![1])).collect();
     let expected = Expected { rows, salts: [(id, Digest::new([7; 32]))].into(), root: Digest::ZERO };
     assert_eq!(rebuilt_root(&expected), state_root(&expected.rows, &expected.salts, reference::root));

@@ -50,7 +50,7 @@ proptest! {
             };
             let mut list = SubtreeList::new(&id, &proof, &newest.root).unwrap();
             while let Some(from) = list.wanted() {
-                list.add(history.store.rows_from(&id, from).unwrap().take(7).map(Result::unwrap)).unwrap();
+                list.add(history.store.tree().rows_from(&id, from).take(7)).unwrap();
             }
             prop_assert_eq!(list.finish().unwrap(), expected);
         }

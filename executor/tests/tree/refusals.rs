@@ -1,14 +1,12 @@
-//! Tests the tree with invalid writes and with failing stores.
+//! Tests the tree with invalid writes.
 
-use cybermesh_executor::tree::{Builder, Scan, Tree, TreeUpdate, TreeView, part, prove};
+use cybermesh_executor::tree::{Builder, TreeUpdate, TreeView as _};
 use cybermesh_model::rows::{Space, keys};
-use cybermesh_model::view::{Row, View, ViewError, Writes};
+use cybermesh_model::view::{ViewError, Writes};
 use cybermesh_proto::Digest;
-use cybermesh_proto::snapshot::{PartRequest, TreeName};
 use cybermesh_proto::state_proof::key_hash;
 
-use super::history::{Changes, History, SPAN, height, key, subtree};
-use super::reference::Rows;
+use super::history::{Changes, History, SPAN, key, subtree};
 
 fn history() -> History {
     History::of(&[
@@ -84,65 +82,4 @@ fn a_write_that_changes_nothing_is_refused() {
             refused(next(&history, &writes), "changes nothing");
         }
     }
-}
-
-/// A store of one subtree whose rows differ from its tree, or cannot be read.
-struct Damaged {
-    tree: Tree,
-    rows: Result<Rows, ViewError>,
-}
-
-impl View for Damaged {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        Ok(self.rows.clone()?.remove(key))
-    }
-
-    fn first(&self, _from: &[u8], _below: &[u8]) -> Result<Option<Row>, ViewError> {
-        unreachable!("a proof makes no search")
-    }
-}
-
-impl TreeView for Damaged {
-    fn tree(&self) -> &Tree {
-        &self.tree
-    }
-
-    fn rows_from(&self, _subtree: &[u8], from: Digest) -> Result<Scan<'_>, ViewError> {
-        let mut rows: Vec<_> =
-            self.rows.clone()?.into_iter().filter(|(key, _)| key_hash(key) >= from).collect();
-        rows.sort_by_key(|(key, _)| key_hash(key));
-        Ok(Box::new(rows.into_iter().map(Ok)))
-    }
-}
-
-fn whole_subtree() -> PartRequest {
-    PartRequest::all(height(1), TreeName::new(subtree(0)).unwrap())
-}
-
-#[test]
-fn row_that_differs_from_its_leaf_yields_no_proof_and_no_part() {
-    const NAMED: &str = "the rows of the subtree Rules of acme differ from the tree";
-    let history = history();
-    let rows = &history.heights[1].rows;
-    for key in rows.keys() {
-        // The extra row precedes the row of `key`, so a part cannot end before it.
-        let mut unknown = (0_u32..).map(|number| [key.as_slice(), &number.to_be_bytes()].concat());
-        let extra = unknown.find(|extra| key_hash(extra) < key_hash(key)).unwrap();
-        let [mut missing, mut changed, mut added] = [(); 3].map(|()| rows.clone());
-        missing.remove(key);
-        changed.insert(key.clone(), b"another".to_vec());
-        added.insert(extra.clone(), Vec::new());
-        for (rows, key) in [(missing, key), (changed, key), (added, &extra)] {
-            let store = Damaged { tree: history.tree(1), rows: Ok(rows) };
-            refused(prove(&store, height(1), key), NAMED);
-            refused(part(&store, &whole_subtree()), NAMED);
-        }
-    }
-}
-
-#[test]
-fn store_that_fails_gives_its_error() {
-    let store = Damaged { tree: history().tree(1), rows: Err(ViewError::Fault("the disk is gone".into())) };
-    refused(prove(&store, height(1), &key(3)), "the disk is gone");
-    refused(part(&store, &whole_subtree()), "the disk is gone");
 }

@@ -14,9 +14,9 @@ const PARTITION_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Many partitions share 128 MiB.
 const BYTES_MAX: usize = 128 * 1024 * 1024;
 /// The window limits the weight at the nodes. It always has room for a full bundle, and at most for 20,000 events/s with
-/// answers in 400 ms.
+/// answers in 800 ms.
 const WINDOW_MIN: usize = 256;
-const WINDOW_MAX: usize = 8192;
+const WINDOW_MAX: usize = 16_384;
 const WINDOW_AT_START: usize = 2048;
 
 /// The place of a record.
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn window_shrinks_with_late_answers_and_grows_only_under_load() {
         for (waiting, is_late, expected) in
-            [(100, true, WINDOW_MIN), (100, false, WINDOW_MAX), (1, false, WINDOW_AT_START)]
+            [(200, true, WINDOW_MIN), (200, false, WINDOW_MAX), (1, false, WINDOW_AT_START)]
         {
             let mut backlog = backlog(1);
             let mut round = |waiting| {
@@ -230,7 +230,7 @@ mod tests {
             for _ in 0..100 {
                 round(waiting);
             }
-            assert_eq!(round(100), expected);
+            assert_eq!(round(200), expected);
         }
     }
 

@@ -16,14 +16,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cybermesh_api::pb;
-use cybermesh_executor::tree::Tree;
+use cybermesh_executor::tree::SubtreeHashes;
 use cybermesh_model::rows::keys::{self, Key};
 use cybermesh_model::rows::{PEER_BYTES_MAX, Peer, RULE_BYTES_MAX, RuleRow, Space};
-use cybermesh_model::view::Writes;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::limits::STATE_KEY_BYTES_MAX;
 use cybermesh_proto::scope::tenant_of;
-use cybermesh_proto::state_proof::{DELETED, EMPTY_STATE, EntryProof, key_hash, scope_of, value_hash};
+use cybermesh_proto::state_proof::{DELETED, EntryProof, key_hash, scope_of, value_hash};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, Digest, Height, Refusal};
 
@@ -59,7 +58,7 @@ enum Row {
 #[derive(Default)]
 struct Subtree {
     id: Key,
-    tree: Tree,
+    tree: SubtreeHashes,
     rows: BTreeMap<Digest, Row>,
 }
 
@@ -72,7 +71,7 @@ struct Update {
     /// The number of rows that the node may send.
     allowance: u64,
     received: u64,
-    tree: Tree,
+    tree: SubtreeHashes,
     changes: BTreeMap<Digest, Option<Row>>,
 }
 
@@ -97,14 +96,14 @@ pub struct Follower {
 
 impl Follower {
     /// Starts with the rows of an earlier run, or with an empty set. No round below `floor` is accepted.
-    pub fn new(path: &str, has_peers: bool, set: RuleSet, floor: Height) -> Result<Self, Refusal> {
+    pub fn new(path: &str, has_peers: bool, set: RuleSet, floor: Height) -> Self {
         let mut ids = keys::read_by_agent(path, None);
         if has_peers {
             ids.push(set.peers_subtree.clone());
         }
-        let subtrees = ids.into_iter().map(|id| Subtree::restore(id, &set)).collect::<Result<_, _>>()?;
+        let subtrees = ids.into_iter().map(|id| Subtree::restore(id, &set)).collect();
         let floor = floor.max(set.height);
-        Ok(Self { path: path.to_owned(), subtrees, set, floor, wants_all: false, round: None })
+        Self { path: path.to_owned(), subtrees, set, floor, wants_all: false, round: None }
     }
 
     /// Drops an incomplete round, and returns the `since_height` for a new stream.
@@ -180,7 +179,7 @@ impl Follower {
 
     fn check_own_record(&self, Update { id, tree, .. }: &Update) -> Result<(), Refusal> {
         let own = key_hash(&[id.as_slice(), self.path.as_bytes()].concat());
-        if Space::of(id) == Some(Space::Peers) && tree.value_hash(id, &own).is_none() {
+        if Space::of(id) == Some(Space::Peers) && tree.get(&own).is_none() {
             return Err(Refusal::new(Code::StateProofForm, "the peers are those of another ticket"));
         }
         Ok(())
@@ -198,8 +197,8 @@ impl Follower {
         let mut rules_changed = false;
         let mut peers_changed = false;
         for (held, update) in self.subtrees.iter_mut().zip(round.complete) {
-            // Each tree has one subtree and a fixed salt, so equal trees have equal rows.
-            if held.tree == update.tree {
+            // A hashed key covers the id of its subtree, so equal roots mean equal rows.
+            if held.tree.rows() == update.tree.rows() {
                 continue;
             }
             if Space::of(&update.id) == Some(Space::Peers) {
@@ -254,12 +253,13 @@ impl Row {
 
 impl Subtree {
     /// Rebuilds the tree of the stored rows that belong to the subtree `id`.
-    fn restore(id: Key, set: &RuleSet) -> Result<Self, Refusal> {
+    fn restore(id: Key, set: &RuleSet) -> Self {
         let mut rows = BTreeMap::new();
-        let mut writes = Writes::new();
+        let mut leaves = BTreeMap::new();
         let mut add = |key: Key, value: Vec<u8>, row: Row| {
-            rows.insert(key_hash(&key), row);
-            writes.push((key, Some(value)));
+            let hash = key_hash(&key);
+            rows.insert(hash, row);
+            leaves.insert(hash, Some(value_hash(&value)));
         };
         if Space::of(&id) == Some(Space::Peers) {
             for peer in set.peers.iter() {
@@ -272,8 +272,9 @@ impl Subtree {
         for rule in set.rules.iter().filter(|rule| Some(rule.scope.as_str()) == scope) {
             add(rule.key(), encode_canonical(&**rule), Row::Rule(Arc::clone(rule)));
         }
-        writes.sort_unstable();
-        Ok(Self { tree: updated(&Tree::default(), &writes)?, id, rows })
+        let mut tree = SubtreeHashes::default();
+        tree.update(leaves);
+        Self { id, tree, rows }
     }
 
     fn apply(&mut self, update: Update) {
@@ -304,7 +305,7 @@ impl Update {
         let proven = entry.rows();
         // Changes of another subtree than the held one apply to no rows.
         let (tree, allowance) = if page.full || held.id != page.subtree {
-            (Tree::default(), proven.1)
+            (SubtreeHashes::default(), proven.1)
         } else {
             (held.tree.clone(), proven.1.saturating_add(held.rows.len() as u64 + PASSING_ROWS_MAX))
         };
@@ -332,7 +333,7 @@ impl Update {
             }
         }
 
-        let mut writes = Writes::with_capacity(rows.len());
+        let mut leaves = BTreeMap::new();
         for (key, value) in rows {
             if !key.starts_with(&self.id) {
                 return Err(self.false_rows());
@@ -340,7 +341,7 @@ impl Update {
 
             let hash = key_hash(&key);
             let leaf = value.as_deref().map(value_hash);
-            let earlier = self.tree.value_hash(&self.id, &hash);
+            let earlier = self.tree.get(&hash);
             if self.full && earlier.is_some() {
                 return Err(self.false_rows());
             }
@@ -351,16 +352,15 @@ impl Update {
             let row = match &value {
                 None => None,
                 // A second download of all rows shares the rows that the agent has.
-                Some(_) if leaf == held.tree.value_hash(&self.id, &hash) => held.rows.get(&hash).cloned(),
+                Some(_) if leaf == held.tree.get(&hash) => held.rows.get(&hash).cloned(),
                 Some(value) => Some(Row::decode(&self.id, value)?),
             };
             self.changes.insert(hash, row);
-            writes.push((key, value));
+            leaves.insert(hash, leaf);
         }
 
-        self.tree = updated(&self.tree, &writes)?;
-        let rebuilt = self.tree.entry(&self.id).map_or((EMPTY_STATE, 0), |entry| (entry.root, entry.rows));
-        if page.more || rebuilt == self.proven { Ok(()) } else { Err(self.false_rows()) }
+        self.tree.update(leaves);
+        if page.more || self.tree.rows() == self.proven { Ok(()) } else { Err(self.false_rows()) }
     }
 
     fn false_rows(&self) -> Refusal {
@@ -370,9 +370,4 @@ impl Update {
             format!("the {name} differ from the {count} proven rows: a row was dropped, added or altered");
         Refusal::new(Code::StateProofRoot, note)
     }
-}
-
-fn updated(tree: &Tree, writes: &Writes) -> Result<Tree, Refusal> {
-    let update = tree.update(writes, |_| Digest::ZERO);
-    Ok(update.map_err(|error| Refusal::new(Code::StateProofForm, error.to_string()))?.tree)
 }

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use crate::args::RunArgs;
 use crate::enforcer::{Enforcer, Parts};
 use crate::follower::Follower;
-use crate::home::{Home, Lock, OUTPUTS, RULES, STATUS, dropping_damage, log_failed_save};
+use crate::home::{Home, Lock, OUTPUTS, STATUS, dropping_damage, log_failed_save};
 use crate::link::{Followed, Link};
 use crate::membership::{Member, Membership, read_ticket};
 use crate::metrics::Metrics;
@@ -96,8 +96,7 @@ async fn run_until(args: RunArgs, stop: impl Future<Output = ()>) -> Result<(), 
         enforcer.restore(set).await;
     }
 
-    let follower =
-        Follower::new(path, ticket.peers, set, floor).map_err(|refusal| home.damaged(RULES, &refusal))?;
+    let follower = Follower::new(path, ticket.peers, set, floor);
     tasks.spawn(Link::new(home.clone(), member, follower, epochs, link_state, metrics).run(first));
 
     let ended = drive(enforcer, tasks, stop).await;

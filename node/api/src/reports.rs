@@ -6,7 +6,7 @@ use cybermesh_engine::{EngineHandle, PendingAdmission, Submitter};
 use cybermesh_keys::{KeySet, sign_statement};
 use cybermesh_proto::consensus::{ItemKind, LogReportStatement};
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_proto::{Code, Count, ItemId, Refusal, ValidatorIndex};
+use cybermesh_proto::{Code, Count, Height, ItemId, Refusal, ValidatorIndex};
 use cybermesh_service::time::now_ms;
 use tokio::sync::oneshot;
 
@@ -25,6 +25,8 @@ pub(crate) fn next_seq(last: u64) -> Count {
 pub(crate) struct PendingReport {
     stage: Stage,
     submitted: Instant,
+    /// The newest height at the submission.
+    since: Height,
 }
 
 enum Stage {
@@ -50,8 +52,13 @@ impl PendingReport {
     ) -> Result<Option<Self>, ReadError> {
         let signed = sign_statement(statement, author, engine.genesis.genesis().scheme, keys)
             .map_err(|error| Refusal::new(Code::NodeNotReady, error.to_string()))?;
+        let since = engine.state.newest().height;
         let answer = engine.enqueue(Submitter::Reports, ItemKind::Report, encode_canonical(&signed));
-        Ok(answer.ok().map(|answer| Self { stage: Stage::Submitted(answer), submitted: Instant::now() }))
+        Ok(answer.ok().map(|answer| Self {
+            stage: Stage::Submitted(answer),
+            submitted: Instant::now(),
+            since,
+        }))
     }
 
     pub(crate) fn progress(mut self, view: &CertifiedView) -> Result<Progress, ReadError> {
@@ -64,7 +71,8 @@ impl PendingReport {
                 Ok(Err(_)) | Err(_) => return Ok(Progress::Lost),
             },
         };
-        Ok(match view.certified_outcome(&id)? {
+        let positions = view.engine.state.own_lookup().positions_of(&id, self.since)?;
+        Ok(match view.certified_outcome(&id, positions)? {
             Some((_, outcome)) if outcome == Code::ReportApplied.number() => Progress::Applied,
             None if !late => Progress::Pending(Self { stage: Stage::Admitted(id), ..self }),
             _ => Progress::Lost,

@@ -197,6 +197,7 @@ impl Applier {
         metrics.evicted.inc_by(applied.evicted);
         metrics.left_out.inc_by(applied.left_out);
 
+        self.shared.handle.recent.add(&block.batches, &batches);
         self.shared.status.send_modify(|status| status.applied = height);
         let timed = TimedBlock {
             height,

@@ -150,7 +150,7 @@ pub(crate) type UnwrittenBatches = Mutex<BTreeMap<BatchId, BatchData>>;
 /// The cache takes 96 MiB, which is about two full blocks.
 const BATCH_BYTES_MAX: usize = 96 * 1024 * 1024;
 /// The decoded fields of an item take about 1 KiB.
-const DECODED_BYTES: usize = 1024;
+pub(crate) const DECODED_BYTES: usize = 1024;
 
 /// Batches that were recently written to disk. The oldest batch is evicted first.
 #[derive(Default)]
@@ -163,7 +163,7 @@ struct CachedBatches {
     bytes: usize,
 }
 
-/// Estimates the memory of a batch, which contains its items twice: alone, and within the encoded batch.
+/// Estimates the memory of a batch, which may contain its items twice: alone, and within the encoded batch.
 fn size(batch: &BatchData) -> usize {
     2 * batch.bytes().len() + DECODED_BYTES * batch.batch().header.count.get() as usize
 }

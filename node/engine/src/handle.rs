@@ -24,6 +24,7 @@ use tokio::sync::{broadcast, oneshot, watch};
 
 use crate::heartbeats::Heartbeats;
 use crate::mailbox::{Mailbox, Taken};
+use crate::recent::RecentBatches;
 
 /// The newest certified decision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -196,6 +197,8 @@ pub struct EngineHandle {
     pub state: StateReader,
     /// Batches, blocks and certificates.
     pub payload: Arc<PayloadStore>,
+    /// The batches of the newest blocks, which need no decoding.
+    pub recent: RecentBatches,
     /// The newest certified decision, updated after its result is on disk. A crash may set it back for a moment.
     pub certified: watch::Receiver<CertifiedHead>,
     /// The status of the engine.
@@ -228,6 +231,7 @@ impl EngineHandle {
             genesis,
             state,
             payload,
+            recent: RecentBatches::default(),
             certified,
             status,
             rebuild: watch::Sender::new(None),

@@ -61,6 +61,7 @@ mod metrics;
 mod payload_writer;
 mod pins;
 mod readiness;
+mod recent;
 mod recovery;
 mod registry;
 mod replay;
@@ -84,6 +85,7 @@ pub use handle::{
     Rebuild, SUBMISSION_BYTES, Status, Submission, Submissions, Submitter, answer,
 };
 pub use heartbeats::Heartbeats;
+pub use recent::RecentBatches;
 pub use replay::{Replayed, certified_on_disk, replay};
 pub use timed::{TimedBlock, TimedBlocks, TimedEvent};
 pub use verifier::InboundSink;

@@ -1,7 +1,7 @@
 //! The versions of the state that peers are fetching as snapshots.
 //!
-//! The store drops a version after some seconds, so the `snapshots` thread *pins* it for a transfer. A pin keeps old
-//! paths of the tree in memory, and old rows on disk.
+//! The store drops a version after some seconds, so the `snapshots` thread *pins* it for a transfer. A pin keeps each row in
+//! memory that a later block replaces.
 //!
 //! **Limits**: a peer holds one pin, so one peer cannot use up the pins of the others. Peers that fetch the same height
 //! share a pin. A pin ends when its peers are silent, when its time is over, or when the blocks after it are pruned.

@@ -11,7 +11,7 @@ use cybermesh_proto::Height;
 use cybermesh_proto::consensus::{Batch, Decision, DecisionCertificate};
 use cybermesh_proto::protocol::Supported;
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_state::{PayloadStore, Rewind, StateError, StateReader};
+use cybermesh_state::{PayloadStore, StateError, StateReader};
 
 /// The check covers 256 heights on each side of the newest certificate. A node keeps that many undo records below it,
 /// and leaders order no payload that far above it.
@@ -53,12 +53,13 @@ pub fn certified_on_disk(state: &StateReader, payload: &PayloadStore) -> Result<
 pub fn replay(chain: &Chain, state: &StateReader, payload: &PayloadStore) -> Result<Replayed, StateError> {
     let certified = certified_on_disk(state, payload)?;
 
-    let mut before = Rewind::new(state);
+    let mut before = state.current();
     let mut blocks = 0;
     let mut transactions = 0;
     let mut differs = None;
     while transactions < TRANSACTIONS_MAX
-        && let Some(height) = before.undo_block()?
+        && let Some(earlier) = state.version_before(&before)?
+        && let height = std::mem::replace(&mut before, earlier).height()
         && height.get() + HEIGHTS_MAX > certified.get()
         && let Some(stored) = state.decision(height)?
     {

@@ -25,9 +25,12 @@ use cybermesh_proto::event::Bundle;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::{SignedGovernance, SignedRedrive};
 use cybermesh_proto::{ChainId, Code, Digest, Height, Kid, Refusal};
-use cybermesh_state::{StateError, StateReader};
+use cybermesh_state::{StateError, StateReader, is_final};
 
 use crate::clock;
+
+/// The newest 2,048 heights lie in at most a few runs of the index, even at the highest rate.
+const RECENT_HEIGHTS: u64 = 2048;
 
 /// Whether an item can still have an effect.
 pub(crate) enum Spent {
@@ -50,6 +53,22 @@ pub(crate) fn check(
     item: &CheckedItem,
     fresh: &mut FreshSeqs,
 ) -> Result<Spent, StateError> {
+    match check_within_budget(state, chain, item, fresh) {
+        // An answer that the item has no outcome would make its producer sign it again.
+        Err(busy @ StateError::Busy { retry_after_ms }) => {
+            let refusal = Refusal::new(Code::MempoolFull, busy.to_string());
+            Ok(Spent::Refused(Refusal { retry_after_ms: Some(retry_after_ms), ..refusal }))
+        }
+        answer => answer,
+    }
+}
+
+fn check_within_budget(
+    state: &StateReader,
+    chain: ChainId,
+    item: &CheckedItem,
+    fresh: &mut FreshSeqs,
+) -> Result<Spent, StateError> {
     // The time of the next block is not known yet.
     let now_ms = clock::now().ms();
     let (code, retry_after_ms) = match (item.agent_event(), item.item().bundle()) {
@@ -63,13 +82,29 @@ pub(crate) fn check(
     };
 
     let Some(code) = code else { return Ok(Spent::No) };
+    let first = item.item().bundle().map(|bundle| bundle.first().event());
+    let mut lookup = state.admission_lookup(first.map_or("", |event| &event.tenant));
+    if let Some(event) = first {
+        lookup.begin_at_time(event.created_at_ms)?;
+    }
+    // These refusals are common, and make no producer sign an old event again.
+    let since = if item.agent_event().is_some() || code == Code::EventWindowFull {
+        recent(state)
+    } else {
+        Height::ZERO
+    };
     for (id, index) in item.ids().iter().zip(0..=u8::MAX) {
-        if !state.has_final_outcome(id)? {
+        if !lookup.has_final_outcome(id, since)? {
             let refusal = Refusal { retry_after_ms, ..Refusal::new(code, explain(code, item, index)) };
             return Ok(Spent::Refused(item.blame(refusal, index)));
         }
     }
     Ok(Spent::Decided)
+}
+
+/// Returns the lowest height of a lookup that needs to find only recent items.
+fn recent(state: &StateReader) -> Height {
+    Height::new(state.newest().height.get().saturating_sub(RECENT_HEIGHTS))
 }
 
 /// Explains why the transaction at `index` of an item can have no effect.
@@ -177,11 +212,17 @@ fn repeated_outcome(
     signed: &SignedRedrive,
     is_foreign: bool,
 ) -> Result<Option<Code>, StateError> {
-    if state.has_final_outcome(&signed.id())? {
-        return Ok(Some(Code::RedriveRepeated));
-    }
-    if state.positions_of(&signed.id())?.is_empty() {
+    // Each new redrive is unknown, and must not read the whole index. An old one is ordered once more, and is then recent.
+    let mut lookup = state.admission_lookup(&signed.origin().event().tenant);
+    let Some(position) = lookup.positions_of(&signed.id(), recent(state))?.first().copied() else {
         return Ok(None);
+    };
+    let item = match state.item(position.height, position.index) {
+        Err(StateError::Pruned { .. }) => return Ok(None),
+        item => item?,
+    };
+    if item.is_some_and(|item| is_final(item.outcome)) {
+        return Ok(Some(Code::RedriveRepeated));
     }
     if is_foreign {
         return Ok(Some(Code::AuthzDenyTenant));

@@ -35,7 +35,7 @@ async fn node_that_restarts_alone_ahead_of_its_certificate_serves_proofs_and_a_s
     let version = node.state.at(certified).unwrap();
     let value = version.get(&key).unwrap().unwrap();
     assert_ne!(node.state.get(&key).unwrap().unwrap(), value, "the second event has changed the row");
-    let proof = version.proof(&key).unwrap().unwrap();
+    let proof = version.proof(&key).unwrap();
     assert_eq!(proof.value.as_ref().map(|proven| proven.as_slice()), Some(value.as_slice()));
     cybermesh_verify::check_state(&proof, head.decision()).unwrap();
     let parts = cluster.parts(3, 0, &head).unwrap();

@@ -103,14 +103,14 @@ fn read_that_meets_pruning_midway_keeps_its_version() {
     let state = node.engine.state.clone();
     let version = state.at(Height::new(5)).unwrap();
     let key = keys::single(Space::Logs);
-    let before = version.proof(&key).unwrap().unwrap();
+    let before = version.proof(&key).unwrap();
     for _ in 9..=17 {
         node.decide(Vec::new());
     }
     node.prune(6, 4);
     let pruned = StateError::Pruned { height: Height::new(5), oldest: Height::new(6) };
     assert_eq!(state.at(Height::new(5)).err(), Some(pruned));
-    assert_eq!(version.proof(&key).unwrap(), Some(before));
+    assert_eq!(version.proof(&key), Some(before));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -17,7 +17,7 @@ use cybermesh_proto::protocol::support_in_this_thread;
 use cybermesh_proto::{Epoch, Height, PROTOCOL_VERSION};
 use cybermesh_server::home::{Home, Stores};
 use cybermesh_state::scrub::Scrub;
-use cybermesh_state::{Commit, InstanceId, Owner, Rewind};
+use cybermesh_state::{Commit, InstanceId, Owner};
 use tempfile::TempDir;
 
 use super::data_lock::{open_stores, until_unlocked};
@@ -100,8 +100,10 @@ fn stores_open_and_every_block_has_its_stored_result() {
         expect_no_damage(&stores);
         let replayed = replay(&Chain::new(&home.genesis), reader, &stores.payload);
         assert_eq!(replayed, Ok(Replayed::Equal(reader.newest().height.get())));
-        let mut first = Rewind::new(reader);
-        while first.undo_block().unwrap().is_some() {}
+        let mut first = reader.current();
+        while let Some(earlier) = reader.version_before(&first).unwrap() {
+            first = earlier;
+        }
         assert_eq!(first.tree().root(), GenesisState::new(&home.genesis).unwrap().tree.tree.root());
     }
 }

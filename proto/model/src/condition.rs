@@ -255,6 +255,12 @@ impl Condition {
         trees(&self.0).next().map_or(value, |tree| may_be(value, tree, facts))
     }
 
+    /// Returns `false` only if the condition demands a group that a key lacks, and so fails for all its events.
+    #[must_use]
+    pub fn admits(&self, groups: &Groups) -> bool {
+        trees(&self.0).all(|tree| admits(tree, groups))
+    }
+
     /// Returns whether the condition reads one of these inputs.
     #[must_use]
     pub fn reads(&self, fields: &[NumberField]) -> bool {
@@ -299,6 +305,15 @@ fn holds((root, below): (&Node, &[Node]), facts: &Facts<'_>) -> bool {
         }
         Node::Group(name) => facts.groups.binary_search_by(|group| group.as_str().cmp(name)).is_ok(),
         Node::Within(prefixes) => facts.is_within(prefixes),
+    }
+}
+
+fn admits((root, below): (&Node, &[Node]), groups: &Groups) -> bool {
+    match root {
+        Node::All(_) => trees(below).all(|tree| admits(tree, groups)),
+        Node::Any(_) => trees(below).any(|tree| admits(tree, groups)),
+        Node::Group(name) => groups.iter().any(|group| group.as_str() == name),
+        _ => true,
     }
 }
 

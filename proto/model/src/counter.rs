@@ -68,6 +68,12 @@ pub struct Offence {
 }
 
 impl Counter {
+    /// Returns a counter that has seen no event.
+    #[must_use]
+    pub const fn new(id: CounterId) -> Self {
+        Self { id, offences: 0, until_ms: 0, counts: Vec::new() }
+    }
+
     /// Takes back the last offence, whose rule does not stand, and counts from this time again.
     pub fn reopen(&mut self, at_ms: u64) {
         self.offences = self.offences.saturating_sub(1);
@@ -125,6 +131,8 @@ impl Counter {
 }
 
 impl Flat for Count {
+    const BYTES: usize = 44;
+
     fn write(&self, out: &mut Buffer) {
         out.extend_from_slice(&self.at_ms.to_be_bytes());
         out.extend_from_slice(&self.value.to_be_bytes());

@@ -15,6 +15,9 @@ pub(crate) type Buffer = SmallVec<[u8; 1024]>;
 
 /// A record of a flat list.
 pub(crate) trait Flat: Sized {
+    /// The size of a record.
+    const BYTES: usize;
+
     /// Appends the record.
     fn write(&self, out: &mut Buffer);
 
@@ -39,10 +42,17 @@ pub(crate) fn serialize<T: Flat, S: Serializer>(list: &[T], serializer: S) -> Re
 
 pub(crate) fn deserialize<'de, T: Flat, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
     let bytes = Blob::<LIST_BYTES_MAX>::deserialize(deserializer)?;
-    let mut rest = bytes.as_slice();
-    let mut list = Vec::new();
-    while !rest.is_empty() {
-        list.push(T::read(&mut rest).ok_or_else(|| D::Error::custom("invalid record in a flat list"))?);
+    read_list(bytes.as_slice()).ok_or_else(|| D::Error::custom("invalid record in a flat list"))
+}
+
+/// Decodes the content of a list's byte string.
+pub(crate) fn read_list<T: Flat>(mut rest: &[u8]) -> Option<Vec<T>> {
+    if rest.len() > LIST_BYTES_MAX {
+        return None;
     }
-    Ok(list)
+    let mut list = Vec::with_capacity(rest.len().checked_div(T::BYTES)?);
+    while !rest.is_empty() {
+        list.push(T::read(&mut rest)?);
+    }
+    Some(list)
 }

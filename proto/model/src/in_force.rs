@@ -73,10 +73,11 @@ impl InForce {
         }
     }
 
-    /// Reads the policies of a tenant from a view.
+    /// Reads the policies of a tenant from a view, or those of `*` alone.
     pub fn read(view: &dyn View, tenant: &str) -> Result<Self, ViewError> {
         let row = |scope| read::<Policies>(view, &keys::subtree(Space::Policies, scope));
-        Ok(Self::new(row(ALL_TENANTS)?.into_iter().chain(row(tenant)?)))
+        let own = if tenant == ALL_TENANTS { None } else { row(tenant)? };
+        Ok(Self::new(row(ALL_TENANTS)?.into_iter().chain(own)))
     }
 
     /// Returns the enabled policies, the tenant's own first, so that they override those of `*`.

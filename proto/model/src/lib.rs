@@ -37,5 +37,6 @@ pub mod redrive;
 pub mod rows;
 pub mod score;
 pub mod subject;
+mod subject_codec;
 pub mod view;
 pub mod winner;

@@ -14,7 +14,6 @@ use crate::counter::{Counter, CounterId};
 use crate::flat::{self, Buffer, Flat, take};
 use crate::parameters::Parameters;
 pub use crate::published::PublishedScore;
-use crate::rows::row;
 
 /// A row has the entries of at most 8 producers. Further ones would hardly move the score.
 pub const ENTRIES_MAX: usize = 8;
@@ -155,11 +154,24 @@ impl SubjectRow {
     #[must_use]
     pub fn counter(&self, id: CounterId) -> Counter {
         let stored = self.counters.iter().find(|counter| counter.id == id);
-        stored.cloned().unwrap_or(Counter { id, offences: 0, until_ms: 0, counts: Vec::new() })
+        let Some(stored) = stored else { return Counter::new(id) };
+        // The copy has room for the next count.
+        let mut counts = Vec::with_capacity(stored.counts.len().saturating_add(stored.counts.len().min(1)));
+        counts.extend_from_slice(&stored.counts);
+        Counter { counts, ..*stored }
+    }
+
+    /// Returns whether [`Self::counter`] would return this counter.
+    #[must_use]
+    pub fn has_counter(&self, counter: &Counter) -> bool {
+        let stored = self.counters.iter().find(|stored| stored.id == counter.id);
+        counter == stored.unwrap_or(&Counter::new(counter.id))
     }
 }
 
 impl Flat for Entry {
+    const BYTES: usize = 74;
+
     fn write(&self, out: &mut Buffer) {
         out.extend_from_slice(self.kid.0.as_bytes());
         out.extend_from_slice(self.event.0.as_bytes());
@@ -180,5 +192,3 @@ impl Flat for Entry {
 fn basis_points(number: u64) -> u16 {
     u16::try_from(number.min(BP_SCALE)).unwrap_or(u16::MAX)
 }
-
-row!(SubjectRow, Subjects, "subject row");

@@ -9,7 +9,9 @@ use crate::keys::{SignatureCheck, ValidatorSignature};
 use crate::limits::{BATCH_BYTES_MAX, BATCH_TRANSACTIONS_MAX};
 use crate::merkle::root_of;
 use crate::refusal::ensure;
-use crate::wire::{List, Wire, encode_canonical};
+use crate::wire::{
+    Blob, Bytes, List, Wire, content, decode_canonical, elements, encode_canonical, nth, part,
+};
 use crate::{BatchId, BatchSeq, ChainId, Code, Count, Digest, Epoch, Height, Refusal, ValidatorIndex};
 
 /// The header that the author of a batch signs.
@@ -129,6 +131,21 @@ impl Wire for Batch {
     /// signature.
     const BYTES_MAX: usize = BATCH_BYTES_MAX + 8 * BATCH_TRANSACTIONS_MAX + 8 * 1024;
 
+    /// Only a batch of bundles shares its buffer. Other items are few and small.
+    fn guess_shared(bytes: &Bytes) -> Option<Self> {
+        let header = decode_canonical(part(bytes, &[0])?).ok()?;
+        let signature = ValidatorSignature(Blob::new(content(part(bytes, &[1])?)?.to_vec())?);
+
+        let mut items = Vec::new();
+        let mut rest = elements(bytes, 2)?;
+        while !rest.is_empty() && items.len() < BATCH_TRANSACTIONS_MAX {
+            let item = rest.split_off(..nth(rest, 0)?.len())?;
+            let bundle = bytes.slice_ref(content(part(item, &[1])?)?);
+            items.push(Item::Event(Blob::shared(bundle)?.into()));
+        }
+        Some(Self { header, signature, items: List::new(items)? })
+    }
+
     fn check_shape(&self) -> Result<(), Refusal> {
         let header = &self.header;
         let fits = header.bytes.get() <= BATCH_BYTES_MAX as u64
@@ -151,5 +168,52 @@ impl Checked for Batch {
     /// Verifies the author's signature. The mempool validates the items against the key registry.
     fn check(&self, committee: &Committee, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
         self.signed().check(committee, signatures)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::consensus::ItemKind;
+    use crate::wire::decode_shared;
+
+    fn encoded(kinds: [ItemKind; 2]) -> Bytes {
+        let items = kinds.map(|kind| kind.item(vec![7; 30]).unwrap());
+        let header = BatchHeader {
+            chain: ChainId(Digest::ZERO),
+            author: ValidatorIndex::default(),
+            epoch: Epoch::ZERO,
+            batch_seq: BatchSeq::new(1),
+            reg: Height::ZERO,
+            count: Batch::transaction_count(&items),
+            bytes: Batch::item_bytes(&items),
+            root: Batch::root(&items),
+        };
+        let signature = ValidatorSignature(Blob::new(vec![1; 64]).unwrap());
+        encode_canonical(&Batch { header, signature, items: List::from(items) }).into()
+    }
+
+    #[test]
+    fn bundles_share_the_buffer_of_their_batch() {
+        let bytes = encoded([ItemKind::Event; 2]);
+        let batch: Batch = decode_shared(&bytes).unwrap();
+        assert!(batch.items.iter().all(|item| bytes.as_ptr_range().contains(&item.bytes().as_ptr())));
+    }
+
+    #[test]
+    fn each_changed_byte_gets_the_verdict_of_the_general_decoder() {
+        let agree =
+            |bytes: Vec<u8>| assert_eq!(decode_canonical::<Batch>(&bytes), decode_shared(&bytes.into()));
+        for bytes in [ItemKind::Event, ItemKind::Redrive].map(|second| encoded([ItemKind::Event, second])) {
+            agree([&bytes[..], &[0x82, 1, 0x40]].concat());
+            for at in 0..bytes.len() {
+                agree(bytes[..at].to_vec());
+                for value in [0, 1, 2, 0x18, 0x40, 0x58, 0x59, 0x78, 0x81, 0x82, 0x83, 0x9f, 0xff] {
+                    let mut changed = bytes.to_vec();
+                    changed[at] = value;
+                    agree(changed);
+                }
+            }
+        }
     }
 }

@@ -5,7 +5,9 @@
 
 use prost::Message as _;
 
-use super::encoding::{EVENT, PAYLOAD_FIELD, check_event, check_framing, last_number, split_around};
+use super::encoding::{
+    EVENT, PAYLOAD_FIELD, Walked, check_event, check_framing, last_number, split_around, walk_event,
+};
 use super::fields::check_fields;
 use crate::domain::Domain;
 use crate::hash::{sha256, tagged_parts};
@@ -22,6 +24,7 @@ pub struct BareEvent {
     id: ItemId,
     pub(super) bytes: Bytes,
     known_end: usize,
+    last_field: u64,
     migrated: Option<Box<Migrated>>,
 }
 
@@ -57,9 +60,18 @@ impl BareEvent {
     }
 
     pub(super) fn decode_with(bytes: Bytes, checks: Checks) -> Result<Self, Refusal> {
-        let known_end =
-            if checks == Checks::Admission { check_event(&bytes)? } else { check_framing(&bytes)? };
-        let event: pb::Event = EVENT.decode(&bytes)?;
+        let (event, id, known_end, last_field) = match walk_event(&bytes) {
+            Some(Walked { event, payload, last_field }) => {
+                let id = id_of(bytes.split_at(payload.start).0, bytes.split_at(payload.end).1);
+                (event, id, bytes.len(), last_field)
+            }
+            // The general way names the fault, and knows the fields of a later version.
+            None => {
+                let known_end =
+                    if checks == Checks::Admission { check_event(&bytes)? } else { check_framing(&bytes)? };
+                (EVENT.decode(&bytes)?, event_id(&bytes), known_end, last_number(&bytes))
+            }
+        };
         if checks == Checks::Admission {
             check_fields(&event)?;
         }
@@ -69,7 +81,7 @@ impl BareEvent {
             && Digest::from_slice(&event.content_sha256).is_some();
         let is_valid = is_left_out || event.content_sha256 == sha256(&[&event.payload]).as_bytes();
         ensure(is_valid, Code::EventContentHash, "the payload does not match content_sha256")?;
-        Ok(Self { event, id: event_id(&bytes), bytes, known_end, migrated: None })
+        Ok(Self { event, id, bytes, known_end, last_field, migrated: None })
     }
 
     /// Returns the encoded fields that a later version has added.
@@ -80,8 +92,8 @@ impl BareEvent {
 
     /// Returns the highest number of a field.
     #[must_use]
-    pub fn last_field(&self) -> u64 {
-        last_number(&self.bytes)
+    pub const fn last_field(&self) -> u64 {
+        self.last_field
     }
 
     /// Replaces the content that [`Self::event`] returns. The id and the bytes stay those of the producer.
@@ -146,5 +158,10 @@ impl BareEvent {
 #[must_use]
 pub fn event_id(event_bytes: &[u8]) -> ItemId {
     let [before, _, after] = split_around(event_bytes, PAYLOAD_FIELD);
+    id_of(before, after)
+}
+
+/// Returns the id of an event from the bytes before and after its payload.
+fn id_of(before: &[u8], after: &[u8]) -> ItemId {
     ItemId(tagged_parts(Domain::EVENT_ID, before, after))
 }

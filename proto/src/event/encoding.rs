@@ -11,6 +11,7 @@ use std::ops::Range;
 use prost::Message;
 
 use crate::limits::EVENT_BYTES_MAX;
+use crate::protobuf::pb::event::v1 as pb;
 use crate::refusal::ensure_with;
 use crate::wire::Bytes;
 use crate::{Code, Refusal};
@@ -116,6 +117,79 @@ pub(super) fn check_event(event: &[u8]) -> Result<usize, Refusal> {
     }
 }
 
+/// An event that has only known fields, with what its one walk has found.
+pub(super) struct Walked {
+    pub(super) event: pb::Event,
+    /// The field `payload` with its header.
+    pub(super) payload: Range<usize>,
+    pub(super) last_field: u64,
+}
+
+/// Checks and decodes an event in one walk. The result is `None` for an event that [`check_event`] or prost would refuse,
+/// and for one with fields of a later version. Every node decodes every event, so this is the ordinary way.
+pub(super) fn walk_event(bytes: &Bytes) -> Option<Walked> {
+    let mut walked = Walked { event: pb::Event::default(), payload: 0..0, last_field: 0 };
+    let mut end = 0;
+    for field in fields(bytes) {
+        if !is_canonical_field(&field, walked.last_field, EVENT.1) {
+            return None;
+        }
+        match field.value {
+            Value::Number(value) => set_number(&mut walked.event, field.number, value)?,
+            Value::Bytes(value) if field.number == PAYLOAD_FIELD => {
+                walked.event.payload = bytes.slice_ref(value);
+                walked.payload = field.span.clone();
+            }
+            Value::Bytes(value) => set_bytes(&mut walked.event, field.number, value)?,
+        }
+        walked.last_field = field.number;
+        end = field.span.end;
+    }
+    (end == bytes.len() && end <= EVENT_BYTES_MAX).then_some(walked)
+}
+
+fn set_number(event: &mut pb::Event, number: u64, value: u64) -> Option<()> {
+    match number {
+        2 => event.schema_version = value.try_into().ok()?,
+        6 => event.stream = value.try_into().ok()?,
+        7 => event.seq = value,
+        8 => event.created_at_ms = value,
+        12 => event.severity_id = value.try_into().ok()?,
+        13 => event.confidence_bp = value.try_into().ok()?,
+        15 => event.layer = value.try_into().ok()?,
+        17 => event.clearance = value.try_into().ok()?,
+        18 => event.tlp = value.cast_signed().try_into().ok()?,
+        _ => return None,
+    }
+    Some(())
+}
+
+fn set_bytes(event: &mut pb::Event, number: u64, value: &[u8]) -> Option<()> {
+    match number {
+        1 => event.r#type = text(value)?,
+        3 => event.network = text(value)?,
+        4 => event.tenant = text(value)?,
+        5 => event.producer = value.to_vec(),
+        9 => event.entity_kind = text(value)?,
+        10 => event.entity_value = text(value)?,
+        11 => event.resource = text(value)?,
+        14 => event.trace = Some(pb::Trace::decode(value).ok()?),
+        16 => event.device_id = text(value)?,
+        19 => event.content_type = text(value)?,
+        HASH_FIELD => event.content_sha256 = value.to_vec(),
+        22 => event.encryption = Some(pb::Encryption::decode(value).ok()?),
+        23 => event.custody.push(pb::CustodyHop::decode(value).ok()?),
+        24 => event.labels.push(pb::Label::decode(value).ok()?),
+        25 => event.title = text(value)?,
+        _ => return None,
+    }
+    Some(())
+}
+
+fn text(bytes: &[u8]) -> Option<String> {
+    str::from_utf8(bytes).ok().map(str::to_owned)
+}
+
 /// Returns the number of the last field, or 0.
 pub(super) fn last_number(bytes: &[u8]) -> u64 {
     fields(bytes).last().map_or(0, |field| field.number)
@@ -141,6 +215,7 @@ pub(super) fn split_around(bytes: &[u8], number: u64) -> [&[u8]; 3] {
     [bytes.get(..span.start), bytes.get(span.clone()), bytes.get(span.end..)].map(Option::unwrap_or_default)
 }
 
+#[derive(Clone, Copy)]
 enum Value<'a> {
     Number(u64),
     Bytes(&'a [u8]),
@@ -171,6 +246,7 @@ fn fields(bytes: &[u8]) -> impl Iterator<Item = Field<'_>> {
 }
 
 /// Reads a varint in its shortest form.
+#[inline]
 fn take_varint(rest: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
@@ -188,26 +264,32 @@ fn take_varint(rest: &mut &[u8]) -> Option<u64> {
 fn is_canonical(bytes: &[u8], kinds: &[Kind]) -> bool {
     let mut previous = 0;
     let mut end = 0;
-    for Field { number, value, span } in fields(bytes) {
-        let index = usize::try_from(number).ok().and_then(|number| number.checked_sub(1));
-        let Some(kind) = index.and_then(|index| kinds.get(index)) else { return false };
-        let is_in_order = number > previous || number == previous && matches!(kind, Blobs | NestedList(_));
-        let is_valid = match (kind, value) {
-            (U32, Value::Number(number)) => (1..=u32::MAX.into()).contains(&number),
-            (U64, Value::Number(number)) => number != 0,
-            (Enum, Value::Number(number)) => number != 0 && i32::try_from(number.cast_signed()).is_ok(),
-            (Blob, Value::Bytes(bytes)) => !bytes.is_empty(),
-            (Blobs, Value::Bytes(_)) => true,
-            (Nested(kinds) | NestedList(kinds), Value::Bytes(bytes)) => is_canonical(bytes, kinds),
-            _ => false,
-        };
-        if !(is_in_order && is_valid) {
+    for field in fields(bytes) {
+        if !is_canonical_field(&field, previous, kinds) {
             return false;
         }
-        previous = number;
-        end = span.end;
+        previous = field.number;
+        end = field.span.end;
     }
     end == bytes.len()
+}
+
+/// Returns whether a field has its one form, and may follow the field with the number `previous`.
+#[inline]
+fn is_canonical_field(&Field { number, value, .. }: &Field<'_>, previous: u64, kinds: &[Kind]) -> bool {
+    let index = usize::try_from(number).ok().and_then(|number| number.checked_sub(1));
+    let Some(kind) = index.and_then(|index| kinds.get(index)) else { return false };
+    let is_in_order = number > previous || number == previous && matches!(kind, Blobs | NestedList(_));
+    let is_valid = match (kind, value) {
+        (U32, Value::Number(number)) => (1..=u32::MAX.into()).contains(&number),
+        (U64, Value::Number(number)) => number != 0,
+        (Enum, Value::Number(number)) => number != 0 && i32::try_from(number.cast_signed()).is_ok(),
+        (Blob, Value::Bytes(bytes)) => !bytes.is_empty(),
+        (Blobs, Value::Bytes(_)) => true,
+        (Nested(kinds) | NestedList(kinds), Value::Bytes(bytes)) => is_canonical(bytes, kinds),
+        _ => false,
+    };
+    is_in_order && is_valid
 }
 
 #[cfg(test)]
@@ -215,7 +297,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::protobuf::pb::event::v1 as pb;
 
     /// An event with every field. The literal has no `..`, so a new field does not compile without a place here.
     fn full_event() -> pb::Event {
@@ -293,6 +374,29 @@ mod tests {
         let (event, nonce, path) = (vec![1].into(), vec![1], vec![1]);
         let signed = pb::SignedEvent { event, signatures, nonce, index: u32::MAX, others: u32::MAX, path };
         check_every_change(&SIGNED_EVENT, &signed);
+    }
+
+    #[test]
+    fn one_walk_gives_what_the_check_and_prost_give_for_each_changed_byte() {
+        let expect_equal = |bytes: Bytes| {
+            let expected =
+                EVENT.check(&bytes, EVENT_BYTES_MAX).and_then(|()| EVENT.decode::<pb::Event>(&bytes)).ok();
+            let expected =
+                expected.map(|event| (event, split_around(&bytes, PAYLOAD_FIELD)[1], last_number(&bytes)));
+            let found =
+                walk_event(&bytes).map(|found| (found.event, &bytes[found.payload], found.last_field));
+            assert_eq!(found, expected, "{bytes:x?}");
+        };
+        let bytes = full_event().encode_to_vec();
+        assert_eq!(walk_event(&bytes.clone().into()).unwrap().event, full_event());
+        for at in 0..bytes.len() {
+            expect_equal(bytes[..at].to_vec().into());
+            for value in 0..=u8::MAX {
+                let mut changed = bytes.clone();
+                changed[at] = value;
+                expect_equal(changed.into());
+            }
+        }
     }
 
     #[test]

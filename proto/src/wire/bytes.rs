@@ -28,6 +28,11 @@ impl<const MAX: usize> Blob<MAX> {
         (bytes.len() <= MAX).then(|| Self(bytes.into()))
     }
 
+    /// Works like [`Self::new`] for a part of a shared buffer.
+    pub(crate) fn shared(bytes: Bytes) -> Option<Self> {
+        (bytes.len() <= MAX).then_some(Self(bytes))
+    }
+
     /// Takes the first `MAX` bytes, for a text that only people read.
     #[must_use]
     pub fn truncated(mut bytes: Vec<u8>) -> Self {

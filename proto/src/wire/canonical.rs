@@ -12,6 +12,7 @@ use std::io;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize as _, Deserializer, Serialize};
 
+use super::Bytes;
 use crate::refusal::ensure_with;
 use crate::{Code, Refusal};
 
@@ -31,6 +32,12 @@ pub trait Wire: Serialize + DeserializeOwned {
     /// Checks the rules that need only the message: ordering, ranges and consistency between fields.
     fn check_shape(&self) -> Result<(), Refusal> {
         Ok(())
+    }
+
+    /// Guesses the message, with byte strings that share the buffer. The caller compares its encoding with the input, so a
+    /// wrong guess does no harm.
+    fn guess_shared(_bytes: &Bytes) -> Option<Self> {
+        None
     }
 }
 
@@ -57,13 +64,25 @@ pub fn decode_canonical<T: Wire>(bytes: &[u8]) -> Result<T, Refusal> {
     Ok(value)
 }
 
+/// Works like [`decode_canonical`], but a large message may share the buffer instead of copying its parts.
+pub fn decode_shared<T: Wire>(bytes: &Bytes) -> Result<T, Refusal> {
+    let guess = if bytes.len() <= T::BYTES_MAX { T::guess_shared(bytes) } else { None };
+    match guess {
+        Some(value) if is_encoded_as(&value, bytes) => value.check_shape().map(|()| value),
+        _ => decode_canonical(bytes),
+    }
+}
+
+fn is_encoded_as<T: Wire>(value: &T, bytes: &[u8]) -> bool {
+    let mut expected = Expected(bytes);
+    ciborium::into_writer(value, &mut expected).is_ok() && expected.0.is_empty()
+}
+
 #[allow(clippy::disallowed_methods)] // All other code must decode CBOR through this function.
 fn decode_guarded<T: Wire>(bytes: &[u8]) -> Result<T, Refusal> {
     let value: T = ciborium::de::from_reader_with_recursion_limit(bytes, DEPTH_MAX)
         .map_err(|error| undecodable(T::NAME, is_array(bytes).then_some(error)))?;
-    let mut expected = Expected(bytes);
-    let is_equal = ciborium::into_writer(&value, &mut expected).is_ok() && expected.0.is_empty();
-    if is_equal { Ok(value) } else { Err(undecodable(T::NAME, None)) }
+    if is_encoded_as(&value, bytes) { Ok(value) } else { Err(undecodable(T::NAME, None)) }
 }
 
 /// ciborium also reads a byte string as a tuple, so plain text could otherwise seem to begin with a newer format version.

@@ -15,7 +15,7 @@ mod union;
 
 pub use bytes::{Blob, Fixed, Text};
 pub(crate) use canonical::read_format;
-pub use canonical::{Wire, check_format, decode_canonical, encode_canonical};
+pub use canonical::{Wire, check_format, decode_canonical, decode_shared, encode_canonical};
 pub use list::List;
 pub(crate) use part::content;
 pub use part::{elements, nth, part};

@@ -6,7 +6,7 @@
 
 use core::marker::PhantomData;
 
-use super::{Bytes, Wire, decode_canonical, encode_canonical};
+use super::{Bytes, Wire, decode_shared, encode_canonical};
 use crate::Refusal;
 
 /// Bytes that claim to be a `T`.
@@ -40,7 +40,8 @@ impl<T: Wire> Received<T> {
 
     /// Checks size, encoding and shape.
     pub fn decode(self) -> Result<Decoded<T>, Refusal> {
-        Ok(Decoded { value: decode_canonical(&self.bytes)?, bytes: self.bytes.into() })
+        let bytes = Bytes::from(self.bytes);
+        Ok(Decoded { value: decode_shared(&bytes)?, bytes })
     }
 }
 

@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
+use cybermesh_proto::Height;
 use rocksdb::{DBRawIterator, ReadOptions, Snapshot as RawSnapshot};
 use self_cell::self_cell;
 
 use super::{Db, verify_row};
 use crate::counter::Counter;
 use crate::error::Result;
+use crate::expiry::Floor;
 use crate::family::Family;
 
 /// A borrowed key and its verified value.
@@ -44,7 +46,6 @@ impl Db {
     ) -> Result<RowCursor<'_>> {
         self.check_not_poisoned()?;
         options.set_iterate_upper_bound(below.max(from));
-        options.set_total_order_seek(true);
         let mut inner = self.inner.raw_iterator_cf_opt(self.handle(family.name)?, options);
         Counter::Reads.add(1);
         inner.seek(from);
@@ -76,6 +77,12 @@ impl RowCursor<'_> {
     /// Returns the current key without verifying its row, or `None` at the end.
     pub(crate) fn key(&self) -> Result<Option<&[u8]>> {
         self.inner.status().map(|()| self.inner.key()).map_err(|cause| self.db.read_error(cause))
+    }
+
+    /// Moves to the first row whose key is at least `from`.
+    pub(crate) fn seek(&mut self, from: &[u8]) {
+        Counter::Reads.add(1);
+        self.inner.seek(from);
     }
 
     /// Moves to the next row.
@@ -116,6 +123,11 @@ impl Snapshot {
         let mut options = self.options();
         options.fill_cache(false);
         self.borrow_owner().get_opt(family, key, &options, |value| Ok(value.to_vec()))
+    }
+
+    /// Returns the height below which the rows of a floor may have vanished, also for a snapshot.
+    pub(crate) fn expired(&self, floor: Floor) -> Height {
+        self.borrow_owner().expired.get(floor)
     }
 
     /// Opens a cursor at the last row with `from <= key < below`.

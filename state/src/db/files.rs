@@ -5,74 +5,26 @@
 //! flushes would leave hundreds of thousands of files.
 
 use rocksdb::properties::{CUR_SIZE_ALL_MEM_TABLES, LIVE_SST_FILES_SIZE, PropName};
-use rocksdb::{
-    BottommostLevelCompaction, CompactOptions, IngestExternalFileOptions, LiveFile, SstFileWriter,
-    WaitForCompactOptions,
-};
+use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, WaitForCompactOptions};
 
 use super::Db;
-use crate::checksum;
-use crate::counter::Counter;
-use crate::error::{Result, StateError};
-use crate::expiry::{Expiry, HeightAt};
+use crate::error::Result;
+use crate::expiry::Expiry;
 use crate::failpoints::{self, Failpoint};
-use crate::family::{self, Family};
+use crate::family::Family;
 
 /// A merge takes 8 neighbouring files, so the average file ends with at least an eighth of the target size.
 const MERGE_FILES: usize = 8;
 /// One call makes at most 4 merges in each family, because pruning and a shutdown wait for the call.
 const MERGES_MAX: usize = 4;
 
-/// The name of a table file while it is written. RocksDB ignores the file, and the next ingestion replaces it.
-const UNFINISHED_TABLE: &str = "ingest.unfinished";
-
 impl Db {
-    /// Adds rows with ascending keys and empty values as one table file, without the log and the memtable. After a
-    /// crash, the family has all of these rows or none. Only one thread may call the method at a time.
-    pub(crate) fn ingest<'a>(
-        &self,
-        family: &Family,
-        keys: impl Iterator<Item = &'a [u8]> + Clone,
-    ) -> Result<()> {
-        self.check_not_poisoned()?;
-        let handle = self.handle(family.name)?;
-        let path = self.inner.path().join(UNFINISHED_TABLE);
-        // After a crash, the name may still be a link to a live table, which the writer would truncate.
-        if let Err(cause) = std::fs::remove_file(&path)
-            && cause.kind() != std::io::ErrorKind::NotFound
-        {
-            return Err(StateError::disk(self.spec.name, "delete an unfinished table file", cause));
-        }
-
-        let options = family::options(family, &self.memory);
-        self.persist(|| {
-            let mut file = SstFileWriter::create(&options);
-            file.open(&path)?;
-            let mut stored = Vec::new();
-            for key in keys.clone() {
-                checksum::append_into(&mut stored, family.name, key, &[]);
-                file.put(key, &stored)?;
-                Counter::IngestedKeys.add(1);
-            }
-            file.finish()
-        })?;
-        failpoints::hit(Failpoint::IndexWritten);
-
-        let mut options = IngestExternalFileOptions::default();
-        options.set_move_files(true);
-        self.persist(|| self.inner.ingest_external_file_cf_opts(handle, &options, vec![&path]))?;
-        failpoints::hit(Failpoint::IndexIngested);
-        Ok(())
-    }
-
     /// Deletes the table files that contain only expired rows. `key_of` returns the first key of a height.
     pub(crate) fn delete_expired_files(&self, key_of: fn(u64) -> Vec<u8>) -> Result<()> {
         self.check_not_poisoned()?;
-        for expiry in self.spec.expiring {
+        for Expiry(family, floor) in self.spec.expiring {
             // RocksDB includes the end of the range.
-            if let Expiry(family, floor, HeightAt::Start) = expiry
-                && let Some(last) = self.expired.get(*floor).get().checked_sub(1)
-            {
+            if let Some(last) = self.expired.get(*floor).get().checked_sub(1) {
                 failpoints::hit(Failpoint::RangeDropped);
                 let handle = self.handle(family.name)?;
                 self.persist(|| self.inner.delete_file_in_range_cf(handle, key_of(0), key_of(last)))?;

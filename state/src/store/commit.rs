@@ -5,7 +5,7 @@
 //! Validation does not repeat the executor's hashes of rows and outbound leaves. Proofs and the scrub
 //! check them.
 
-use std::sync::PoisonError;
+use std::sync::{Arc, PoisonError};
 
 use cybermesh_executor::context::applied::{Applied, DecidedItem, OutboundRow, Writes};
 use cybermesh_executor::tree::{TreeUpdate, TreeView};
@@ -17,8 +17,8 @@ use cybermesh_proto::{ChainId, Height};
 use super::head::{Head, HeadSummary};
 use super::reads::ConsensusContext;
 use super::{
-    AUDIT, DECISIONS, HEADERS, HEADS, ITEMS, Log, MARKS, StateStore, Version, index, items, journal, keys,
-    outbox, rows, search, tiles,
+    AUDIT, DECISIONS, HEADERS, HEADS, ITEMS, Log, MARKS, StateStore, Version, index, items, keys, outbox,
+    rows, search, tiles, versions,
 };
 use crate::db::{Batch, Snapshot};
 use crate::error::{Result, StateError, ensure_equal, ensure_within};
@@ -55,8 +55,8 @@ impl StateStore {
         let Decision { height, time_us, .. } = applied.decision;
 
         rows::put_block(&mut batch, applied, self.newest.tree(), &head.context);
-        let index_keys = journal::keys_of(height, &applied.items);
-        index::put(&mut batch, height, &index_keys);
+        let entries = reader.index.names.entries(height, &applied.items);
+        index::put(&mut batch, height, &entries);
         search::put(&mut batch, applied);
         batch.put(&HEADS, &keys::at(height), &encode_canonical(&applied.heads));
         outbox::put(&mut batch, applied.decision.height, &applied.outbound);
@@ -67,17 +67,14 @@ impl StateStore {
         head.context = encode_canonical(&context);
         reader.db.write(batch)?;
 
-        let mut cache = reader.cache();
-        for ((_, value), hash) in applied.writes.iter().zip(&applied.tree.key_hashes) {
-            cache.update(*hash, value.as_deref());
-        }
-        drop(cache);
-
         // A reader that sees the rows or the head of this height must also find its items.
-        reader.add_to_index(height, index_keys);
-        self.newest = Version::new(height, applied.tree.tree.clone(), Snapshot::of(&reader.db));
+        reader.index.add(height, entries);
+        self.newest = Version::new(height, applied.tree.tree.clone());
+        let snapshot = Arc::new(Snapshot::of(&reader.db));
+        let bytes = versions::memory_of(applied.replaced.iter());
         let mut versions = reader.versions.write().unwrap_or_else(PoisonError::into_inner);
-        let dropped = versions.push(self.newest.clone(), time_us, applied.writes.len(), commit.certified);
+        let dropped = versions.push(self.newest.clone(), time_us, bytes, commit.certified);
+        versions.snapshot = snapshot;
         reader.set_head(head);
         drop(versions);
         drop(dropped);

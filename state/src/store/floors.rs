@@ -100,11 +100,11 @@ impl StateReader {
     /// Lets the rows below the floors expire. The floors must be on disk.
     pub(super) fn expire(&self, floors: impl IntoIterator<Item = Floor>) {
         for floor in floors {
-            let mut height = self.floors.get(floor);
-            if floor == Floor::Unindexed {
-                // A rollback needs the index keys of each block that it can undo.
-                height = height.min(self.db.expired.get(Floor::Undo).next());
-            }
+            let height = if floor == Floor::Unindexed {
+                self.oldest_needed_unindexed()
+            } else {
+                self.floors.get(floor)
+            };
             self.db.expired.raise(floor, height);
         }
     }

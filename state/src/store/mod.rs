@@ -15,13 +15,11 @@
 //!
 //! The [crate's introduction](crate) lists the column families.
 
-mod cache;
 mod commit;
 pub(crate) mod floors;
 mod head;
 mod index;
 mod items;
-mod journal;
 pub(crate) mod keys;
 mod load;
 mod open;
@@ -38,28 +36,28 @@ mod transactions;
 mod versions;
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 
+use cybermesh_executor::tree::TreeView as _;
 use cybermesh_proto::protocol::HAS_TEST_VERSIONS;
 use cybermesh_proto::{ChainId, Height};
 
 use crate::db::{Access, Db, DbSpec, Migration, WaitForSpace};
 use crate::error::{Result, StateError};
-use crate::expiry::{Expiry, Floor, Floors, HeightAt};
+use crate::expiry::{Expiry, Floor, Floors};
 use crate::failpoints::{Failpoint, SyncKind};
 use crate::family::{AccessPattern, DEFAULT, Family, MemoryBudget};
 use crate::owner::Owner;
 
 pub use commit::Commit;
 pub use head::HeadSummary;
+pub use index::{ItemPosition, Lookup, Page, is_final};
 pub use items::ItemEntry;
-pub use journal::{ItemPosition, Page, is_final};
 pub use keys::prefix_end;
 pub use load::{InitialLoader, InitialState};
 pub use outbox::OutboxLeaf;
 pub use prune::Horizon;
 pub use reads::ConsensusContext;
-pub use rollback::Rewind;
 pub use tiles::Log;
 pub use transactions::{Transaction, TxProof};
 pub use versions::Version;
@@ -73,13 +71,13 @@ pub(crate) const MARKS: Family = Family::new("marks", AccessPattern::Ordered);
 pub(crate) const DECISIONS: Family = Family::new("decisions", AccessPattern::Ordered);
 pub(crate) const HEADERS: Family = Family::new("headers", AccessPattern::Ordered);
 pub(crate) const ROWS: Family = Family::new("rows", AccessPattern::Rewritten);
-pub(crate) const KEYS: Family = Family::new("keys", AccessPattern::Ordered);
 pub(crate) const ENTRIES: Family = Family::new("entries", AccessPattern::Ordered);
 pub(crate) const UNDO: Family = Family::new("undo", AccessPattern::Transient);
 pub(crate) const HEADS: Family = Family::new("heads", AccessPattern::Ordered);
-pub(crate) const INDEX: Family = Family::new("index", AccessPattern::Grouped(journal::ID_BYTES));
+pub(crate) const INDEX: Family = Family::new("index", AccessPattern::Hashes);
 pub(crate) const UNINDEXED: Family = Family::new("unindexed", AccessPattern::Transient);
 pub(crate) const SEGMENTS: Family = Family::new("segments", AccessPattern::Bodies);
+pub(crate) const PARTS: Family = Family::new("parts", AccessPattern::Bodies);
 pub(crate) const TILES: Family = Family::new("tiles", AccessPattern::Hashes);
 pub(crate) const AUDIT: Family = Family::new("audit", AccessPattern::Ordered);
 pub(crate) const ITEMS: Family = Family::new("items", AccessPattern::Ordered);
@@ -89,18 +87,19 @@ pub(crate) const RUNS: Family = Family::new("runs", AccessPattern::Ordered);
 pub(crate) const SPEC: DbSpec = DbSpec {
     name: NAME,
     families: &[
-        MARKS, DECISIONS, HEADERS, HEADS, ROWS, KEYS, ENTRIES, UNDO, TILES, AUDIT, ITEMS, INDEX, UNINDEXED,
-        SEGMENTS, OUTBOX, RUNS, DEFAULT,
+        MARKS, DECISIONS, HEADERS, HEADS, ROWS, ENTRIES, UNDO, TILES, AUDIT, ITEMS, INDEX, UNINDEXED,
+        SEGMENTS, PARTS, OUTBOX, RUNS, DEFAULT,
     ],
     expiring: &[
-        Expiry(UNDO, Floor::Undo, HeightAt::Start),
-        Expiry(HEADS, Floor::Decisions, HeightAt::Start),
-        Expiry(UNINDEXED, Floor::Unindexed, HeightAt::Start),
-        Expiry(OUTBOX, Floor::Journal, HeightAt::Start),
-        Expiry(INDEX, Floor::Journal, HeightAt::Other(|key| Some(journal::position(key)?.height))),
-        Expiry(DECISIONS, Floor::Decisions, HeightAt::Start),
-        Expiry(HEADERS, Floor::Decisions, HeightAt::Start),
-        Expiry(ITEMS, Floor::Decisions, HeightAt::Start),
+        Expiry(UNDO, Floor::Undo),
+        Expiry(HEADS, Floor::Decisions),
+        Expiry(UNINDEXED, Floor::Unindexed),
+        Expiry(OUTBOX, Floor::Journal),
+        Expiry(INDEX, Floor::Journal),
+        Expiry(PARTS, Floor::Journal),
+        Expiry(DECISIONS, Floor::Decisions),
+        Expiry(HEADERS, Floor::Decisions),
+        Expiry(ITEMS, Floor::Decisions),
     ],
     migrations: MIGRATIONS,
     sync: SyncKind::State,
@@ -119,7 +118,7 @@ const TEST_MIGRATION: Migration = Migration {
     change: |batch, key, header| batch.put(&MARKS, &keys::key(&[&[2], key]), header),
 };
 
-/// The single write handle of the state store. Blocks execute on this handle, because it caches their rows.
+/// The single write handle of the state store.
 pub struct StateStore {
     reader: StateReader,
     newest: Version,
@@ -137,7 +136,6 @@ pub struct StateReader {
     merger: Arc<search::Merger>,
     /// Each count that takes much memory holds a weak reference to this token.
     large_counts: Arc<()>,
-    cache: Arc<Mutex<cache::RowCache>>,
 }
 
 impl StateStore {
@@ -149,7 +147,7 @@ impl StateStore {
     /// Opens the store, rebuilds the tree from the rows, and runs the startup checks. Only the newest
     /// height can be read until [`Self::restore_from`] has been called.
     pub fn open(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<Self> {
-        let reader = open::open(Db::open(SPEC, path, memory, Access::ReadWrite)?, owner, memory, |_| Ok(()))?;
+        let reader = open::open(Db::open(SPEC, path, memory, Access::ReadWrite)?, owner, |_| Ok(()))?;
         reader.expire(Floor::ALL);
         Ok(Self { newest: reader.current(), reader })
     }
@@ -164,7 +162,7 @@ impl StateStore {
     /// Checks that the store would open, without modifying it. No other process may write to the store
     /// meanwhile.
     pub fn check(path: &Path, owner: &Owner, memory: &MemoryBudget) -> Result<()> {
-        open::open(Db::open(SPEC, path, memory, Access::ReadOnly)?, owner, memory, |_| Ok(())).map(drop)
+        open::open(Db::open(SPEC, path, memory, Access::ReadOnly)?, owner, |_| Ok(())).map(drop)
     }
 
     /// Returns the read handle, which callers may clone.
@@ -185,18 +183,19 @@ impl StateReader {
         Arc::clone(&self.head.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn cache(&self) -> MutexGuard<'_, cache::RowCache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn set_head(&self, head: Head) {
         *self.head.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(head);
     }
 
-    /// Returns the bytes used by the memtables, the shared block cache and the cache of rows,
-    /// in this order.
-    pub fn memory_usage(&self) -> Result<[u64; 3]> {
-        Ok([self.db.memtable_bytes()?, self.db.cached_bytes(), self.cache().bytes()])
+    /// Returns the bytes used by the memtables, the shared block cache, the keys and values of the rows, and the
+    /// newest entries of the index, in this order.
+    pub fn memory_usage(&self) -> Result<[u64; 4]> {
+        Ok([
+            self.db.memtable_bytes()?,
+            self.db.cached_bytes(),
+            self.current().tree().row_bytes(),
+            self.index.memory_bytes(),
+        ])
     }
 
     /// Returns the size of the memtables and the current table files in bytes.

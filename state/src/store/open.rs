@@ -1,14 +1,14 @@
 //! The consistency checks at startup. The first mismatch refuses the store, and the error names the value.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::{Arc, RwLock};
 
 use cybermesh_proto::consensus::{Decision, LogState};
 use cybermesh_proto::merkle::{Frontier, empty_root, leaf_hash};
 use cybermesh_proto::{Count, Digest, Height};
 
-use super::cache::RowCache;
 use super::head::{Head, HeadSummary};
+use super::index::Index;
 use super::versions::{Version, Versions};
 use super::{
     DECISIONS, HEADERS, HEADS, ITEMS, Log, MARKS, OUTBOX, RUNS, StateReader, TILES, UNDO, UNINDEXED, floors,
@@ -17,17 +17,11 @@ use super::{
 use crate::bytes::{Reader, number_from};
 use crate::db::{Db, Snapshot};
 use crate::error::{Result, ensure_equal};
-use crate::family::MemoryBudget;
 use crate::owner::Owner;
 
 /// Builds a reader after checking the owner, head, newest decision, rows, logs and outbox. `progress` receives the
 /// number of rows that the tree contains so far.
-pub(super) fn open(
-    db: Db,
-    owner: &Owner,
-    memory: &MemoryBudget,
-    progress: impl FnMut(u64) -> Result<()>,
-) -> Result<StateReader> {
+pub(super) fn open(db: Db, owner: &Owner, progress: impl FnMut(u64) -> Result<()>) -> Result<StateReader> {
     owner.check("the owner of the state store", &db.get_required(&MARKS, keys::OWNER)?)?;
     let row = db.get_required(&MARKS, keys::HEAD)?;
     let newest = HeadSummary::from_bytes(&row).ok_or_else(|| MARKS.damaged(keys::HEAD, "invalid head"))?;
@@ -45,17 +39,16 @@ pub(super) fn open(
     let tree = rows::rebuild(&db, progress)?;
     ensure_equal("root of the rows", &newest.state_root, &tree.root())?;
     let db = Arc::new(db);
-    let versions = Versions::new(Version::new(newest.height, tree, Snapshot::of(&db)));
+    let versions = Versions::new(Version::new(newest.height, tree), Snapshot::of(&db));
     let reader = StateReader {
+        index: Arc::new(Index::new(owner, db.memory().run_entries())),
         db,
         chain: owner.chain,
         head: Arc::new(RwLock::new(Arc::new(head.clone()))),
         floors,
         versions: Arc::new(RwLock::new(versions)),
-        index: Arc::default(),
         merger: Arc::default(),
         large_counts: Arc::default(),
-        cache: Arc::new(Mutex::new(RowCache::new(memory.row_bytes))),
     };
 
     reader.consensus_context()?;
@@ -64,7 +57,7 @@ pub(super) fn open(
     let audit = reader.read_audit_log(decision.as_ref())?;
     let history = reader.read_history(&newest, decision.as_ref())?;
     reader.set_head(Head { audit, history, seqs: reader.read_seqs()?, ..head });
-    reader.read_unindexed()?;
+    reader.open_index()?;
     Ok(reader)
 }
 

@@ -61,7 +61,7 @@ impl StateReader {
     /// Takes one step towards dropping the payload and the files of pruned heights, and returns whether more
     /// steps are needed. A block can order a batch up to `batch_lifetime` heights above its registry height.
     ///
-    /// The call also moves the index keys from memory into a table file when that is due.
+    /// The call also moves the entries of the index from memory into a run when that is due.
     ///
     /// The call follows the floors that are on disk, so any thread may make it at any time.
     pub fn reclaim(&self, payload: &PayloadStore, batch_lifetime: u64) -> Result<bool> {

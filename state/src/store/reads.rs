@@ -8,7 +8,7 @@ use cybermesh_proto::{Digest, Height, TimeUs, ValidatorIndex};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use super::head::HeadSummary;
-use super::journal::PAGE_MAX;
+use super::index::PAGE_MAX;
 use super::{AUDIT, DECISIONS, HEADERS, HEADS, Log, MARKS, StateReader, keys};
 use crate::error::{Result, StateError, ensure_equal, ensure_within};
 use crate::expiry::Floor;

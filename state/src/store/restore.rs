@@ -27,7 +27,6 @@ use crate::owner::Owner;
 pub(crate) struct Restore {
     db: Db,
     owner: Owner,
-    memory: MemoryBudget,
 }
 
 impl Restore {
@@ -51,7 +50,7 @@ impl Restore {
             }
             db.write(batch)?;
         }
-        Ok(Self { db, owner: *owner, memory: memory.clone() })
+        Ok(Self { db, owner: *owner })
     }
 
     pub(crate) fn add(&self, part: &VerifiedPart) -> Result<()> {
@@ -69,7 +68,7 @@ impl Restore {
         synced_generation: u64,
         progress: impl FnMut(u64) -> Result<()>,
     ) -> Result<()> {
-        let reader = open::open(self.db, &self.owner, &self.memory, progress)?;
+        let reader = open::open(self.db, &self.owner, progress)?;
         let mut batch = reader.db.batch();
         batch.put(&MARKS, keys::SYNCED_GENERATION, &synced_generation.to_be_bytes());
         if let Some(newest) = head.blocks().last() {

@@ -1,20 +1,19 @@
-//! Undoes the newest results: on disk with [`StateStore::roll_back`], and only in memory with [`Rewind`].
+//! Undoes the newest results: on disk with [`StateStore::roll_back`], and only in memory with
+//! [`StateReader::version_before`].
 //!
 //! A rollback takes steps from the newest height down. Each step is one synced batch, after which the store equals a
 //! store that never had the undone results. After a crash the store therefore opens, and a second call continues.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
-use cybermesh_executor::tree::{Scan, Tree, TreeView};
-use cybermesh_model::view::{Row, View, ViewError};
-use cybermesh_proto::state_proof::key_hash;
-use cybermesh_proto::{Digest, Height};
+use cybermesh_executor::tree::{Tree, TreeView as _};
+use cybermesh_proto::Height;
 
 use super::head::HeadSummary;
 use super::tiles::TILE;
 use super::{
-    AUDIT, DECISIONS, HEADERS, HEADS, INDEX, ITEMS, Log, MARKS, OUTBOX, RUNS, StateReader, StateStore, TILES,
-    UNDO, UNINDEXED, Version, floors, index, keys, outbox, rows,
+    AUDIT, DECISIONS, HEADERS, HEADS, ITEMS, Log, MARKS, OUTBOX, RUNS, StateReader, StateStore, TILES, UNDO,
+    UNINDEXED, Version, keys, outbox, rows,
 };
 use crate::db::Batch;
 use crate::error::Result;
@@ -47,8 +46,7 @@ impl StateStore {
 
             reader.truncate_logs(&mut batch, head.height)?;
             reader.truncate_segments(&mut batch, head.height)?;
-            let unindexed = reader.floors.get(Floor::Unindexed).min(head.height.next());
-            floors::put(&mut batch, Floor::Unindexed, unindexed);
+            reader.truncate_index(&mut batch, head.height)?;
             batch.put(&MARKS, keys::HEAD, &head.to_bytes());
             reader.db.write(batch)?;
         }
@@ -57,12 +55,22 @@ impl StateStore {
 }
 
 impl StateReader {
+    /// Returns the state one block before `version`, or `None` if no undo record is left. The store does not change.
+    pub fn version_before(&self, version: &Version) -> Result<Option<Version>> {
+        if version.height() <= self.oldest_undo() {
+            return Ok(None);
+        }
+        let below = Height::new(version.height().get() - 1);
+        let (_, update) = self.undo(below, version.tree())?;
+        Ok(Some(Version::new(below, update.tree)))
+    }
+
     /// Returns the lowest height whose state the undo records restore.
     fn oldest_undo(&self) -> Height {
         self.floors.get(Floor::Undo).max(self.oldest())
     }
 
-    /// Deletes the result of `height` except for its logs and segments. Returns the head before that block.
+    /// Deletes the result of `height` except for its logs, segments and runs. Returns the head before that block.
     fn undo_block(&self, batch: &mut Batch<'_>, height: Height, tree: &mut Tree) -> Result<HeadSummary> {
         let key = keys::at(height);
         let below = Height::new(height.get() - 1);
@@ -74,9 +82,6 @@ impl StateReader {
         rows::put_undone(batch, &undo.rows, &update);
         batch.put(&MARKS, keys::CONSENSUS_CONTEXT, &undo.context);
 
-        if let Some(row) = self.db.get(&UNINDEXED, &key)? {
-            index::decode(&key, &row)?.iter().for_each(|indexed| batch.delete(&INDEX, indexed));
-        }
         let mut first_seqs = BTreeMap::new();
         for leaf in self.outbox(height)? {
             first_seqs.entry((leaf.row.topic, leaf.row.partition)).or_insert(leaf.row.seq);
@@ -116,64 +121,5 @@ impl StateReader {
             }
         }
         Ok(())
-    }
-}
-
-/// A state that moves from the newest height back, one block at a time, without changing the store. The state holds
-/// each row that the undone blocks changed in memory.
-pub struct Rewind<'a> {
-    reader: &'a StateReader,
-    version: Version,
-    /// The keys of the undone rows by their hashes. The disk may lack these rows.
-    undone: HashMap<Digest, Vec<u8>>,
-}
-
-impl<'a> Rewind<'a> {
-    /// Begins with the state after the newest block.
-    #[must_use]
-    pub fn new(reader: &'a StateReader) -> Self {
-        Self { reader, version: reader.current(), undone: HashMap::new() }
-    }
-
-    /// Undoes one more block and returns its height, or returns `None` if no undo record is left.
-    pub fn undo_block(&mut self) -> Result<Option<Height>> {
-        let height = self.version.height();
-        if height <= self.reader.oldest_undo() {
-            return Ok(None);
-        }
-        let below = Height::new(height.get() - 1);
-        let (undo, update) = self.reader.undo(below, self.version.tree())?;
-        self.undone.extend(undo.rows.iter().map(|(key, _)| (key_hash(key), key.clone())));
-        self.version.go_back(below, update.tree, undo.rows);
-        Ok(Some(height))
-    }
-}
-
-impl View for Rewind<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        self.version.get(key)
-    }
-
-    fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
-        self.version.first(from, below)
-    }
-}
-
-impl TreeView for Rewind<'_> {
-    fn tree(&self) -> &Tree {
-        self.version.tree()
-    }
-
-    fn rows_from(&self, subtree: &[u8], from: Digest) -> Result<Scan<'_>, ViewError> {
-        self.version.rows_from(subtree, from)
-    }
-
-    /// A scan would hash all undone rows of the subtree for each score that a block deletes.
-    fn row(&self, subtree: &[u8], hash: Digest) -> Result<Row, ViewError> {
-        let row = match self.undone.get(&hash) {
-            Some(key) => self.get(key)?.map(|value| (key.clone(), value)),
-            None => self.version.stored(subtree, hash)?,
-        };
-        row.ok_or_else(|| ViewError::differs(subtree))
     }
 }

@@ -3,23 +3,22 @@
 //! | family | key | value |
 //! |---|---|---|
 //! | `rows` | subtree id, hashed key | the key and the value, so a scan finds the rows in the order of the tree |
-//! | `keys` | key | nothing; the family orders the keys of all rows except the scores |
 //! | `entries` | subtree id | the root, the count and the salt of the subtree |
 //! | `undo` | height | the consensus context, entries and values that the block replaced |
 //!
-//! The executor hands over hashes and replaced values, so a commit neither hashes nor reads a row.
+//! The executor hands over hashes and replaced values, so a commit neither hashes nor reads a row. Only a start, a
+//! rollback and the scrub read these families.
 
 use std::collections::BTreeMap;
 
 use cybermesh_executor::context::applied::{Applied, Writes};
 use cybermesh_executor::tree::{Builder, Tree, TreeUpdate};
-use cybermesh_model::rows::Space;
 use cybermesh_model::rows::keys::describe_subtree;
-use cybermesh_model::view::{Row, ViewError};
+use cybermesh_model::view::ViewError;
 use cybermesh_proto::state_proof::{Entry, key_hash, subtree_of};
 use cybermesh_proto::{Digest, Height};
 
-use super::{ENTRIES, KEYS, ROWS, UNDO, keys};
+use super::{ENTRIES, ROWS, UNDO, keys};
 use crate::bytes::{Reader, put_bytes, put_varint};
 use crate::db::{Batch, Db};
 use crate::error::{Result, StateError};
@@ -59,11 +58,6 @@ pub(crate) fn name_subtree(family: &Family, name: &[u8], mut error: StateError) 
     error
 }
 
-/// Returns whether `keys` orders a row.
-pub(super) fn is_ordered(key: &[u8]) -> bool {
-    Space::of(key) != Some(Space::Subjects)
-}
-
 /// Encodes a value of `rows`.
 pub(crate) fn encode(key: &[u8], value: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(2 + key.len() + value.len());
@@ -82,11 +76,6 @@ pub(super) fn decode<'a>(name: &[u8], bytes: &'a [u8]) -> Result<(&'a [u8], &'a 
     let mut reader = Reader::new(bytes);
     let key = reader.bytes().ok_or_else(|| ROWS.damaged(name, "invalid row"))?;
     Ok((key, reader.rest()))
-}
-
-/// Decodes like [`decode`], and copies the row.
-pub(super) fn decode_owned(name: &[u8], bytes: &[u8]) -> Result<Row> {
-    decode(name, bytes).map(|(key, value)| (key.to_vec(), value.to_vec()))
 }
 
 /// Writes the changed rows and entries of a block, and its undo record. `before` and `context` are the tree and the
@@ -108,11 +97,6 @@ pub(super) fn put_block(batch: &mut Batch<'_>, applied: &Applied, before: &Tree,
         put_bytes(&mut undo, key);
         put_varint(&mut undo, old.is_some().into());
         put_bytes(&mut undo, old.as_deref().unwrap_or_default());
-        match (old, new) {
-            (_, None) if is_ordered(key) => batch.delete(&KEYS, &keys::key(&[key])),
-            (None, _) if is_ordered(key) => batch.put(&KEYS, &keys::key(&[key]), &[]),
-            _ => {}
-        }
         changes.push((subtree_of(key).unwrap_or_default(), hash, key, new));
     }
 
@@ -140,7 +124,6 @@ pub(super) fn put_undone(batch: &mut Batch<'_>, rows: &Writes, update: &TreeUpda
     put_rows(batch, rows.iter().filter_map(|(key, value)| Some((key.as_slice(), value.as_deref()?))));
     for (key, _) in rows.iter().filter(|(_, value)| value.is_none()) {
         batch.delete(&ROWS, &name_of(key, &key_hash(key)));
-        batch.delete(&KEYS, &keys::key(&[key]));
     }
 }
 
@@ -159,16 +142,8 @@ pub(super) fn put_entry(batch: &mut Batch<'_>, id: &[u8], entry: &Entry) {
 
 /// Writes rows without an undo record. Writing a row twice does no harm.
 pub(super) fn put_rows<'a>(batch: &mut Batch<'_>, rows: impl IntoIterator<Item = (&'a [u8], &'a [u8])>) {
-    let mut ordered = Vec::new();
     for (key, value) in rows {
         batch.put(&ROWS, &name_of(key, &key_hash(key)), &encode(key, value));
-        if is_ordered(key) {
-            ordered.push(key);
-        }
-    }
-    ordered.sort_unstable();
-    for key in ordered {
-        batch.put(&KEYS, &keys::key(&[key]), &[]);
     }
 }
 

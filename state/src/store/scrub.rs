@@ -1,18 +1,20 @@
 //! The checks of the [scrub](crate::scrub) that compare rows with the hashes in the decisions.
 
+use std::sync::Arc;
+
 use cybermesh_executor::context::applied::OutboundBody;
 use cybermesh_executor::tree::TreeView;
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::consensus::{BatchRef, Decision};
 use cybermesh_proto::merkle::{leaf_hash, root_of};
-use cybermesh_proto::state_proof::{key_hash, value_hash};
+use cybermesh_proto::state_proof::key_hash;
 use cybermesh_proto::{Digest, Height};
 
 use super::tiles::TILE;
 use super::transactions::Transaction;
 use super::{
-    AUDIT, DECISIONS, ENTRIES, ITEMS, KEYS, Log, OUTBOX, ROWS, SEGMENTS, StateReader, TILES, keys, rows,
-    search,
+    AUDIT, DECISIONS, ENTRIES, INDEX, ITEMS, Log, OUTBOX, ROWS, SEGMENTS, StateReader, TILES, Version, keys,
+    rows, search,
 };
 use crate::db::Snapshot;
 use crate::error::{Result, StateError};
@@ -25,27 +27,34 @@ fn ensure(is_valid: bool, family: &Family, key: &[u8], cause: &'static str) -> R
 }
 
 impl StateReader {
+    /// Returns the newest version, and the database as it stood at that height.
+    fn newest_on_disk(&self) -> (Version, Arc<Snapshot>) {
+        self.versions(|versions| (versions.newest.clone(), Arc::clone(&versions.snapshot)))
+    }
+
     /// Compares a row of `rows` or `entries` with the newest tree, which finds damaged and extra rows, and
-    /// decodes a segment. Returns the bytes read.
+    /// decodes a segment or a page of the index. Returns the bytes read.
     pub(crate) fn scrub_row(&self, family: &Family, name: &[u8]) -> Result<usize> {
         if *family == SEGMENTS {
             return search::scrub(&Snapshot::of(&self.db), name);
+        }
+        if *family == INDEX {
+            return self.scrub_page(name).map(|()| 0);
         }
         if ![ROWS, ENTRIES].contains(family) {
             return Ok(0);
         }
 
         // A commit may have changed the row since the caller read it.
-        let version = self.current();
-        let Some(bytes) = version.snapshot().get(family, name)? else { return Ok(0) };
+        let (version, snapshot) = self.newest_on_disk();
+        let Some(bytes) = snapshot.get(family, name)? else { return Ok(0) };
         let subtree = rows::subtree_in(name);
         let is_equal = if *family == ENTRIES {
             version.tree().entry(subtree).is_some_and(|entry| entry.to_bytes() == bytes)
         } else {
             let (key, value) = rows::decode(name, &bytes).map_err(|_| ViewError::differs(subtree))?;
-            let hash = key_hash(key);
-            name == rows::name_of(key, &hash)
-                && version.tree().value_hash(subtree, &hash) == Some(value_hash(value))
+            name == rows::name_of(key, &key_hash(key))
+                && version.tree().row(key).is_some_and(|row| row.value() == value)
         };
 
         if is_equal { Ok(bytes.len()) } else { Err(ViewError::differs(subtree).into()) }
@@ -54,7 +63,7 @@ impl StateReader {
     /// Looks for the rows of the newest tree's leaves, which finds missing rows. `from` and the result are keys of
     /// `rows`, and the result is `None` at the end.
     pub(crate) fn scrub_leaves(&self, from: &[u8], leaves_max: usize) -> Result<Option<Vec<u8>>> {
-        let version = self.current();
+        let (version, snapshot) = self.newest_on_disk();
         let start = rows::subtree_in(from);
         let Some(subtree) = version.tree().entries().map(|(id, _)| id).filter(|id| *id >= start).min() else {
             return Ok(None);
@@ -62,15 +71,15 @@ impl StateReader {
         let first =
             from.last_chunk().filter(|_| subtree == start).map_or(Digest::ZERO, |hash| Digest::new(*hash));
 
-        let has = |family, key: &[u8]| {
-            Ok::<_, StateError>(version.snapshot().get(family, &keys::key(&[key]))?.is_some())
-        };
-        let mut is_complete = has(&ENTRIES, subtree)?;
-        let mut hashes = version.tree().hashes_from(subtree, first);
-        let mut stored = version.rows_from(subtree, first)?;
+        let mut is_complete = snapshot.get(&ENTRIES, &keys::key(&[subtree]))?.is_some();
+        let mut hashes = version.tree().leaves_from(subtree, first).map(|(hash, _)| hash);
+        let mut stored = snapshot.cursor(&ROWS, &keys::row(subtree, &first), keys::END)?;
         for hash in hashes.by_ref().take(leaves_max) {
-            let key = stored.next().transpose()?.map(|(key, _)| key).unwrap_or_default();
-            is_complete &= key_hash(&key) == hash && (!rows::is_ordered(&key) || has(&KEYS, &key)?);
+            is_complete = is_complete && stored.key()? == Some(&keys::row(subtree, &hash));
+            if !is_complete {
+                break;
+            }
+            stored.advance();
         }
         if !is_complete {
             return Err(ViewError::differs(subtree).into());
@@ -110,6 +119,7 @@ impl StateReader {
             }
             self.scrub_audit(before.map_or(0, |before| before.audit_log.size.get()), &decision, is_last)?;
             self.scrub_outbox(&decision)?;
+            self.scrub_end_of_run(height)?;
             self.scrub_items(&decision, payload)
         })
     }

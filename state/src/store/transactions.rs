@@ -6,13 +6,14 @@
 //! The leaf of an event contains a copy of its bundle's signatures. Only [`Transaction::leaf`] makes that copy.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use cybermesh_proto::consensus::{Batch, BatchRef, Decision, Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::merkle::{BlockTree, Path, leaf_hash_of};
 use cybermesh_proto::receipt::TxLeaf;
 use cybermesh_proto::wire::{List, decode_canonical};
-use cybermesh_proto::{Count, Digest, Height};
+use cybermesh_proto::{Count, Digest, Height, ItemId};
 
 use super::items::ItemEntry;
 use super::{ITEMS, StateReader, keys};
@@ -72,6 +73,12 @@ impl Transaction {
         self.in_bundle().map(Cow::Borrowed).or_else(|| self.item.event().map(Cow::Owned))
     }
 
+    /// Returns the IDs under which the index has the transaction: its own, and that of a redriven event.
+    pub fn ids(&self) -> impl Iterator<Item = ItemId> {
+        let own = if self.in_bundle().is_some() { None } else { self.item.identity().ok() };
+        own.into_iter().chain(self.event().map(|event| event.id()))
+    }
+
     /// Returns the transaction as a receipt contains it.
     #[must_use]
     #[allow(clippy::expect_used, reason = "the item has this transaction, and a signed event fits an item")]
@@ -120,17 +127,19 @@ impl StateReader {
         let entries = self.items(height)?;
         let mut transactions = Vec::with_capacity(entries.len());
         while transactions.len() < entries.len() {
-            transactions.extend(self.batch_around(height, &entries, transactions.len(), &load)?);
+            transactions.extend(self.batch_around(height, &entries, transactions.len(), None, &load)?);
         }
         Ok(transactions)
     }
 
     /// Returns the transactions of the one batch that contains transaction `index`. `entries` are those of the block.
+    /// The function loads that batch, unless the caller has it `decoded`.
     pub fn batch_around(
         &self,
         height: Height,
         entries: &[ItemEntry],
         index: usize,
+        decoded: Option<Arc<Batch>>,
         load: impl Fn(&BatchRef) -> Result<Option<Vec<u8>>>,
     ) -> Result<Vec<Transaction>> {
         let key = keys::at(height);
@@ -138,7 +147,10 @@ impl StateReader {
         let first =
             entries[..index].iter().rposition(|entry| entry.batch != reference).map_or(0, |at| at + 1);
 
-        let batch = self.retained(Floor::Journal, height, || load_batch(&key, &reference, &load))?;
+        let batch = match decoded {
+            Some(batch) => batch,
+            None => Arc::new(self.retained(Floor::Journal, height, || load_batch(&key, &reference, &load))?),
+        };
         let mut places = Vec::new();
         for item in batch.items.iter() {
             places.extend((0..item.transaction_count()).map(|nth| (item, nth)));

@@ -1,98 +1,110 @@
-//! The versions of the state that a store keeps in memory, and all reads of rows.
+//! The versions of the state that a store keeps in memory. No read of a row reaches the disk.
 //!
-//! A [`Version`] is a tree and a snapshot of the database. It never changes, so a reader needs no lock, and may hold it
-//! after the store has dropped it. The store keeps the newest certified height, the newest heights above it, and the
-//! heights of the last seconds. After a start, undo records lead back from the newest height to the certified one.
+//! A [`Version`] never changes, and a reader may hold it after the store has dropped it. The store keeps the newest
+//! certified height, the newest heights above it, and the heights of the last seconds. After a start, undo records lead
+//! back from the newest height to the certified one.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::ops::Bound::{Excluded, Included};
+use std::collections::VecDeque;
 use std::sync::{Arc, PoisonError};
 
-use cybermesh_executor::context::applied::Writes;
-use cybermesh_executor::tree::{self, Scan, Tree, TreeUpdate, TreeView};
+use cybermesh_executor::tree::{self, Tree, TreeUpdate, TreeView};
 use cybermesh_model::view::{Row, View, ViewError};
-use cybermesh_proto::state_proof::{StateProof, key_hash, subtree_of};
-use cybermesh_proto::{Digest, Height, TimeUs};
+use cybermesh_proto::state_proof::StateProof;
+use cybermesh_proto::{Height, TimeUs};
 
 use super::rows::{self, Undo};
-use super::{KEYS, ROWS, StateReader, StateStore, UNDO, keys};
+use super::{StateReader, StateStore, UNDO, keys};
 use crate::db::Snapshot;
 use crate::error::{Result, ensure_equal};
 use crate::expiry::Floor;
 
 /// A version below the certified height stays for 10 s of block time, so that a client can read it in several calls.
 const KEPT_US: u64 = 10_000_000;
-/// Such versions end earlier once the blocks after them have written 65,536 rows, whose old paths take about 70 MB.
-const KEPT_WRITES_MAX: usize = 64 * 1024;
-/// At most 512 such versions stay, because each is a snapshot that RocksDB's flushes must respect.
+/// Such versions end earlier once they take 64 MiB.
+const KEPT_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// At most 512 such versions stay, because a read of a subject passes each later version.
 const KEPT_MAX: usize = 512;
 /// At most 128 versions above the certified height stay. A node that catches up gets its next certificate only at
 /// the end.
 const UNCERTIFIED_MAX: usize = 128;
-
-/// The rows after one height, without their tree.
-#[derive(Clone)]
-struct Rows {
-    snapshot: Arc<Snapshot>,
-    /// The values that blocks between this height and the snapshot replaced, lowest block last.
-    undone: Vec<Arc<Layer>>,
-}
-
-type Layer = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
+/// Such versions take at most 256 MiB.
+const UNCERTIFIED_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// A version keeps about 1 KiB of replaced nodes for each row that the next block writes.
+const WRITE_BYTES: usize = 1024;
 
 /// The state after one height.
 #[derive(Clone)]
 pub struct Version {
     height: Height,
     tree: Tree,
-    rows: Rows,
+}
+
+/// A version that a later block has replaced.
+struct Replaced {
+    version: Version,
+    /// The time of the next block.
+    at: TimeUs,
+    /// The memory that only this version needs.
+    bytes: usize,
 }
 
 /// The versions of consecutive heights up to the newest.
 pub(super) struct Versions {
     pub(super) newest: Version,
-    /// The earlier versions, ascending. Each has the time and the number of writes of the block after it.
-    earlier: VecDeque<(Version, TimeUs, usize)>,
+    /// The database as it stood at the newest version, with which the scrub compares the rows.
+    pub(super) snapshot: Arc<Snapshot>,
+    /// The earlier versions, ascending.
+    earlier: VecDeque<Replaced>,
     /// The certified version, if it precedes all `earlier` versions.
     certified: Option<Version>,
 }
 
+/// Estimates the memory of a version from the values that the next block replaces.
+pub(super) fn memory_of<'a>(replaced: impl Iterator<Item = &'a Option<Vec<u8>>>) -> usize {
+    replaced.map(|value| WRITE_BYTES + value.as_ref().map_or(0, Vec::len)).sum()
+}
+
 impl Versions {
-    pub(super) fn new(newest: Version) -> Self {
-        Self { newest, earlier: VecDeque::new(), certified: None }
+    pub(super) fn new(newest: Version, snapshot: Snapshot) -> Self {
+        Self { newest, snapshot: Arc::new(snapshot), earlier: VecDeque::new(), certified: None }
     }
 
     fn oldest(&self) -> &Version {
-        self.earlier.front().map_or(&self.newest, |(version, ..)| version)
+        self.earlier.front().map_or(&self.newest, |replaced| &replaced.version)
     }
 
-    /// Adds the version of a block. Returns the dropped versions, so that the caller frees them outside its lock.
+    /// Adds the version of a block, which leaves `bytes` to its predecessor. Returns the dropped versions, so that the
+    /// caller frees them outside its lock.
     pub(super) fn push(
         &mut self,
         version: Version,
         time: TimeUs,
-        writes: usize,
+        bytes: usize,
         certified: Height,
     ) -> Vec<Version> {
-        self.earlier.push_back((std::mem::replace(&mut self.newest, version), time, writes));
+        self.earlier.push_back(Replaced {
+            version: std::mem::replace(&mut self.newest, version),
+            at: time,
+            bytes,
+        });
 
-        let below = self.earlier.iter().take_while(|(version, ..)| version.height < certified);
-        let mut writes: usize = below.map(|(.., writes)| writes).sum();
+        let mut bytes = self.bytes_where(|height| height < certified);
         let mut dropped = Vec::new();
-        while let Some((version, replaced_at, replaced)) = self.earlier.front()
-            && version.height < certified
-            && (time.get().saturating_sub(replaced_at.get()) > KEPT_US
-                || writes > KEPT_WRITES_MAX
-                || self.earlier.len() > KEPT_MAX)
+        while let Some(oldest) = self.earlier.front()
+            && oldest.version.height < certified
+            && (time.get().saturating_sub(oldest.at.get()) > KEPT_US
+                || bytes > KEPT_BYTES_MAX
+                || self.earlier.len() > KEPT_MAX
+                || self.bytes_where(|height| height >= certified) > UNCERTIFIED_BYTES_MAX)
         {
-            writes -= replaced;
-            dropped.extend(self.earlier.pop_front().map(|(version, ..)| version));
+            bytes -= oldest.bytes;
+            dropped.extend(self.earlier.pop_front().map(|oldest| oldest.version));
         }
 
         dropped.extend(self.certified.take_if(|version| version.height < certified));
-        while self.earlier.len() > UNCERTIFIED_MAX
-            && let Some((version, ..)) =
-                self.earlier.pop_front_if(|(version, ..)| version.height >= certified)
+        while (self.earlier.len() > UNCERTIFIED_MAX || self.bytes_where(|_| true) > UNCERTIFIED_BYTES_MAX)
+            && let Some(Replaced { version, .. }) =
+                self.earlier.pop_front_if(|oldest| oldest.version.height >= certified)
         {
             if version.height == certified {
                 self.certified = Some(version);
@@ -102,12 +114,17 @@ impl Versions {
         }
         dropped
     }
+
+    /// Returns the memory of the earlier versions at the chosen heights.
+    fn bytes_where(&self, is_chosen: impl Fn(Height) -> bool) -> usize {
+        let chosen = self.earlier.iter().filter(|replaced| is_chosen(replaced.version.height));
+        chosen.map(|replaced| replaced.bytes).sum()
+    }
 }
 
 impl Version {
-    /// Creates the version of the newest write.
-    pub(super) fn new(height: Height, tree: Tree, snapshot: Snapshot) -> Self {
-        Self { height, tree, rows: Rows { snapshot: Arc::new(snapshot), undone: Vec::new() } }
+    pub(super) const fn new(height: Height, tree: Tree) -> Self {
+        Self { height, tree }
     }
 
     /// Returns the height after which the state stands.
@@ -117,124 +134,25 @@ impl Version {
     }
 
     /// Returns a row or its absence with the proof, or `None` for an invalid key or an unknown tenant.
-    pub fn proof(&self, key: &[u8]) -> Result<Option<StateProof>> {
-        Ok(tree::prove(self, self.height, key)?)
-    }
-
-    pub(super) fn snapshot(&self) -> &Snapshot {
-        &self.rows.snapshot
-    }
-
-    /// Returns a row as the snapshot has it, without the undone values.
-    pub(super) fn stored(&self, subtree: &[u8], hash: Digest) -> Result<Option<Row>> {
-        self.rows.stored(&keys::row(subtree, &hash))
-    }
-
-    /// Turns this version into that of the preceding height, with the tree and the rows of its undo record.
-    pub(super) fn go_back(&mut self, height: Height, tree: Tree, replaced: Writes) {
-        self.height = height;
-        self.tree = tree;
-        let mut layer = self.rows.undone.pop().map(Arc::unwrap_or_clone).unwrap_or_default();
-        layer.extend(replaced);
-        self.rows.undone.push(Arc::new(layer));
-    }
-
-    /// Returns the value of a row. The tree knows which rows exist, so an absent row costs no read.
-    fn value(&self, key: &[u8], hash: Digest) -> Result<Option<Vec<u8>>, ViewError> {
-        let subtree = subtree_of(key).unwrap_or_default();
-        if self.tree.value_hash(subtree, &hash).is_none() {
-            return Ok(None);
-        }
-        self.rows.read(key, &hash)?.map(Some).ok_or_else(|| ViewError::differs(subtree))
-    }
-}
-
-impl Rows {
-    fn read(&self, key: &[u8], hash: &Digest) -> Result<Option<Vec<u8>>> {
-        match self.undone.iter().rev().find_map(|layer| layer.get(key)) {
-            Some(value) => Ok(value.clone()),
-            None => Ok(self.stored(&rows::name_of(key, hash))?.map(|(_, value)| value)),
-        }
-    }
-
-    fn stored(&self, name: &[u8]) -> Result<Option<Row>> {
-        self.snapshot.get(&ROWS, name)?.map(|bytes| rows::decode_owned(name, &bytes)).transpose()
-    }
-
-    /// Returns the first row of `view` in a range. `view` must show these rows.
-    fn first_of(&self, view: &dyn View, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
-        let mut first: Option<Row> = None;
-        let mut stored = self.snapshot.cursor(&KEYS, &keys::key(&[from]), &keys::key(&[below]))?;
-        while first.is_none()
-            && let Some((name, _)) = stored.row()?
-        {
-            let key = name.get(1..).unwrap_or_default();
-            first = view.get(key)?.map(|value| (key.to_vec(), value));
-            stored.advance();
-        }
-
-        // A later block may have deleted an earlier key.
-        for layer in &self.undone {
-            let below = first.as_ref().map_or(below, |(key, _)| key).max(from).to_vec();
-            let keys = layer.range::<[u8], _>((Included(from), Excluded(below.as_slice())));
-            for (key, _) in keys.filter(|(key, _)| rows::is_ordered(key)) {
-                if let Some(value) = view.get(key)? {
-                    first = Some((key.clone(), value));
-                    break;
-                }
-            }
-        }
-        Ok(first)
+    #[must_use]
+    pub fn proof(&self, key: &[u8]) -> Option<StateProof> {
+        tree::prove(self, self.height, key)
     }
 }
 
 impl View for Version {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        self.value(key, key_hash(key))
+        self.tree.get(key)
     }
 
     fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
-        self.rows.first_of(self, from, below)
+        self.tree.first(from, below)
     }
 }
 
 impl TreeView for Version {
     fn tree(&self) -> &Tree {
         &self.tree
-    }
-
-    fn rows_from(&self, subtree: &[u8], from: Digest) -> Result<Scan<'_>, ViewError> {
-        // Only the versions that undo records have restored have layers. The value of the lowest block wins.
-        let mut undone = BTreeMap::new();
-        for layer in &self.rows.undone {
-            let rows = layer.range(subtree.to_vec()..).take_while(|(key, _)| key.starts_with(subtree));
-            undone.extend(rows.map(|(key, value)| (key_hash(key), (key, value))));
-        }
-        let mut undone = undone.split_off(&from);
-
-        let end = keys::prefix_end(&keys::key(&[subtree]));
-        let mut stored = self.rows.snapshot.cursor(&ROWS, &keys::row(subtree, &from), &end)?;
-        let mut next = move || -> Result<Option<Row>> {
-            loop {
-                let row = stored.row()?;
-                let hash = row.and_then(|(name, _)| name.last_chunk().copied()).map(Digest::new);
-                let Some(entry) =
-                    undone.first_entry().filter(|entry| hash.is_none_or(|hash| *entry.key() <= hash))
-                else {
-                    let Some((name, bytes)) = row else { return Ok(None) };
-                    let row = rows::decode_owned(name, bytes)?;
-                    stored.advance();
-                    return Ok(Some(row));
-                };
-                if hash == Some(*entry.key()) {
-                    stored.advance();
-                }
-                if let (key, Some(value)) = entry.remove() {
-                    return Ok(Some((key.clone(), value.clone())));
-                }
-            }
-        };
-        Ok(Box::new(std::iter::from_fn(move || next().map_err(ViewError::from).transpose())))
     }
 }
 
@@ -264,7 +182,7 @@ impl StateReader {
             let oldest = versions.oldest().height;
             super::check_height(height, oldest, versions.newest.height)?;
             let found = versions.earlier.get((height.get() - oldest.get()) as usize);
-            Ok(found.map_or(&versions.newest, |(version, ..)| version).clone())
+            Ok(found.map_or(&versions.newest, |replaced| &replaced.version).clone())
         })
     }
 
@@ -287,37 +205,23 @@ impl StateStore {
     pub fn restore_from(&mut self, certified: Height) -> Result<()> {
         let reader = &self.reader;
         let lock = || reader.versions.write().unwrap_or_else(PoisonError::into_inner);
-        let mut kept = lock().oldest().clone();
-        let mut tree = kept.tree.clone();
+        let Version { height: oldest, mut tree } = lock().oldest().clone();
 
-        // One layer undoes all blocks below the kept versions.
-        let mut layer = Layer::new();
-        for height in (certified.get()..kept.height.get()).rev().map(Height::new) {
+        let mut has_room = true;
+        for height in (certified.get()..oldest.get()).rev().map(Height::new) {
             let (undo, update) = reader.undo(height, &tree)?;
             tree = update.tree;
-            let writes = undo.rows.len();
-            for (key, value) in undo.rows {
-                // A row that the blocks created and deleted again needs no memory.
-                if value.is_none()
-                    && kept.tree.value_hash(subtree_of(&key).unwrap_or_default(), &key_hash(&key)).is_none()
-                {
-                    layer.remove(&key);
-                } else {
-                    layer.insert(key, value);
-                }
-            }
+            let version = Version::new(height, tree.clone());
+            let at = reader.time_of(height.next())?;
+            let bytes = memory_of(undo.rows.iter().map(|(_, value)| value));
 
-            let has_room = lock().earlier.len() < UNCERTIFIED_MAX;
-            if has_room || height == certified {
-                kept.height = height;
-                kept.tree = tree.clone();
-                kept.rows.undone.push(Arc::new(std::mem::take(&mut layer)));
-                if has_room {
-                    let time = reader.time_of(height.next())?;
-                    lock().earlier.push_front((kept.clone(), time, writes));
-                } else {
-                    lock().certified = Some(kept.clone());
-                }
+            let mut versions = lock();
+            has_room &= versions.earlier.len() < UNCERTIFIED_MAX
+                && versions.bytes_where(|_| true) + bytes <= UNCERTIFIED_BYTES_MAX;
+            if has_room {
+                versions.earlier.push_front(Replaced { version, at, bytes });
+            } else if height == certified {
+                versions.certified = Some(version);
             }
         }
         Ok(())
@@ -335,35 +239,20 @@ impl View for StateReader {
     }
 }
 
-/// Reads the state after the newest block, through the cache of rows.
+/// Reads the state after the newest block.
 impl View for StateStore {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
         self.reader.db.check_not_poisoned()?;
-        // The cache comes first, because a path through a large tree misses the processor's cache at each level.
-        let hash = key_hash(key);
-        if let Some(value) = self.reader.cache().get(hash) {
-            return Ok(Some(value));
-        }
-        let value = self.newest.value(key, hash)?;
-        value.iter().for_each(|value| self.reader.cache().insert(hash, value.clone()));
-        Ok(value)
+        self.newest.get(key)
     }
 
     fn first(&self, from: &[u8], below: &[u8]) -> Result<Option<Row>, ViewError> {
-        self.newest.rows.first_of(self, from, below)
+        self.newest.first(from, below)
     }
 }
 
 impl TreeView for StateStore {
     fn tree(&self) -> &Tree {
         &self.newest.tree
-    }
-
-    fn rows_from(&self, subtree: &[u8], from: Digest) -> Result<Scan<'_>, ViewError> {
-        self.newest.rows_from(subtree, from)
-    }
-
-    fn row(&self, subtree: &[u8], hash: Digest) -> Result<Row, ViewError> {
-        self.newest.stored(subtree, hash)?.ok_or_else(|| ViewError::differs(subtree))
     }
 }

@@ -1,6 +1,6 @@
 //! The follower against an honest node and against each lie.
 
-use cybermesh_executor::tree::prove_entry;
+use cybermesh_executor::tree::{Tree, prove_entry};
 use cybermesh_fixtures::scenario::Scenario;
 use cybermesh_model::rows::{Origin, RuleAction};
 use cybermesh_model::subject::Subject;
@@ -100,7 +100,7 @@ impl Chain {
 }
 
 fn follower() -> Follower {
-    Follower::new(PATH, true, RuleSet::default(), Height::ZERO).unwrap()
+    Follower::new(PATH, true, RuleSet::default(), Height::ZERO)
 }
 
 /// Sends a round, and the next decision if the round has not ended.
@@ -214,8 +214,8 @@ fn peers_of_another_ticket_are_refused() {
 fn lower_height_is_refused_also_after_a_restart() {
     let (mut follower, chain) = at_first_height();
     let second = send(&mut follower, chain.round(1, 2)).unwrap();
-    let restarted = Follower::new(PATH, true, second, Height::ZERO).unwrap();
-    let without_rules = Follower::new(PATH, true, RuleSet::default(), Height::new(2)).unwrap();
+    let restarted = Follower::new(PATH, true, second, Height::ZERO);
+    let without_rules = Follower::new(PATH, true, RuleSet::default(), Height::new(2));
     for mut follower in [follower, restarted, without_rules] {
         assert_eq!(send(&mut follower, chain.round(0, 1)), Err(Code::NodeOldProof));
     }
@@ -237,7 +237,7 @@ fn only_false_changes_make_the_follower_ask_for_all_rows() {
 #[test]
 fn restored_follower_needs_only_the_changes() {
     let (follower, chain) = at_first_height();
-    let mut restored = Follower::new(PATH, true, follower.set, Height::ZERO).unwrap();
+    let mut restored = Follower::new(PATH, true, follower.set, Height::ZERO);
     assert_eq!(restored.restart(), 1);
     let set = send(&mut restored, chain.round(1, 2)).unwrap();
     assert_eq!(numbers(&set), ["1", "3", "4", "6"]);

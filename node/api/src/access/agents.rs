@@ -25,7 +25,6 @@ use cybermesh_proto::keys::KeyList;
 use cybermesh_proto::message::pb::event::v1::AgentLogin;
 use cybermesh_proto::message::{agent_login, check_by_keys, login_signing_bytes};
 use cybermesh_proto::peer::address_range;
-use cybermesh_proto::state_proof::{key_hash, subtree_of};
 use cybermesh_proto::{Code, Digest, Height, Kid, Refusal};
 use cybermesh_service::time::{now_ms, utc_from_ms};
 use cybermesh_state::store::Version;
@@ -229,7 +228,7 @@ fn registered(version: &Version, kid: &Kid) -> Result<Option<(KeyRow, KeyList)>,
 }
 
 fn row_hash(version: &Version, key: &[u8]) -> Option<Digest> {
-    version.tree().value_hash(subtree_of(key)?, &key_hash(key))
+    version.tree().row(key).map(|row| row.leaf_hash())
 }
 
 impl AgentKey {

@@ -124,8 +124,7 @@ fn load(state: &StateReader, height: Height, before: Option<Loaded>) -> Result<L
 
 fn named_rows<R: Row>(view: &impl TreeView, space: Space) -> Result<BTreeMap<String, R>, StateError> {
     let mut rows = BTreeMap::new();
-    for row in view.rows_from(&keys::single(space), Digest::ZERO)? {
-        let (key, value) = row?;
+    for (key, value) in view.tree().rows_from(&keys::single(space), Digest::ZERO) {
         rows.insert(String::from_utf8_lossy(keys::name_of(&key)).into_owned(), decode(&key, &value)?);
     }
     Ok(rows)

@@ -6,9 +6,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use cybermesh_api::pb;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_model::rows::Key;
-use cybermesh_model::view::ViewError;
 use cybermesh_proto::Digest;
-use cybermesh_proto::state_proof::{key_hash, value_hash};
 use cybermesh_state::store::Version;
 use prost::Message;
 use tokio::sync::OnceCell;
@@ -55,22 +53,17 @@ impl Encoded {
 /// A page of a whole subtree, and the hashed key at which the next page begins.
 pub(super) type FullPage = (Arc<Encoded>, Option<Digest>);
 
-/// Reads a page of a subtree. Each row is compared with its leaf, so a damaged store sends no false row.
-pub(super) fn read_page(version: &Version, subtree: &[u8], from: Digest) -> Result<FullPage, ViewError> {
-    let tree = version.tree();
+/// Reads a page of a subtree.
+pub(super) fn read_page(version: &Version, subtree: &[u8], from: Digest) -> FullPage {
     let mut page = Encoded::default();
-    let mut rows = version.rows_from(subtree, from)?;
-    for hash in tree.hashes_from(subtree, from) {
+    for (hash, row) in version.tree().leaves_from(subtree, from) {
         if page.is_full() {
-            return Ok((page.finish(), Some(hash)));
+            return (page.finish(), Some(hash));
         }
-        let (key, value) = rows.next().ok_or_else(|| ViewError::differs(subtree))??;
-        if key_hash(&key) != hash || tree.value_hash(subtree, &hash) != Some(value_hash(&value)) {
-            return Err(ViewError::differs(subtree));
-        }
+        let (key, value) = row.to_row();
         page.push(key, value);
     }
-    Ok((page.finish(), None))
+    (page.finish(), None)
 }
 
 /// The subtree, its root, and the first hashed key. All heights with the same rows therefore share their pages.

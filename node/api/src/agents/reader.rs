@@ -347,7 +347,7 @@ impl Reader {
                     Some(pin) => pin,
                     None => Arc::new(view.version(height.get())?),
                 };
-                Ok(read_page(&version, &subtree, from)?)
+                Ok(read_page(&version, &subtree, from))
             };
             self.reads.run(&self.rights, Cost::Rows, read).await.inspect(|_| feed.count("page"))
         };

@@ -2,6 +2,7 @@
 //!
 //! The records of a block can be many times larger than the block, because a dead letter repeats its bundle's
 //! signatures. A [`BlockReader`] therefore builds only the requested records, and decodes only their batches.
+//! The batches of the newest blocks are still decoded in memory.
 
 use cybermesh_executor::context::applied::{OutboundBody, OutboundRow};
 use cybermesh_model::chain::Topic;
@@ -38,6 +39,8 @@ pub(crate) struct BlockReader<'a> {
     entries: Vec<ItemEntry>,
     /// The transactions of the batch that was used last.
     batch: Vec<Transaction>,
+    /// Whether that batch is the one that the executor has read, and so cannot be damaged.
+    is_from_memory: bool,
     /// The tree of the leaves, which the first proof builds.
     tree: Option<BlockTree>,
 }
@@ -49,7 +52,16 @@ impl<'a> BlockReader<'a> {
         decided_at_ms: u64,
     ) -> Result<Self, ReadError> {
         let leaves = view.engine.state.outbox(height)?;
-        Ok(Self { view, height, decided_at_ms, leaves, entries: Vec::new(), batch: Vec::new(), tree: None })
+        Ok(Self {
+            view,
+            height,
+            decided_at_ms,
+            leaves,
+            entries: Vec::new(),
+            batch: Vec::new(),
+            is_from_memory: false,
+            tree: None,
+        })
     }
 
     pub(crate) const fn leaf_count(&self) -> usize {
@@ -76,7 +88,10 @@ impl<'a> BlockReader<'a> {
         self.transaction_count()?;
         let view = self.view;
         let state = &view.engine.state;
-        self.batch = state.batch_around(self.height, &self.entries, index, |batch| view.load(&batch.id))?;
+        let recent = self.entries.get(index).and_then(|entry| view.engine.recent.get(&entry.batch.id));
+        self.is_from_memory = recent.is_some();
+        self.batch =
+            state.batch_around(self.height, &self.entries, index, recent, |batch| view.load(&batch.id))?;
         find(&self.batch).ok_or_else(|| missing_data(format!("item {index} of height {}", self.height)))
     }
 
@@ -86,6 +101,13 @@ impl<'a> BlockReader<'a> {
             OutboundBody::Item { index, .. } => Some(self.transaction(index as usize)?),
             OutboundBody::Inline(_) => None,
         };
+        // Hashing each event again would double the cost of a follower.
+        if self.is_from_memory
+            && let Some(leaf) =
+                item.as_ref().and_then(|item| leaf_of(&self.leaves[index].row, item, self.decided_at_ms))
+        {
+            return Ok((leaf, item));
+        }
         Ok((outbound_leaf(&self.leaves[index], item.as_ref(), self.decided_at_ms)?, item))
     }
 
@@ -128,6 +150,11 @@ impl<'a> BlockReader<'a> {
     }
 }
 
+/// Builds the leaf that derives from a transaction.
+fn leaf_of(row: &OutboundRow, item: &Transaction, decided_at_ms: u64) -> Option<Leaf> {
+    row.leaf(item.event().as_deref()?, item.entry.outcome, decided_at_ms)
+}
+
 /// Returns an outbound leaf, checked against its stored hash.
 fn outbound_leaf(
     stored: &OutboxLeaf,
@@ -137,9 +164,7 @@ fn outbound_leaf(
     let row = &stored.row;
     let leaf = match &row.body {
         OutboundBody::Inline(bytes) => Leaf::decode(bytes.as_slice()).ok(),
-        OutboundBody::Item { .. } => {
-            item.and_then(|item| row.leaf(item.event().as_deref()?, item.entry.outcome, decided_at_ms))
-        }
+        OutboundBody::Item { .. } => item.and_then(|item| leaf_of(row, item, decided_at_ms)),
     };
     let hash = leaf.as_ref().and_then(|leaf| outbox_leaf_hash(leaf).ok());
     leaf.filter(|_| hash == Some(row.leaf_hash)).ok_or_else(|| {

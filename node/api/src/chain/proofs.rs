@@ -92,9 +92,12 @@ impl CertifiedView {
     }
 
     /// Returns the position and code of an item's certified outcome. A final outcome takes precedence over
-    /// the newest non-final outcome.
-    pub(crate) fn certified_outcome(&self, id: &ItemId) -> Result<Option<(ItemPosition, u16)>, ReadError> {
-        let positions = self.engine.state.positions_of(id)?;
+    /// the newest non-final outcome. `positions` are those that a lookup has found.
+    pub(crate) fn certified_outcome(
+        &self,
+        id: &ItemId,
+        positions: Vec<ItemPosition>,
+    ) -> Result<Option<(ItemPosition, u16)>, ReadError> {
         let Some(position) = positions.into_iter().find(|position| position.height <= self.certified.height)
         else {
             return Ok(None);

@@ -58,8 +58,7 @@ pub(super) async fn public_keys(client: Client, query: Params<KeysQuery>) -> Rep
         let height = view.certified.height;
         let rows = view.engine.state.at(height)?;
         let mut listed = Vec::new();
-        for row in rows.rows_from(&keys::single(Space::Keys), Digest::ZERO)? {
-            let (key, value) = row?;
+        for (key, value) in rows.tree().rows_from(&keys::single(Space::Keys), Digest::ZERO) {
             let registered: KeyRow = decode(&key, &value)?;
             if registered.role == Role::Agent || registered.at(height).is_none() {
                 continue;

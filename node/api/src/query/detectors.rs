@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cybermesh_answers::pb;
 use cybermesh_model::rows::Space;
 use cybermesh_proto::event_type::{FINDING_URN, VERDICTS};
-use cybermesh_proto::{Code, Digest, ItemId};
+use cybermesh_proto::{Code, Digest, Height, ItemId};
 use tonic::Status;
 
 use super::Queries;
@@ -77,11 +77,12 @@ fn count_verdicts(
 ) -> Result<BTreeMap<(String, String), u32>, ReadError> {
     let mut counts = BTreeMap::new();
     let mut judged = BTreeSet::new();
+    let mut lookup = view.lookup();
     for verdict in newest_first.iter().flat_map(|item| &item.event) {
         let Some(id) = verdict.resource().strip_prefix(FINDING_URN).and_then(Digest::from_hex) else {
             continue;
         };
-        let Some(position) = view.engine.state.positions_of(&ItemId(id))?.first().copied() else { continue };
+        let Some(position) = lookup.first_final(&ItemId(id), Height::ZERO)? else { continue };
         let item = view.transaction(position)?;
         if let Some(finding) = item.event()
             && finding.event().tenant == verdict.tenant

@@ -15,7 +15,7 @@ use cybermesh_net::PeerState;
 use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_proto::{Digest, ItemId};
+use cybermesh_proto::{Digest, Height, ItemId};
 use tokio::sync::watch::Receiver;
 use tonic::Status;
 
@@ -275,7 +275,7 @@ impl Queries {
 }
 
 fn title(view: &ClientView, id: ItemId) -> Option<String> {
-    let position = *view.engine.state.positions_of(&id).ok()?.first()?;
+    let position = view.lookup().first_final(&id, Height::ZERO).ok()??;
     let item = view.transaction(position).ok()?;
     if view.sees(&Audience::of_transaction(&item)) { optional(&item.event()?.event().title) } else { None }
 }

@@ -110,9 +110,9 @@ impl Store<'_> {
             }
             let mut list = pb::ProvenList { subtree, entry: encode_canonical(&entry), rows: Vec::new() };
             bytes += list.encoded_len();
-            let mut rows = version.rows_from(&list.subtree, Digest::ZERO)?;
+            let mut rows = version.tree().rows_from(&list.subtree, Digest::ZERO);
             while bytes < PROOF_BYTES
-                && let Some((key, value)) = rows.next().transpose()?
+                && let Some((key, value)) = rows.next()
             {
                 bytes += key.len() + value.len();
                 list.rows.push(pb::StateRow { key, value });
@@ -157,9 +157,8 @@ impl Rows for Store<'_> {
     fn scan(&mut self, subtree: &[u8], visit: Visit<'_>) -> Result<(), Error> {
         self.admit(subtree)?;
         self.read.lists.insert(subtree.to_vec());
-        for row in self.version.rows_from(subtree, Digest::ZERO)? {
+        for (key, value) in self.version.tree().rows_from(subtree, Digest::ZERO) {
             count_read(&mut self.reads_left)?;
-            let (key, value) = row?;
             visit(&key, &value)?;
         }
         Ok(())

@@ -58,11 +58,16 @@ impl RecentlyAdmitted {
         lock(&self.0).admitted_at.contains_key(&(id, principal))
     }
 
+    /// Returns the newest certified height at which the item was admitted as new.
+    pub(crate) fn admitted_at(&self, id: ItemId) -> Option<Height> {
+        let items = lock(&self.0);
+        let submissions = items.admitted_at.range((id, Digest::ZERO)..=(id, Digest::new([u8::MAX; 32])));
+        submissions.filter_map(|(_, height)| *height).max()
+    }
+
     /// Returns whether the item is so new that its outcome cannot be below `floor`.
     pub(crate) fn is_newer_than(&self, id: ItemId, floor: Height) -> bool {
-        let items = lock(&self.0);
-        let mut submissions = items.admitted_at.range((id, Digest::ZERO)..=(id, Digest::new([u8::MAX; 32])));
-        submissions.any(|(_, height)| height.is_some_and(|height| height.next() >= floor))
+        self.admitted_at(id).is_some_and(|height| height.next() >= floor)
     }
 }
 

@@ -166,9 +166,11 @@ struct Outcome {
 }
 
 impl ClientView {
-    /// Returns the outcome of an item, or `None` if the item has none or the client may not know it.
-    fn outcome(&self, id: &ItemId, is_own: bool) -> Result<Option<Outcome>, ReadError> {
-        let Some((position, code)) = self.certified_outcome(id)? else { return Ok(None) };
+    /// Returns the outcome of an item, or `None` if the item has none or the client may not know it. The
+    /// heights below `since` may be skipped.
+    fn outcome(&self, id: &ItemId, since: Height, is_own: bool) -> Result<Option<Outcome>, ReadError> {
+        let positions = self.lookup().positions_of(id, since)?;
+        let Some((position, code)) = self.certified_outcome(id, positions)? else { return Ok(None) };
         let transaction = self.transaction(position)?;
         if let Some(agent) = self.rights.identity().agent() {
             let is_visible = transaction.kind() == ItemKind::Event
@@ -206,14 +208,17 @@ pub(crate) async fn find(
     let until = Instant::now() + wait;
     let mut certified = reads.engine.certified.clone();
     let mut dropped = reads.engine.dropped();
+    // A search of all heights is slow in an old store. A client that waits for a new item needs none, and others need one.
+    let mut since = reads.admitted(rights).admitted_at(id).filter(|_| !wait.is_zero()).unwrap_or_default();
     loop {
         certified.borrow_and_update();
         let read = move |view: &ClientView| {
             // The tenant of an undecided item is unknown, so other clients learn nothing about it.
             let may_follow = is_own || view.checked.grants.allow(Permission::Events, Label::Everything);
-            Ok((view.outcome(&id, is_own)?, view.certified.height, may_follow))
+            Ok((view.outcome(&id, since, is_own)?, view.certified.height, may_follow))
         };
         let (found, newest, may_follow) = reads.run(rights, Cost::Rows, read).await?;
+        since = found.map_or(newest, |outcome| outcome.position.height);
         let finished = found.is_some_and(|outcome| is_final(outcome.code)) || Instant::now() >= until;
         if !finished {
             tokio::select! {
@@ -246,11 +251,18 @@ async fn complete(reads: &ReadPool, rights: &Rights, prefix: Vec<u8>) -> Result<
 
     let read = move |view: &ClientView| {
         let mut ids = Vec::new();
-        for id in view.engine.state.ids_with_prefix(&prefix)? {
-            if view.outcome(&id, false)?.is_some_and(|outcome| outcome.shows_item) {
-                ids.push(id.0.as_bytes().to_vec());
+        for position in view.lookup().by_prefix(&prefix)? {
+            if position.height > view.certified.height {
+                continue;
+            }
+            for id in view.transaction(position)?.ids().filter(|id| id.0.as_bytes().starts_with(&prefix)) {
+                if view.outcome(&id, position.height, false)?.is_some_and(|outcome| outcome.shows_item) {
+                    ids.push(id.0.as_bytes().to_vec());
+                }
             }
         }
+        ids.sort_unstable();
+        ids.dedup();
         Ok(pb::ItemReply { certified: view.certified.height.get(), decided: None, ids })
     };
     let reply = reads.run(rights, Cost::Block, read).await?;

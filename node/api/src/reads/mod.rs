@@ -18,7 +18,7 @@ use cybermesh_engine::{EngineHandle, NodeState, Submitter};
 use cybermesh_executor::tree::Tree;
 use cybermesh_proto::access::{Label, Permission};
 use cybermesh_proto::{Code, Height, Refusal};
-use cybermesh_state::StateError;
+use cybermesh_state::{Lookup, StateError};
 use queues::{Queues, Searches, Turn, at_low_priority};
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
@@ -65,6 +65,11 @@ impl Deref for ClientView {
 }
 
 impl ClientView {
+    /// Begins lookups by ID or by case, within the client's budget.
+    pub(crate) fn lookup(&self) -> Lookup<'_> {
+        self.engine.state.lookup_for(self.rights.identity().principal.as_bytes())
+    }
+
     /// Returns whether the client may see an element of a list. The log has one line for the whole list.
     pub(crate) fn sees(&self, audience: &Audience) -> bool {
         audience.includes(&self.checked.grants)
@@ -253,12 +258,17 @@ impl ReadPool {
                 }
                 StateError::Ahead { .. } => Refusal::new(Code::ApiNotFound, error.to_string()),
                 StateError::TooLarge { .. } => Refusal::new(Code::ApiArgument, error.to_string()),
+                StateError::Busy { retry_after_ms } => Refusal {
+                    retry_after_ms: Some(*retry_after_ms),
+                    ..Refusal::new(Code::ApiRate, error.to_string())
+                },
                 StateError::Full { .. } => Refusal::new(Code::NodeDiskFull, error.to_string()),
                 StateError::Poisoned { .. }
                 | StateError::Disk { .. }
                 | StateError::Damaged { .. }
                 | StateError::Mismatch { .. }
                 | StateError::TooNew { .. }
+                | StateError::Unreleased { .. }
                 | StateError::Tree(_) => {
                     let refusal = Refusal::new(Code::NodeHalted, "a store is damaged");
                     self.fatal_error.send_if_modified(|fatal_error| {

@@ -184,7 +184,7 @@ pub(crate) fn tenants(
 }
 
 pub(crate) fn prove(version: &Version, key: &[u8]) -> Result<Vec<u8>, ReadError> {
-    Ok(encode_canonical(&version.proof(key)?.ok_or_else(|| unknown_tenant(key))?))
+    Ok(encode_canonical(&version.proof(key).ok_or_else(|| unknown_tenant(key))?))
 }
 
 /// Returns the refusal for a key or a subtree id whose scope the state does not have.

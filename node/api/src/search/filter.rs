@@ -131,8 +131,7 @@ impl ClientView {
 
         let mut unknown = owners.clone();
         let state = self.engine.state.current();
-        for row in state.rows_from(&keys::single(Space::Keys), Digest::ZERO)? {
-            let (key, value) = row?;
+        for (key, value) in state.tree().rows_from(&keys::single(Space::Keys), Digest::ZERO) {
             let KeyRow { subject: owner, .. } = decode(&key, &value)?;
             if owners.contains(&owner.as_str()) {
                 kids.push(keys::name_of(&key).to_vec());

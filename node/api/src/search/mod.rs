@@ -180,7 +180,11 @@ impl ClientView {
         let mut positions = Vec::new();
         let mut unread = None;
         for tenant in self.searched_tenants(tenant)? {
-            let page = state.by_correlation_id(&tenant, case, from, LIMIT_MAX)?;
+            let page = match self.lookup().by_correlation_id(&tenant, case, from, LIMIT_MAX) {
+                // Many tenants can need more than a full budget. A scan has no such limit, because it has pages.
+                Err(StateError::Busy { .. }) => return Ok(None),
+                page => page?,
+            };
             positions.extend(page.positions);
             unread = unread.into_iter().chain(page.next).min();
         }

@@ -148,10 +148,12 @@ impl MempoolTask {
 
         // This thread also answers the submitters, so no outcome overtakes the admission of its item.
         if self.shared.handle.outcomes.receiver_count() > 0 {
-            // The first outcome of a duplicate overwrites the later ones.
-            let finals = items.iter().rev().filter(|item| is_final(item.outcome));
-            let mut outcomes = BTreeMap::new();
-            outcomes.extend(finals.map(|item| (item.id, item.outcome)));
+            // The stable sort keeps the first outcome of a duplicate first.
+            let finals = items.iter().filter(|item| is_final(item.outcome));
+            let mut outcomes = Vec::from_iter(finals.map(|item| (item.id, item.outcome)));
+            outcomes.sort_by_key(|(id, _)| *id);
+            outcomes.dedup_by_key(|(id, _)| *id);
+            let outcomes = BTreeMap::from_iter(outcomes);
             let outcomes = BlockOutcomes { height: block.header.height, outcomes };
             drop(self.shared.handle.outcomes.send(Arc::new(outcomes)));
         }
@@ -373,7 +375,7 @@ fn recover(shared: &Shared) -> Start {
         if committee.and_then(|committee| validator_index(&committee, &shared.key))
             == Some(batch.header.author)
         {
-            let decided = batch.items.iter().filter(|item| is_decided(shared, item));
+            let decided = batch.items.iter().filter(|item| is_decided(shared, item, batch.header.reg));
             final_items.extend(decided.filter_map(|item| item.identity().ok()));
         }
         unordered.push(batch.header);
@@ -391,9 +393,11 @@ fn recover(shared: &Shared) -> Start {
     }
 }
 
-/// Returns whether all transactions of an item have a final outcome.
-fn is_decided(shared: &Shared, item: &Item) -> bool {
-    let is_final = |id| shared.or_halt(shared.state.has_final_outcome(&id)) == Some(true);
+/// Returns whether all transactions of an item have a final outcome near or above the registry height of its
+/// batch. An item that was decided long before is packed again, and ends as a duplicate.
+fn is_decided(shared: &Shared, item: &Item, reg: Height) -> bool {
+    let since = Height::new(reg.get().saturating_sub(HEIGHTS_MIN));
+    let is_final = |id| shared.or_halt(shared.state.own_lookup().has_final_outcome(&id, since)) == Some(true);
     match item.bundle() {
         Some(bundle) => bundle.events().iter().all(|signed| is_final(signed.id())),
         None => item.identity().is_ok_and(is_final),

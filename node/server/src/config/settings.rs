@@ -170,10 +170,9 @@ settings! {
     }
     /// Memory and disk space of the stores.
     storage: Storage {
-        /// The block cache that all stores share, in MiB. The cache of rows uses an additional half of this
-        /// size.
+        /// The block cache that all stores share, in MiB.
         cache_mib: Bounded<8, 65_536> = "64";
-        /// The write buffer of each store, in MiB.
+        /// The write buffer of each store, in MiB. The newest entries of the index of events take up to four times as much.
         buffer_mib: Bounded<2, 4_096> = "32";
         /// The time for which the node keeps blocks and certificates. A peer that
         /// is further behind needs a snapshot.
@@ -195,7 +194,8 @@ settings! {
     }
     /// The timing of consensus. No value can break safety, but all nodes should use the same values.
     core: Core {
-        /// The base timeout of a view, counted from the moment that payload is pending, in ms.
+        /// The base timeout of a view, counted from the moment that payload is pending, in ms. It doubles above 3,000
+        /// decided events/s.
         base_ms: Bounded<50, 60_000> = "400";
         /// The time between blocks under steady load, in ms; at most a quarter of `base_ms` takes effect. A longer
         /// time saves CPU time and disk writes. Critical events and events on a quiet chain do not wait for it.

@@ -48,7 +48,7 @@ impl HomeChecks {
             encryption: rate_encryption(home),
             state: None,
             first_limits: TreeLimits::of_genesis(home.genesis.genesis()),
-            cache_bytes: (storage.cache_mib.get() * 3 / 2 + storage.buffer_mib.get() * 2) * MIB,
+            cache_bytes: (storage.cache_mib.get() + storage.buffer_mib.get() * 6) * MIB,
         }
     }
 

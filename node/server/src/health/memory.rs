@@ -124,8 +124,7 @@ pub(super) fn for_each_row<R: Row>(
     for tenant in version.tree().tenants() {
         let subtree = keys::subtree(R::SPACE, tenant);
         if version.tree().entry(&subtree).is_some() {
-            for row in version.rows_from(&subtree, Digest::ZERO)? {
-                let (key, value) = row?;
+            for (key, value) in version.tree().rows_from(&subtree, Digest::ZERO) {
                 visit(tenant, decode(&key, &value)?);
             }
         }

@@ -56,8 +56,8 @@ impl Rows {
         for_each_row(version, |tenant, row| rows.usage.push((tenant.into(), row)))?;
 
         for tenant in version.tree().tenants() {
-            for row in version.rows_from(&keys::subtree(Space::Conduct, tenant), Digest::ZERO)? {
-                let (key, value) = row?;
+            for (key, value) in version.tree().rows_from(&keys::subtree(Space::Conduct, tenant), Digest::ZERO)
+            {
                 let conduct: Conduct = decode(&key, &value)?;
                 let registration = keys::key_of(Space::Keys, &[keys::name_of(&key)]);
                 if !conduct.refuted.0.is_empty()

@@ -49,8 +49,7 @@ fn count<'a>(version: &'a Version, labels: &'a TenantLabels) -> Result<Counts<'a
     for (subtree, _) in version.tree().entries() {
         let (Some(Space::Rules), Some(scope)) = (Space::of(subtree), scope_of(subtree)) else { continue };
         let tenant = labels.get(tenant_of(scope));
-        for row in version.rows_from(subtree, Digest::ZERO)? {
-            let (key, value) = row?;
+        for (key, value) in version.tree().rows_from(subtree, Digest::ZERO) {
             let rule: RuleRow = decode(&key, &value)?;
             *counts.entry((tenant, rule.action, rule.origin)).or_default() += 1;
         }

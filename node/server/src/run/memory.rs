@@ -33,10 +33,16 @@ impl Collector for StoresMemory {
 
     fn collect(&self) -> Vec<MetricFamily> {
         // On an error the gauge keeps its values. The engine handles failed stores.
-        if let (Ok([state, tables, rows]), Ok(payload)) =
+        if let (Ok([state, tables, rows, index]), Ok(payload)) =
             (self.state.memory_usage(), self.payload.memtable_bytes())
         {
-            let all = [("new_state", state), ("new_payload", payload), ("tables", tables), ("rows", rows)];
+            let all = [
+                ("new_state", state),
+                ("new_payload", payload),
+                ("tables", tables),
+                ("rows", rows),
+                ("index", index),
+            ];
             for (what, bytes) in all {
                 self.gauge.with_label_values(&[what]).set(clamped(bytes));
             }

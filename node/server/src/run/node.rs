@@ -219,6 +219,9 @@ fn start_engine(
     registry: &Registry,
 ) -> Result<Engine, Unusable> {
     let Stores { record, found, payload, state, lost, data } = stores;
+    if let Err(error) = cybermesh_state::lower_compaction_priority() {
+        tracing::warn!(event = "compaction_priority_unchanged", %error);
+    }
     Engine::start(EngineParts {
         genesis: Arc::clone(&home.genesis),
         signer: home.keys.clone(),

@@ -313,7 +313,7 @@ fn unsalted(world: &World) -> Vec<Digest> {
         let own = SPACES.map(|space| keys::subtree(space, "acme"));
         for id in own.into_iter().chain([Space::Due, Space::Secret].map(keys::single)) {
             hashes.extend(state.tree().entry(&id).into_iter().flat_map(|entry| [entry.root, entry.salt]));
-            for (key, value) in state.rows_from(&id, Digest::ZERO).unwrap().map(Result::unwrap) {
+            for (key, value) in state.tree().rows_from(&id, Digest::ZERO) {
                 let leaf = StateLeaf::of(&key, &value);
                 // The attacker's own markers and budgets have the same values, under other keys.
                 let is_common = matches!(Space::of(&id), Some(Space::Markers | Space::Budgets));

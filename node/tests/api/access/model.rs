@@ -363,8 +363,8 @@ impl Model {
     /// Reads all rows from the store, in the order of their keys.
     pub fn rows(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let state = self.node.engine.state.current();
-        let subtrees = state.tree().entries().flat_map(|(id, _)| state.rows_from(id, Digest::ZERO).unwrap());
-        let mut rows: Vec<_> = subtrees.map(Result::unwrap).collect();
+        let subtrees = state.tree().entries().flat_map(|(id, _)| state.tree().rows_from(id, Digest::ZERO));
+        let mut rows: Vec<_> = subtrees.collect();
         rows.sort();
         rows
     }

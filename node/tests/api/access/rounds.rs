@@ -217,8 +217,8 @@ async fn rules_and_peers_have_equal_bytes_in_state_pull_push_and_records() {
 
     let version = node.engine.state.current();
     let subtrees = keys::read_by_agent(PATH, Some(&cybermesh_keys::Signer::key_list(&ticket).kid()));
-    let stored = subtrees.iter().flat_map(|id| version.rows_from(id, Digest::ZERO).unwrap());
-    let stored: Rows = stored.map(Result::unwrap).collect();
+    let stored = subtrees.iter().flat_map(|id| version.tree().rows_from(id, Digest::ZERO));
+    let stored: Rows = stored.collect();
     let document = client.get(&route(PATH, "state")).await.json().await;
     let records = rows_of_records(&serve(frozen(&node), settings()).await).await;
     assert_eq!(stored.len(), 5);

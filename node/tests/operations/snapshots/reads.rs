@@ -67,7 +67,7 @@ impl Fuzzer {
         for space in Space::ALL {
             for scope in ["*", "acme"] {
                 let id = keys::subtree(space, scope);
-                keys.extend(state.rows_from(&id, Digest::ZERO).unwrap().take(4).map(|row| row.unwrap().0));
+                keys.extend(state.tree().rows_from(&id, Digest::ZERO).take(4).map(|row| row.0));
             }
         }
         // The event of height 530 outlasts all pruning, so its answer does not depend on a race.

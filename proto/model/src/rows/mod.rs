@@ -35,8 +35,8 @@ pub use rule::{
 };
 pub use stream::{CHUNK_SEQS, Chunk, GROUP_SEQS, GROUPS_KEPT, Marks, STREAMS_MAX, Stream, USERS_MAX};
 
-use cybermesh_proto::numbered;
-use cybermesh_proto::wire::{Wire, decode_canonical};
+use cybermesh_proto::wire::{Wire, decode_canonical, encode_canonical};
+use cybermesh_proto::{Refusal, numbered};
 
 use crate::view::{View, ViewError};
 
@@ -148,6 +148,16 @@ impl Space {
 pub trait Row: Wire + Clone + PartialEq + Sync {
     /// The key space of this row type.
     const SPACE: Space;
+
+    /// Returns the canonical encoding.
+    fn to_bytes(&self) -> Vec<u8> {
+        encode_canonical(self)
+    }
+
+    /// Decodes exactly the canonical encoding.
+    fn from_bytes(bytes: &[u8]) -> Result<Self, Refusal> {
+        decode_canonical(bytes)
+    }
 }
 
 /// Declares a row with its space and its name. All rows share the limit that the tree checks at each write, so no
@@ -176,7 +186,7 @@ pub fn read<R: Row>(view: &dyn View, key: &[u8]) -> Result<Option<R>, ViewError>
 
 /// Decodes the value of a row. A failure means that the store is corrupt.
 pub fn decode<R: Row>(key: &[u8], bytes: &[u8]) -> Result<R, ViewError> {
-    decode_canonical(bytes).map_err(|refusal| {
+    R::from_bytes(bytes).map_err(|refusal| {
         ViewError::Fault(format!("row {} is not a valid {}: {}", hex_prefix(key), R::NAME, refusal.note))
     })
 }

@@ -15,8 +15,8 @@ use super::query::{Column, Order, Place, Query};
 use super::walk::{Visit, Walk};
 use crate::bytes::number_from;
 use crate::error::Result;
+use crate::store::ItemPosition;
 use crate::store::StateReader;
-use crate::store::journal::ItemPosition;
 
 /// The groups of one count may take 48 MiB, which is enough for about 800,000 IPv4 addresses.
 const GROUPS_BYTES_MAX: usize = 48 * 1024 * 1024;

@@ -3,8 +3,8 @@
 use super::query::{Column, Order, Place, Query};
 use super::walk::{Visit, Walk};
 use crate::error::{Result, ensure_within};
+use crate::store::ItemPosition;
 use crate::store::StateReader;
-use crate::store::journal::ItemPosition;
 
 /// A page has at most 10,000 rows, because a search sorts them after each segment.
 pub const HITS_MAX: usize = 10_000;

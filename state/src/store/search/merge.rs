@@ -138,7 +138,8 @@ impl Step<'_> {
                 return Ok(Some(key.to_vec()));
             }
             if segment.last < self.floor {
-                segment.delete(&mut self.batch);
+                // The parts expire by themselves.
+                self.batch.delete(&SEGMENTS, key);
                 self.rows += SEGMENT_ROWS_MIN;
             } else if has_space && !is_large && segment.last <= self.newest {
                 self.run_rows += weight(&segment);

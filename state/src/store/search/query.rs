@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cybermesh_proto::Height;
 
-use crate::store::journal::ItemPosition;
+use crate::store::ItemPosition;
 
 /// The bytes that one call should read. They take a core about a tenth of a second.
 pub const SLICE_BYTES: usize = 32 * 1024 * 1024;

@@ -1,15 +1,16 @@
 //! The format of a segment, which contains the rows of one table and tenant in a range of heights.
 //!
 //! ```text
-//!   key     slot, table, length-prefixed tenant, last height
-//!   head    first height, rows, bytes of all parts, then each part with a length prefix     (slot 0)
+//!   key     table, length-prefixed tenant, last height
+//!   head    first height, rows, bytes of all parts, then each part with a length prefix
 //!   places  for each row: height step, time step if the height changed, index step           (part 0)
 //!   column  number of distinct values, the values with length prefixes, each row's value number
 //! ```
 //!
 //! The value numbers of a column are little-endian and have one width, so they decode without branches. All other
-//! numbers in values are varints. A large part is empty in the head, and has a row of its own in the slot after
-//! its number. A small block thus costs one key, and a search in a large segment reads only the parts that it needs.
+//! numbers in values are varints. A large part is empty in the head, and has a row of its own in `parts`. A small
+//! block thus costs one key, and a search in a large segment reads only the parts that it needs. The keys in `parts` begin
+//! with the last height, so new files do not overlap old ones, and old ones expire whole.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -23,15 +24,14 @@ use super::query::{Column, Place, Table};
 use crate::bytes::{Reader, put_bytes, put_varint};
 use crate::db::{Batch, Snapshot};
 use crate::error::{Result, StateError};
-use crate::store::journal::ItemPosition;
-use crate::store::{SEGMENTS, keys};
+use crate::expiry::Floor;
+use crate::store::ItemPosition;
+use crate::store::{PARTS, SEGMENTS, keys};
 
 /// A part of up to 4 KiB stays in the head, because a read of its own would cost more than its bytes.
 const INLINE_BYTES_MAX: usize = 4096;
-/// The slot is the byte after the layout version.
-const SLOT_AT: usize = 1;
 /// The common beginning of the keys of all heads.
-pub(super) const HEADS: &[u8] = &[keys::KEY_VERSION, 0];
+pub(super) const HEADS: &[u8] = keys::START;
 
 /// Returns the common beginning of the keys of a tenant's heads.
 pub(super) fn series(table: Table, tenant: &str) -> Vec<u8> {
@@ -46,9 +46,7 @@ pub(super) fn head_key(series: &[u8], last: Height) -> Vec<u8> {
 }
 
 fn part_key(series: &[u8], last: Height, part: usize) -> Vec<u8> {
-    let mut key = head_key(series, last);
-    key[SLOT_AT] = part as u8 + 1;
-    key
+    keys::key(&[&last.get().to_be_bytes(), &series[HEADS.len()..], &[part as u8]])
 }
 
 #[derive(Default)]
@@ -151,7 +149,7 @@ impl SegmentWriter {
                 put_bytes(&mut head, part);
             } else {
                 put_bytes(&mut head, &[]);
-                batch.put(&SEGMENTS, &part_key(series, last, number), part);
+                batch.put(&PARTS, &part_key(series, last, number), part);
             }
         }
         batch.put(&SEGMENTS, &head_key(series, last), &head);
@@ -206,7 +204,7 @@ impl Segment {
     pub(super) fn delete(&self, batch: &mut Batch<'_>) {
         batch.delete(&SEGMENTS, &self.key());
         for (number, _) in self.parts.iter().enumerate().filter(|(_, part)| part.is_empty()) {
-            batch.delete(&SEGMENTS, &part_key(&self.series, self.last, number));
+            batch.delete(&PARTS, &part_key(&self.series, self.last, number));
         }
     }
 
@@ -215,8 +213,12 @@ impl Segment {
         if !inline.is_empty() {
             return Ok(Cow::Borrowed(inline));
         }
-        let part = snapshot.get_uncached(&SEGMENTS, &part_key(&self.series, self.last, number))?;
-        part.map(Cow::Owned).ok_or_else(|| self.damaged())
+        let part = snapshot.get_uncached(&PARTS, &part_key(&self.series, self.last, number))?;
+        let oldest = snapshot.expired(Floor::Journal);
+        let missing = || {
+            if self.last < oldest { StateError::Pruned { height: self.last, oldest } } else { self.damaged() }
+        };
+        part.map(Cow::Owned).ok_or_else(missing)
     }
 
     /// Decodes all parts, and passes the place and the values of each row to `visit`.
@@ -287,16 +289,16 @@ impl Segment {
     }
 }
 
-/// Decodes the whole segment if `key` is a head, which finds missing parts. Returns the bytes read.
+/// Decodes a whole segment, which finds missing parts. Returns the bytes read.
 pub(in crate::store) fn scrub(snapshot: &Snapshot, key: &[u8]) -> Result<usize> {
-    if !key.starts_with(HEADS) {
-        return Ok(0);
-    }
     // A merge may have replaced the segment since the caller read its key.
     let Some(head) = snapshot.get_uncached(&SEGMENTS, key)? else { return Ok(0) };
     let segment = Segment::decode(key, &head)?;
-    segment.for_each_row(snapshot, |_, _| {})?;
-    Ok(segment.bytes)
+    match segment.for_each_row(snapshot, |_, _| {}) {
+        // The parts of a pruned segment may expire before its head is deleted.
+        Ok(()) | Err(StateError::Pruned { .. }) => Ok(segment.bytes),
+        Err(error) => Err(error),
+    }
 }
 
 /// The segments of the block that is being committed.

@@ -12,7 +12,7 @@ use super::query::{Order, Place, Query};
 use super::segment::{Segment, head_key, series};
 use crate::db::Snapshot;
 use crate::error::Result;
-use crate::store::journal::ItemPosition;
+use crate::store::ItemPosition;
 use crate::store::{SEGMENTS, StateReader};
 
 /// Finding a segment takes about as long as reading 8 KiB.
@@ -75,7 +75,8 @@ impl Walk {
         query.tenants.sort_unstable();
         query.tenants.dedup();
 
-        // The snapshot has all rows from any floor that is read after it.
+        // The snapshot has all heads from any floor that is read after it. The parts of a segment that is pruned during the walk
+        // may vanish, and the search then ends with `Pruned`.
         let snapshot = Snapshot::of(&reader.db);
         let end = reader.first_height_at(query.times_ms.end)?.min(query.newest.next());
         let mut heights = reader.first_height_at(query.times_ms.start)?..end;

@@ -90,7 +90,7 @@ fn cost_of(fixture: &mut TestChain, load: &mut Load, now: u64, block: usize, hyb
     let (_, tree) = measured(update_tree);
     let applied =
         apply(&fixture.store, &fixture.chain, &AcceptAll, &fixture.parent, &header, &decoded).unwrap();
-    fixture.store.apply(applied.decision.height, &applied.writes, &applied.tree).unwrap();
+    fixture.store.apply(applied.decision.height, &applied.tree.tree).unwrap();
     fixture.parent = Parent::of(&applied.decision);
     let bytes = |row: &(Vec<u8>, Option<Vec<u8>>)| row.0.len() + row.1.as_ref().map_or(0, Vec::len);
     let state_bytes = applied.writes.iter().map(bytes).sum();

@@ -69,7 +69,7 @@ impl TestChain {
         let trusted = TrustedGenesis::from_local(genesis(setup), &AcceptAll).unwrap();
         let first = GenesisState::new(&trusted).unwrap();
         let mut store = MemoryStore::default();
-        store.apply(Height::ZERO, &first.writes, &first.tree).unwrap();
+        store.apply(Height::ZERO, &first.tree.tree).unwrap();
         let chain = Chain::new(&trusted);
         Self { trusted, chain, store, parent: first.parent, epoch: Epoch::ZERO }
     }
@@ -106,7 +106,7 @@ impl TestChain {
     /// Decides a block of several batches.
     pub fn batches(&mut self, now_ms: u64, batches: Vec<Vec<Item>>) -> Applied {
         let applied = self.try_block(now_ms, batches);
-        self.store.apply(applied.decision.height, &applied.writes, &applied.tree).unwrap();
+        self.store.apply(applied.decision.height, &applied.tree.tree).unwrap();
         self.parent = Parent::of(&applied.decision);
         if applied.next.is_some() {
             self.epoch = self.epoch.next();
@@ -136,8 +136,7 @@ impl TestChain {
     #[must_use]
     pub fn rows(&self, space: Space) -> Vec<(Vec<u8>, Vec<u8>)> {
         let ids = self.store.tree().entries().map(|(id, _)| id).filter(|id| Space::of(id) == Some(space));
-        let mut rows: Vec<_> =
-            ids.flat_map(|id| self.store.rows_from(id, Digest::ZERO).unwrap()).map(Result::unwrap).collect();
+        let mut rows: Vec<_> = ids.flat_map(|id| self.store.tree().rows_from(id, Digest::ZERO)).collect();
         rows.sort();
         rows
     }

@@ -30,7 +30,7 @@ pub fn chain_of(genesis: Genesis) -> TestChain {
     let trusted = TrustedGenesis::from_local(genesis, &AcceptAll).unwrap();
     let first = GenesisState::new(&trusted).unwrap();
     let mut store = MemoryStore::default();
-    store.apply(Height::ZERO, &first.writes, &first.tree).unwrap();
+    store.apply(Height::ZERO, &first.tree.tree).unwrap();
     TestChain { chain: Chain::new(&trusted), trusted, store, parent: first.parent, epoch: Epoch::ZERO }
 }
 
@@ -44,7 +44,7 @@ pub fn decide(
     let items = items.into_iter().map(|item| DecodedItem::new(item).unwrap()).collect();
     let batch = DecodedBatch { author: ValidatorIndex::default(), items };
     let applied = apply(&fixture.store, &fixture.chain, signatures, &fixture.parent, header, &[batch])?;
-    fixture.store.apply(applied.decision.height, &applied.writes, &applied.tree)?;
+    fixture.store.apply(applied.decision.height, &applied.tree.tree)?;
     fixture.parent = Parent::of(&applied.decision);
     if applied.next.is_some() {
         fixture.epoch = fixture.epoch.next();

@@ -66,7 +66,9 @@ async fn scenario(cluster: &mut TestCluster, rate: u64) -> Result<Vec<String>, T
         load.await_events(cluster, STEP).await?;
     }
     let all = [Store::State, Store::Payload].map(|store| store.families().map(move |name| (store, name)));
-    let unread: Vec<_> = all.into_iter().flatten().filter(|one| !READ_AT_START.contains(one)).collect();
+    // Only blocks of thousands of events have rows in `parts`.
+    let is_unread = |family: &Family| !READ_AT_START.contains(family) && *family != (Store::State, "parts");
+    let unread: Vec<_> = all.into_iter().flatten().filter(is_unread).collect();
     // The second round leaves the payload store sound, so the scrub replaces only the state store.
     let by_scrub = [unread.as_slice(), &[(Store::State, "index")]];
     let at_start = size(&[(Store::State, "rows"), (Store::Payload, "bodies")][..], &READ_AT_START);
@@ -153,7 +155,7 @@ pub(crate) fn damage(cluster: &TestCluster, index: usize, families: &[Family]) -
         // No later block overwrites the chosen rows, and none expires soon. state/src/lib.rs explains the keys.
         let from = match *family {
             // This space lists the public keys that were ever used.
-            "rows" | "keys" | "entries" => vec![1, Space::KeyParts as u8],
+            "rows" | "entries" => vec![1, Space::KeyParts as u8],
             "undo" => [[1].as_slice(), &newest.saturating_sub(1).to_be_bytes()].concat(),
             // Every commit overwrites the other marks.
             "marks" if *store == Store::State => vec![1, 0, b'o'],

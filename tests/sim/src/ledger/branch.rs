@@ -5,7 +5,6 @@ use std::fmt;
 use std::rc::Rc;
 
 use cybermesh_executor::block::genesis::GenesisState;
-use cybermesh_executor::context::applied::Writes;
 use cybermesh_executor::tree::TreeUpdate;
 use cybermesh_executor::tree::memory::MemoryStore;
 use cybermesh_model::view::ViewError;
@@ -19,10 +18,9 @@ pub(super) struct Branch {
     steps: Vec<Rc<Step>>,
 }
 
-/// The writes of one height.
+/// The result of one height.
 struct Step {
     decision: DecisionHash,
-    writes: Writes,
     tree: TreeUpdate,
     audit_leaves: Vec<Vec<u8>>,
 }
@@ -42,9 +40,7 @@ impl Branch {
     /// Creates a branch that starts at the genesis.
     pub(super) fn new(first: &GenesisState) -> Self {
         let mut branch = Self { store: MemoryStore::default(), steps: Vec::new() };
-        branch
-            .grow(first.parent.decision, first.writes.clone(), first.tree.clone(), Vec::new())
-            .expect("height 0 comes first");
+        branch.grow(first.parent.decision, first.tree.clone(), Vec::new()).expect("height 0 comes first");
         branch
     }
 
@@ -56,11 +52,10 @@ impl Branch {
     pub(super) fn grow(
         &mut self,
         decision: DecisionHash,
-        writes: Writes,
         tree: TreeUpdate,
         audit_leaves: Vec<Vec<u8>>,
     ) -> Result<(), ViewError> {
-        self.take(&Rc::new(Step { decision, writes, tree, audit_leaves }))
+        self.take(&Rc::new(Step { decision, tree, audit_leaves }))
     }
 
     /// The decision of a height.
@@ -80,7 +75,7 @@ impl Branch {
     }
 
     fn take(&mut self, step: &Rc<Step>) -> Result<(), ViewError> {
-        self.store.apply(Height::new(self.steps.len() as u64), &step.writes, &step.tree)?;
+        self.store.apply(Height::new(self.steps.len() as u64), &step.tree.tree)?;
         self.steps.push(Rc::clone(step));
         Ok(())
     }

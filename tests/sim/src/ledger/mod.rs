@@ -150,7 +150,7 @@ impl Ledger {
         let agents = applied.audit_leaves.iter().filter_map(|leaf| agent_change(leaf)).collect();
         let epoch = if applied.next.is_some() { before.epoch.next() } else { before.epoch };
         let parent = Parent::of(&applied.decision);
-        branch.borrow_mut().grow(parent.decision, applied.writes, applied.tree, applied.audit_leaves)?;
+        branch.borrow_mut().grow(parent.decision, applied.tree, applied.audit_leaves)?;
         let executed = Rc::new(Executed {
             execution,
             state: Rc::new(State { branch, parent, epoch }),

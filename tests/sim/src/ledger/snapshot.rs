@@ -55,7 +55,7 @@ impl Ledger {
         let view = branch.store().at(header.height)?;
         let mut expected = Vec::new();
         for (subtree, _) in view.tree().entries() {
-            expected.extend(view.rows_from(subtree, Digest::ZERO)?.collect::<Result<Vec<_>, _>>()?);
+            expected.extend(view.rows_from(subtree, Digest::ZERO));
         }
         let rows = parts.iter().flat_map(VerifiedPart::rows);
         let mut rows: Vec<_> = rows.map(|(key, value)| (key.to_vec(), value.to_vec())).collect();

@@ -27,7 +27,7 @@ struct Options {
     /// Distribution of the subjects: new, uniform:N or zipf:N.
     #[arg(long, default_value = "new")]
     subjects: Subjects,
-    /// Number of subjects in the first state.
+    /// Number of subjects in the first state, which is also `scores_max`.
     #[arg(long, default_value_t = 1_000_000)]
     stored: u64,
     /// Events in a block.
@@ -54,6 +54,9 @@ struct Options {
     /// Enable a policy of 20 clauses with counters, of which one counts each event.
     #[arg(long)]
     policy: bool,
+    /// Enable a policy of one clause, which counts every event.
+    #[arg(long)]
+    counting: bool,
     /// Only measure the start of this state store.
     #[arg(long, hide = true)]
     start: Option<PathBuf>,
@@ -79,6 +82,7 @@ fn run(replica: &mut Replica<'_>, options: &Options) {
     println!("|---:|---:|---:|---:|---:|---:|---:|---:|---:|");
     let events = (options.blocks * options.block) as f64;
     let mut meter = Meter::default();
+    let first_written = written_bytes();
     for _ in 0..options.rounds {
         meter = Meter::default();
         let before = process_us();
@@ -95,6 +99,13 @@ fn run(replica: &mut Replica<'_>, options: &Options) {
     println!("\n| count | for one event | for one block |\n|---|---:|---:|");
     for (name, count) in meter.counts {
         println!("| {name} | {:.3} | {:.1} |", count as f64 / events, count as f64 / options.blocks as f64);
+    }
+
+    // A short run would otherwise end with all its rows in the write buffers.
+    replica.compact();
+    if let Some((after, before)) = written_bytes().zip(first_written) {
+        let per_block = (after - before) / (options.blocks * options.rounds) as f64;
+        println!("| bytes to the disk | {:.0} | {per_block:.0} |", per_block / options.block as f64);
     }
 }
 
@@ -118,7 +129,15 @@ fn start(path: &Path) {
 
 /// Returns the resident memory of this process. Only Linux reports it.
 fn resident_bytes() -> Option<f64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let kib: f64 = status.split_once("VmRSS:")?.1.split_whitespace().next()?.parse().ok()?;
-    Some(kib * 1024.0)
+    Some(figure_in("/proc/self/status", "VmRSS:")? * 1024.0)
+}
+
+/// Returns the bytes of all write calls of this process. Only Linux reports them.
+fn written_bytes() -> Option<f64> {
+    figure_in("/proc/self/io", "wchar:")
+}
+
+fn figure_in(file: &str, name: &str) -> Option<f64> {
+    let text = std::fs::read_to_string(file).ok()?;
+    text.split_once(name)?.1.split_whitespace().next()?.parse().ok()
 }

@@ -52,11 +52,10 @@ impl Meter {
     }
 }
 
-fn counters() -> [(&'static str, u64); 7] {
+fn counters() -> [(&'static str, u64); 6] {
     [
         ("puts and deletes", Counter::Keys.get()),
         ("bytes written", Counter::Bytes.get()),
-        ("keys in index files", Counter::IngestedKeys.get()),
         ("reads", Counter::Reads.get()),
         ("synced writes", Counter::Syncs.get()),
         ("SHA-256 blocks", HASH_BLOCKS.get()),

@@ -12,6 +12,7 @@ use cybermesh_executor::context::applied::Writes;
 use cybermesh_executor::context::secret::Secret;
 use cybermesh_executor::tree::Tree;
 use cybermesh_model::parameters::Parameters;
+use cybermesh_model::policy::Policy;
 use cybermesh_model::rows::{Mode, Policies, Space, keys};
 use cybermesh_model::score::{Entry, SubjectRow};
 use cybermesh_model::subject::Subject;
@@ -31,9 +32,12 @@ use crate::workload::{address, finding};
 
 /// With one tenant, the number of subjects is the number of scores.
 const TENANT: &str = "acme";
-/// The number of producers and the size of a payload are the defaults of `cybermesh bench`.
-const PRODUCERS: u64 = 100;
+/// The number of producers and the size of a payload are those of the benchmark `speed`.
+const PRODUCERS: u64 = 4;
 const PAYLOAD_BYTES: usize = 512;
+/// A policy that counts every event, as in the benchmark `speed`.
+const COUNTING: &str = r#"policy: {name: counting, version: 1, tenant: acme, rules: [
+  {name: all, condition: 'event.type == "Anomaly.Load.v1"', count: 5, within: 10m, action: block, for: 10m}]}"#;
 /// A chain under full load decides a block every 100 ms.
 const BLOCK_MS: u64 = 100;
 /// A batch of 256 events is well below the limit of its bytes.
@@ -68,15 +72,33 @@ pub(crate) fn owner() -> Owner {
     Owner { chain: chain().chain.id, instance: InstanceId([1; 16]) }
 }
 
-/// Returns the rows of the genesis with the highest limit of scores, and `stored` scores of one finding each.
+/// Returns the ready policies, which apply to all tenants.
+fn ready_policies() -> Vec<Policy> {
+    let names = "suricata zeek wazuh falco sshd fail2ban crowdsec ocsf anomalies score".split(' ');
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy/policies");
+    let texts = names.map(|name| std::fs::read_to_string(directory.join(format!("{name}.yaml"))).unwrap());
+    texts.map(|text| cybermesh_policy::parse(&text).unwrap().policy).collect()
+}
+
+fn enable(rows: &mut BTreeMap<Vec<u8>, Option<Vec<u8>>>, policy: Policy) {
+    let row = rows.entry(keys::subtree(Space::Policies, policy.id.tenant.as_str())).or_default();
+    let before: Policies = row.as_ref().map(|bytes| decode_canonical(bytes).unwrap()).unwrap_or_default();
+    *row = Some(encode_canonical(&before.with(before.next(policy, Mode::Enabled)).unwrap()));
+}
+
+/// Returns the rows of the genesis with the ready policies, and `stored` scores of one finding each, which is the limit.
 fn first_rows(chain: &TestChain, accounts: &[Account], options: &Options) -> Writes {
     let mut rows = BTreeMap::from_iter(GenesisState::new(&chain.trusted).unwrap().writes);
-    let parameters = Parameters { scores_max: 100_000_000, ..Parameters::default() };
+    let parameters = Parameters { scores_max: options.stored, ..Parameters::default() };
     rows.insert(keys::single(Space::Parameters), Some(encode_canonical(&parameters)));
+    for policy in ready_policies() {
+        enable(&mut rows, policy);
+    }
     if options.policy {
-        let none = Policies::default();
-        let policies = none.with(none.next(typical(), Mode::Enabled)).unwrap();
-        rows.insert(keys::subtree(Space::Policies, TENANT), Some(encode_canonical(&policies)));
+        enable(&mut rows, typical());
+    }
+    if options.counting {
+        enable(&mut rows, cybermesh_policy::parse(COUNTING).unwrap().policy);
     }
     for (subject, account) in (0..options.stored).zip(accounts.iter().cycle()) {
         let event = ItemId(sha256(&[&subject.to_be_bytes()]));
@@ -132,11 +154,10 @@ impl<'a> Replica<'a> {
         let execute = || apply(&self.state, chain, &CountSignatures, parent, &header, &batches).unwrap();
         let applied = meter.measure(Stage::Execute, execute);
         assert!(applied.items.iter().all(|item| item.outcome == Code::EventApplied.number()));
-        if let Some((_, Some(value))) =
-            applied.writes.iter().find(|(key, _)| Space::of(key) == Some(Space::Subjects))
-        {
-            let row: SubjectRow = decode_canonical(value).unwrap();
-            assert_eq!(row.counters.len(), usize::from(self.options.policy));
+        let subjects = applied.writes.iter().filter(|(key, _)| Space::of(key) == Some(Space::Subjects));
+        let mut rows = subjects.filter_map(|(_, value)| decode_canonical::<SubjectRow>(value.as_ref()?).ok());
+        if self.options.policy || self.options.counting {
+            assert!(rows.all(|row| !row.counters.is_empty()), "the policy has not counted");
         }
         let certified = parent.height;
         self.chain.parent = Parent::of(&applied.decision);
@@ -152,6 +173,13 @@ impl<'a> Replica<'a> {
             drop(applied);
         });
         meter.measure(Stage::Prune, || self.prune(header.height));
+    }
+
+    /// Moves all rows from the write buffers to the last level of table files.
+    pub(crate) fn compact(&self) {
+        self.state.reader().flush_index().unwrap();
+        self.state.compact().unwrap();
+        self.payload.compact().unwrap();
     }
 
     /// Returns a bundle of the next producer in turn.

@@ -1,23 +1,27 @@
 //! Holds the counts of a short run to their recorded limits.
 #![allow(clippy::unwrap_used, reason = "a test may abort on failure")]
 
+mod crowded;
+
 use std::process::Command;
 
-/// The limits for one event in a bundle of 64 with new subjects and with Zipf's law, for an empty block, and for a single
-/// event.
+/// The limits for one event in a bundle of 64: with Zipf's law, with a clause that also counts it, and with that clause and a
+/// new subject. The limits for a single event and for an empty block follow.
 ///
 /// Each limit lies at most a few percent above the count of a build with debug assertions. Lower a limit when its count falls.
-/// Raise a limit only if the change is worth its cost to every node. The first column must stay within 1,200 bytes,
-/// 80 blocks, 0.05 signature checks and 20 allocations.
-const LIMITS: [(&str, [f64; 4]); 7] = [
-    ("puts and deletes", [1.17, 0.49, 18.0, 1.34]),
-    ("bytes written", [1150.0, 1130.0, 2050.0, 3780.0]),
-    ("reads", [0.042, 0.22, 7.0, 0.01]),
-    ("synced writes", [0.005, 0.005, 2.0, 0.005]),
-    ("SHA-256 blocks", [57.0, 39.0, 385.0, 101.0]),
-    ("signature checks", [0.032, 0.032, 0.0, 2.0]),
-    ("allocations", [18.4, 18.8, 302.0, 43.0]),
+/// Raise a limit only if the change is worth its cost to every node. For 20,000 events/s, the first three columns must stay
+/// within 0.05 reads; 45, 50 and 100 SHA-256 blocks; 21, 24 and 33 allocations; and 2,700, 2,900 and 4,100 bytes to the disk.
+const LIMITS: [(&str, [f64; 5]); 7] = [
+    ("puts and deletes", [0.49, 0.5, 2.15, 2.3, 18.0]),
+    ("bytes written", [1150.0, 1130.0, 1350.0, 3850.0, 2050.0]),
+    ("reads", [0.006, 0.006, 0.006, 0.006, 2.0]),
+    ("synced writes", [0.005, 0.005, 0.005, 0.005, 2.0]),
+    ("SHA-256 blocks", [45.0, 50.0, 50.0, 90.0, 320.0]),
+    ("signature checks", [0.032, 0.032, 0.032, 2.0, 0.0]),
+    ("allocations", [21.0, 24.0, 33.0, 56.0, 302.0]),
 ];
+/// The limits of the bytes that RocksDB writes for one event, with its log, its flushes and a full compaction.
+const DISK_BYTES_MAX: [f64; 3] = [2700.0, 2900.0, 4100.0];
 
 fn run(arguments: &str) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_cybermesh-counts"));
@@ -49,16 +53,24 @@ fn expect_within_limits(arguments: &str, from_end: usize, column: usize) {
             "{name}: {count} is far below the limit of {limit}; lower the limit\n{text}"
         );
     }
+    if let Some(limit) = DISK_BYTES_MAX.get(column).filter(|_| cfg!(target_os = "linux")) {
+        assert!(figure(&text, "bytes to the disk", from_end) <= *limit, "{text}");
+    }
 }
 
 #[test]
 fn event_about_a_new_subject_stays_within_its_limits() {
-    expect_within_limits("--subjects new", 2, 0);
+    expect_within_limits("--subjects new --counting", 2, 2);
 }
 
 #[test]
 fn event_about_a_stored_subject_stays_within_its_limits() {
-    expect_within_limits("--subjects zipf:10000", 2, 1);
+    expect_within_limits("--subjects zipf:10000", 2, 0);
+}
+
+#[test]
+fn counted_event_stays_within_its_limits() {
+    expect_within_limits("--subjects zipf:10000 --counting", 2, 1);
 }
 
 #[test]
@@ -68,7 +80,7 @@ fn single_event_stays_within_its_limits() {
 
 #[test]
 fn empty_block_stays_within_its_limits() {
-    expect_within_limits("--block 0", 1, 2);
+    expect_within_limits("--block 0", 1, 4);
 }
 
 #[test]

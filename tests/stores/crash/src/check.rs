@@ -113,7 +113,7 @@ fn block_complete(stores: &Stores, height: Height) -> Result<(), CrashError> {
     let version = reader.at(height)?;
     for subject in 0..80 {
         let is_proven =
-            version.proof(&key(subject))?.is_some_and(|proof| check_state(&proof, &decision).is_ok());
+            version.proof(&key(subject)).is_some_and(|proof| check_state(&proof, &decision).is_ok());
         ensure(is_proven, || format!("invalid proof for row {subject} at height {height}"))?;
     }
     Ok(())
@@ -139,7 +139,9 @@ fn indexes(stores: &Stores, seed: u64) -> Result<(), CrashError> {
     let by_column = find_all(reader, &all_events(reader))?;
     let mut by_case = Vec::new();
     for case in 0..4 * shape.items {
-        by_case.extend(reader.by_correlation_id(TENANT, &format!("case-{case}"), None, 1000)?.positions);
+        by_case.extend(
+            reader.own_lookup().by_correlation_id(TENANT, &format!("case-{case}"), None, 1000)?.positions,
+        );
     }
     for (name, mut found) in [("column", by_column), ("case", by_case)] {
         found.sort_unstable();

@@ -1,8 +1,8 @@
-//! Interrupts pruning, joining, the writing of an index file, a rollback and a migration at each of their steps.
+//! Interrupts pruning, joining, the writing of a run of the index, a rollback and a migration at each of their steps.
 //!
 //! The child dies at every hit of every failpoint of an operation. Each death is checked as a kill and as a
 //! power cut. The power also fails after every rename and every change of a folder in one complete run, and after
-//! every file operation that an index file causes.
+//! every file operation of the writing of a run.
 //!
 //! After each crash, the node must start on the old stores or on the complete new stores. The node must then
 //! finish the operation, and execute the next block with the same result as a node that never crashed.
@@ -127,10 +127,9 @@ impl Operation {
         let own: &[_] = match self {
             Self::Prune => &[Failpoint::Pruning, Failpoint::RangeDropped, Failpoint::StateAfter],
             Self::Join | Self::Replace => &IMPORT_POINTS,
-            Self::Index => {
-                return vec![Failpoint::IndexWritten, Failpoint::IndexIngested, Failpoint::StateAfter];
+            Self::Index | Self::RollBack | Self::Migrate => {
+                return vec![Failpoint::StateBefore, Failpoint::StateAfter];
             }
-            Self::RollBack | Self::Migrate => return vec![Failpoint::StateBefore, Failpoint::StateAfter],
         };
         [own, &[Failpoint::StateBefore, Failpoint::PayloadBefore]].concat()
     }
@@ -155,18 +154,13 @@ pub fn run(operation: Operation, seed: u64) -> Result<(u64, u64), CrashError> {
         }
     }
     let run = bench.run_child("")?;
-    let mut is_indexing = false;
     for (count, step) in (1..).zip(&run.steps) {
-        is_indexing |= matches!(step, Step::Open { path, .. } if path.ends_with("ingest.unfinished"));
-        if is_indexing
+        if operation == Operation::Index
             || matches!(step, Step::Rename { .. } | Step::CreateDirectory(_) | Step::RemoveDirectory(_))
         {
             bench.cut(&run, count, Survival::Prefix, &format!("step {count}, {step:?}"))?;
         }
     }
-    ensure(is_indexing == (operation == Operation::Index), || {
-        format!("{operation:?} wrote no index file, or one too many")
-    })?;
     let durable = bench.cut(&run, run.steps.len(), Survival::Nothing, "the end")?;
     ensure(durable, || format!("a power cut undid the finished {operation:?}"))?;
     Ok((kills, bench.cuts))

@@ -33,7 +33,7 @@ use tonic::{Status, Streaming};
 use crate::access::Rights;
 use crate::chain::{CertifiedView, ReadError};
 use crate::reads::items::decide_all;
-use crate::reads::{Cost, ReadPool};
+use crate::reads::{ClientView, Cost, ReadPool};
 use crate::runtime::{refused, ticker};
 use crate::transport::budget::Account;
 
@@ -63,12 +63,17 @@ struct Sent {
     number: u64,
     /// The position in that bundle.
     position: u32,
+    /// The newest height at the submission. An earlier outcome shows itself at admission, or by a duplicate.
+    since: Height,
+    /// Whether the node knew the bundle at its admission.
+    is_known: bool,
 }
 
 impl Sent {
     /// Returns the range of all copies of an event.
     fn copies(id: ItemId) -> RangeInclusive<Self> {
-        Self { id, number: 0, position: 0 }..=Self { id, number: u64::MAX, position: u32::MAX }
+        let first = Self { id, number: 0, position: 0, since: Height::ZERO, is_known: false };
+        first..=Self { number: u64::MAX, ..first }
     }
 
     fn report(self, outcome: u16, applied: &mut pb::Applied) {
@@ -81,6 +86,8 @@ impl Sent {
 /// A bundle that awaits admission.
 #[derive(Clone, Copy)]
 struct Queued {
+    /// The newest height at the submission.
+    since: Height,
     number: u64,
     events: usize,
     bytes: usize,
@@ -109,6 +116,10 @@ struct LoadState {
     reported_height: Height,
     /// The value of `next` at the last lookup.
     looked_up_at: u64,
+    /// The newest height when the client's last message came.
+    submitted_at: Height,
+    /// The height of the last old outcome. A client that sends old events again usually keeps their order.
+    found_at: Option<Height>,
 }
 
 /// Waits for shutdown. The function drops the watch guard, which must not live across an await point.
@@ -240,6 +251,7 @@ async fn submit(
 
     let checked = rights.check().await?;
     load.messages = load.messages.saturating_add(1);
+    load.submitted_at = reads.engine.state.newest().height;
     let decisions = decide_all(rights, &checked, &bundles, load.messages > SHORT_CALL_MESSAGES)?;
 
     let enqueue = |(bundle, allowed): (Vec<u8>, Result<(), Refusal>)| {
@@ -280,7 +292,7 @@ impl LoadState {
         self.bytes = self.bytes.saturating_add(bytes);
         let number = self.next;
         self.next = self.next.saturating_add(1);
-        Queued { number, events, bytes }
+        Queued { since: self.submitted_at, number, events, bytes }
     }
 
     fn on_admission(&mut self, queued: Queued, answer: Result<Admitted, Refusal>) -> Option<pb::Refused> {
@@ -292,7 +304,8 @@ impl LoadState {
         };
 
         for (position, id) in (0..).zip(admitted.ids) {
-            let sent = Sent { id, number: queued.number, position };
+            let sent =
+                Sent { id, number: queued.number, position, since: queued.since, is_known: admitted.known };
             self.waiting.insert(sent, admitted.id);
             if admitted.known {
                 self.to_look_up.push(sent);
@@ -376,10 +389,12 @@ impl LoadState {
         let mut marked = std::mem::take(&mut self.to_look_up);
         marked.retain(|sent| self.waiting.contains_key(sent));
         // An event can be marked twice, but has one outcome.
-        marked.sort_unstable();
+        marked.sort_unstable_by_key(|sent| (sent.number, sent.position));
         marked.dedup();
 
-        let outcomes = reads.run(rights, Cost::Rows, move |view| view.final_outcomes(&marked)).await?;
+        let near = self.found_at;
+        let outcomes = reads.run(rights, Cost::Rows, move |view| view.final_outcomes(&marked, near)).await?;
+        self.found_at = outcomes.first().map(|applied| Height::new(applied.height)).or(near);
         let found: BTreeSet<_> =
             outcomes.iter().flat_map(|applied| applied.numbers.iter().zip(&applied.positions)).collect();
         self.waiting.retain(|sent, _| !found.contains(&(&sent.number, &sent.position)));
@@ -421,11 +436,15 @@ impl CertifiedView {
         let parameters = read::<Parameters>(state, &keys::single(Space::Parameters))?.unwrap_or_default();
         Ok(kept_since.ms().saturating_add(parameters.ahead_ms))
     }
+}
 
+impl ClientView {
     /// Returns the final outcomes of the given items, grouped by height. The outcomes need not be certified
-    /// yet.
-    fn final_outcomes(&self, waiting: &[Sent]) -> Result<Vec<pb::Applied>, ReadError> {
+    /// yet. The search for old outcomes begins `near` a height.
+    fn final_outcomes(&self, waiting: &[Sent], near: Option<Height>) -> Result<Vec<pb::Applied>, ReadError> {
         let state = &self.engine.state;
+        let mut lookup = self.lookup();
+        lookup.near = near.unwrap_or(lookup.near);
         let mut blocks = BTreeMap::new();
         let mut outcomes = BTreeMap::new();
 
@@ -433,10 +452,13 @@ impl CertifiedView {
         // above the head.
         let newest = state.newest().height;
         for sent in waiting {
-            let positions = state.positions_of(&sent.id)?;
-            let Some(position) = positions.into_iter().find(|position| position.height <= newest) else {
-                continue;
-            };
+            let found =
+                match lookup.first_final(&sent.id, if sent.is_known { Height::ZERO } else { sent.since }) {
+                    // The event goes on waiting, so the next round looks it up again.
+                    Err(StateError::Busy { .. }) => continue,
+                    found => found?,
+                };
+            let Some(position) = found.filter(|position| position.height <= newest) else { continue };
             let items = match blocks.entry(position.height) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(new) => new.insert(state.items(position.height)?),

@@ -33,7 +33,10 @@ fn only_a_resent_bundle_is_looked_up_at_once() {
     let mut load = LoadState::default();
     admit(&mut load, 1, [1], false);
     admit(&mut load, 1, [1], true);
-    assert_eq!(load.to_look_up, [Sent { id: id(1), number: 1, position: 0 }]);
+    assert_eq!(
+        load.to_look_up,
+        [Sent { id: id(1), number: 1, position: 0, since: Height::ZERO, is_known: true }]
+    );
 }
 
 #[test]

@@ -122,8 +122,7 @@ impl Simulated {
         changes: &mpsc::Sender<Duration>,
         newest: &watch::Sender<RuleSet>,
     ) -> Result<(), TestError> {
-        let mut follower =
-            Follower::new(&self.path, false, RuleSet::default(), Height::ZERO).map_err(violation)?;
+        let mut follower = Follower::new(&self.path, false, RuleSet::default(), Height::ZERO);
         let mut stream = client.agent_events(&self.path, 0).await?;
         let mut rules = None;
         loop {

@@ -1,0 +1,211 @@
+//! Walks through a tree: lists its leaves, finds the oldest, and collects the hashes of proofs.
+//!
+//! A [`Branch`] hides how the nodes lie in memory, so a [trie](super::trie) and a [table](super::table) share each walk.
+
+use cybermesh_proto::Digest;
+use cybermesh_proto::state_proof::{StateLeaf, bit};
+use cybermesh_proto::state_range::{Span, StateRange};
+
+use super::trie::{Half, Leaf, NEVER, Node, Summary, Trie, Value, split};
+
+/// Nodes in an array. Node 1 is the root, and the halves of node n are the nodes 2n and 2n + 1.
+pub(super) trait Numbered<V> {
+    fn branch(&self, number: usize) -> Branch<'_, V>;
+}
+
+/// A branch at any level.
+pub(super) enum Branch<'a, V> {
+    Numbered(&'a dyn Numbered<V>, usize, &'a Summary),
+    Trie(&'a Trie<V>),
+    Half(&'a Half<V>),
+    Leaves(&'a [Leaf<V>]),
+}
+
+/// What lies directly below a branch.
+enum Content<'a, V> {
+    Halves([Branch<'a, V>; 2]),
+    Leaves(&'a [Leaf<V>]),
+}
+
+/// The lists of a [`StateRange`], before their sizes are checked.
+#[derive(Default)]
+pub(super) struct RangeProof {
+    pub(super) shape: Vec<u8>,
+    pub(super) leaves: Vec<StateLeaf>,
+    pub(super) outside: Vec<Digest>,
+}
+
+impl<V> Clone for Branch<'_, V> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<V> Copy for Branch<'_, V> {}
+
+impl<'a, V: Value> Branch<'a, V> {
+    /// Returns the leaves of a whole tree whose keys are at least `from`, ascending.
+    pub(super) fn leaves_from(self, from: Digest) -> impl Iterator<Item = &'a Leaf<V>> {
+        let mut later = Vec::new();
+        let mut branch = self;
+        let mut depth = 0;
+        while let Content::Halves([left, right]) = branch.content() {
+            if bit(&from, depth) {
+                branch = right;
+            } else {
+                later.push(right);
+                branch = left;
+            }
+            depth = depth.saturating_add(1);
+        }
+        later.push(branch);
+
+        let buckets = std::iter::from_fn(move || {
+            loop {
+                match later.pop()?.content() {
+                    Content::Leaves(leaves) => return Some(leaves),
+                    Content::Halves([left, right]) => later.extend([right, left]),
+                }
+            }
+        });
+        buckets.flatten().skip_while(move |leaf| leaf.0 < from)
+    }
+
+    /// Returns the `count` oldest leaves of a whole tree, ascending by stamp and then by key.
+    ///
+    /// These leaves lie below the `count` oldest branches of each level. The search therefore goes down level by level,
+    /// where the loads do not depend on each other, and so their cache misses overlap.
+    pub(super) fn oldest(self, count: usize) -> Vec<&'a Leaf<V>> {
+        let mut found = Vec::new();
+        let mut level = vec![self];
+        while !level.is_empty() {
+            let mut below = Vec::with_capacity(level.len().saturating_mul(2));
+            for branch in level {
+                match branch.content() {
+                    Content::Halves(halves) => below.extend(halves),
+                    Content::Leaves(leaves) => found.extend(leaves),
+                }
+            }
+            level = oldest_of(below, count, Self::stamp);
+        }
+
+        // Leaves of several levels are not in the order of their keys.
+        found.retain(|leaf| leaf.1.stamp() != NEVER);
+        let order = |left: &&Leaf<V>, right: &&Leaf<V>| {
+            left.1.stamp().cmp(&right.1.stamp()).then_with(|| left.0.cmp(&right.0))
+        };
+        if found.len() > count {
+            found.select_nth_unstable_by(count, order);
+            found.truncate(count);
+        }
+        found.sort_unstable_by(order);
+        found
+    }
+
+    /// Returns the leaf at the end of a key's path through a whole tree, and the sibling hashes from there up.
+    pub(super) fn path(self, key: &Digest) -> (Option<StateLeaf>, Vec<Digest>) {
+        let mut siblings = Vec::new();
+        let mut branch = self;
+        while branch.len() > 1 {
+            let depth = siblings.len();
+            let [left, right] = branch.halves(depth);
+            let (own, other) = if bit(key, depth) { (right, left) } else { (left, right) };
+            siblings.push(other.hash(depth.saturating_add(1)));
+            branch = own;
+        }
+        siblings.reverse();
+        (branch.only_leaf(), siblings)
+    }
+
+    /// Returns the proof of the leaves of a whole tree with `from <= key <= to`.
+    pub(super) fn prove_range(self, from: &Digest, to: &Digest) -> RangeProof {
+        let mut proof = RangeProof::default();
+        self.prove_span(Span::ALL, from, to, &mut proof);
+        proof
+    }
+
+    fn prove_span(self, span: Span, from: &Digest, to: &Digest, proof: &mut RangeProof) {
+        if !span.overlaps(from, to) {
+            return proof.outside.push(self.hash(span.depth()));
+        }
+        match span.halves() {
+            Some((low, high)) if self.len() > 1 => {
+                proof.shape.push(StateRange::INNER);
+                let [left, right] = self.halves(span.depth());
+                left.prove_span(low, from, to, proof);
+                right.prove_span(high, from, to, proof);
+            }
+            _ => {
+                proof.shape.push(if self.len() == 0 { StateRange::EMPTY } else { StateRange::LEAF });
+                proof.leaves.extend(self.only_leaf());
+            }
+        }
+    }
+
+    fn content(self) -> Content<'a, V> {
+        match self {
+            Self::Numbered(nodes, number, _) => {
+                let left = number.saturating_mul(2);
+                Content::Halves([nodes.branch(left), nodes.branch(left | 1)])
+            }
+            Self::Trie(Trie { node: Node::Inner(halves), .. }) => {
+                Content::Halves(halves.each_ref().map(Self::Half))
+            }
+            Self::Half(half) => Content::Halves(half.quarters.each_ref().map(Self::Trie)),
+            Self::Trie(Trie { node: Node::Bucket(leaves), .. }) => Content::Leaves(leaves),
+            Self::Leaves(leaves) => Content::Leaves(leaves),
+        }
+    }
+
+    /// Returns both halves of a branch at `depth`.
+    fn halves(self, depth: usize) -> [Self; 2] {
+        match self.content() {
+            Content::Halves(halves) => halves,
+            Content::Leaves(leaves) => split(leaves, depth).map(Self::Leaves),
+        }
+    }
+
+    fn hash(self, depth: usize) -> Digest {
+        match self {
+            Self::Numbered(.., summary) | Self::Trie(Trie { summary, .. }) => summary.hash,
+            Self::Half(half) => half.summary().hash,
+            Self::Leaves(leaves) => Summary::of_leaves(leaves, depth).hash,
+        }
+    }
+
+    fn len(self) -> u64 {
+        match self {
+            Self::Numbered(.., summary) | Self::Trie(Trie { summary, .. }) => summary.len,
+            Self::Half(half) => half.summary().len,
+            Self::Leaves(leaves) => leaves.len() as u64,
+        }
+    }
+
+    fn stamp(self) -> u64 {
+        match self {
+            Self::Numbered(.., summary) | Self::Trie(Trie { summary, .. }) => summary.stamp,
+            Self::Half(half) => half.summary().stamp,
+            Self::Leaves(leaves) => leaves.iter().map(|leaf| leaf.1.stamp()).fold(NEVER, u64::min),
+        }
+    }
+
+    /// Returns the leaf of a branch of at most one leaf.
+    fn only_leaf(self) -> Option<StateLeaf> {
+        match self.content() {
+            Content::Halves(halves) => halves.into_iter().find(|half| half.len() > 0)?.only_leaf(),
+            Content::Leaves(leaves) => {
+                leaves.first().map(|(key, value)| StateLeaf { key: *key, value: value.hash() })
+            }
+        }
+    }
+}
+
+/// Keeps the `count` items with the lowest stamps, in their order. Among equal stamps, the earlier item wins.
+fn oldest_of<T: Copy>(items: Vec<T>, count: usize, stamp: fn(T) -> u64) -> Vec<T> {
+    let ranks = || items.iter().map(|item| stamp(*item)).zip(0_usize..);
+    let mut limit = (NEVER, 0);
+    if items.len() > count {
+        limit = limit.min(*Vec::from_iter(ranks()).select_nth_unstable(count).1);
+    }
+    items.iter().zip(ranks()).filter(|(_, rank)| *rank < limit).map(|(item, _)| *item).collect()
+}

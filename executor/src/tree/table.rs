@@ -1,0 +1,260 @@
+//! A large tree that changes in place. It has the same hashes as a [trie](super::trie) of the same leaves.
+//!
+//! A trie follows and copies a path of pointers for each change, and each step misses the processor's cache. A table
+//! keeps the upper levels in one [array with versions](super::versioned), so a key's bucket follows from its first bits:
+//!
+//! ```text
+//!              1            With n buckets, the nodes below n are inner nodes,
+//!          ┌───┴───┐        and the nodes from n to 2n − 1 are the buckets.
+//!          2       3
+//!        ┌─┴─┐   ┌─┴─┐      Here n is 5. The table grows by splitting bucket 5
+//!        4  [5] [6] [7]     into the buckets 10 and 11, so no block pays for
+//!       ┌┴┐                 doubling it.
+//!     [8] [9]
+//! ```
+//!
+//! Each bucket is a trie. An ordinary bucket is a single array, and a bucket that an attacker has crowded costs what a
+//! trie costs. A table never shrinks while it has leaves; a restart builds it at its present size.
+
+use std::hint::black_box;
+use std::sync::Arc;
+
+use cybermesh_proto::Digest;
+
+use super::branch::{Branch, Numbered};
+use super::trie::{self, Leaf, Summary, Trie, Value, split};
+use super::versioned::{Cells, Editor, Versioned};
+use crate::parallel;
+
+/// A table has a bucket for every 4 leaves. Its array then takes 36 bytes for a leaf, and few buckets outgrow one array.
+const LEAVES_PER_BUCKET: u64 = 4;
+/// A lookup of many keys takes 128 at a time, whose buckets and rows fit into the processor's second cache.
+const LOOKUP_STEP: usize = 128;
+/// The size of a line of the processor's cache.
+const LINE_BYTES: usize = 64;
+/// A lookup loads the first 4 lines of a row in advance, which is all of an ordinary row.
+const LINES_AHEAD: usize = 4;
+
+/// One version of a table. Clones share the version.
+#[derive(Clone)]
+pub(super) struct Table<V> {
+    pub(super) summary: Summary,
+    buckets: usize,
+    nodes: Arc<Versioned<Node<V>>>,
+}
+
+enum Node<V> {
+    Inner(Summary),
+    Bucket(Trie<V>),
+}
+
+impl<V: Value> Table<V> {
+    /// Builds a table from leaves that ascend strictly by key.
+    pub(super) fn build(leaves: &[Leaf<V>]) -> Self {
+        let buckets = buckets_for(leaves.len() as u64);
+        let mut nodes = Vec::with_capacity(buckets.saturating_mul(2));
+        nodes.resize_with(buckets, || Node::Inner(Summary::EMPTY));
+        nodes.resize_with(buckets.saturating_mul(2), || Node::Bucket(Trie::default()));
+
+        for (number, leaves) in by_bucket(buckets, leaves) {
+            if let Some(node) = nodes.get_mut(number) {
+                *node = Node::Bucket(Trie::build(depth_of(number), leaves));
+            }
+        }
+        for number in (1..buckets).rev() {
+            let [left, right] = halves_of(&nodes, number);
+            if let Some(node) = nodes.get_mut(number) {
+                *node = Node::Inner(Summary::of_halves(&left, &right));
+            }
+        }
+        Self { summary: summary_of(&nodes, 1), buckets, nodes: Arc::new(Versioned::new(nodes)) }
+    }
+
+    /// Lends the root to `read`, which must not use another version of this table.
+    pub(super) fn read<T>(&self, read: impl FnOnce(Branch<'_, V>) -> T) -> T {
+        self.nodes.read(|cells| read(cells.branch(1)))
+    }
+
+    /// Returns the content of a leaf.
+    pub(super) fn get(&self, key: &Digest) -> Option<V> {
+        let number = bucket_of(self.buckets, key);
+        self.nodes.read(|cells| cells.get(number)?.bucket()?.get_at(depth_of(number), key).cloned())
+    }
+
+    /// Works like [`Self::get`] for many keys. The loads of a pass are independent, so their cache misses overlap.
+    pub(super) fn get_many(&self, keys: &[Digest]) -> Vec<Option<V>> {
+        self.nodes.read(|cells| {
+            let mut values = Vec::with_capacity(keys.len());
+            let mut buckets = Vec::with_capacity(LOOKUP_STEP);
+            let mut found = Vec::with_capacity(LOOKUP_STEP);
+            for keys in keys.chunks(LOOKUP_STEP) {
+                let numbers = keys.iter().map(|key| bucket_of(self.buckets, key));
+                buckets.extend(
+                    numbers.map(|number| (depth_of(number), cells.get(number).and_then(Node::bucket))),
+                );
+                preload_leaves(buckets.iter().filter_map(|(_, bucket)| *bucket));
+
+                let lookups = buckets.drain(..).zip(keys);
+                found.extend(lookups.map(|((depth, bucket), key)| bucket?.get_at(depth, key)));
+                preload_rows(found.iter().flatten().copied(), LINES_AHEAD);
+                values.extend(found.drain(..).map(Option::<&V>::cloned));
+            }
+            values
+        })
+    }
+
+    /// Returns the version after the changes, which must ascend strictly by key and leave `len` leaves.
+    pub(super) fn update(&self, changes: &[Leaf<Option<V>>], len: u64, threads: usize) -> Self {
+        let buckets = self.buckets.max(buckets_for(len));
+        let mut summary = Summary::EMPTY;
+        let nodes = self.nodes.update(|nodes| {
+            for number in self.buckets..buckets {
+                split_bucket(nodes, number);
+            }
+            let changed = change_buckets(nodes, buckets, changes, threads);
+            hash_upwards(nodes, changed, threads);
+            summary = summary_of(nodes.cells(), 1);
+        });
+        Self { summary, buckets, nodes: Arc::new(nodes) }
+    }
+}
+
+impl<V> Node<V> {
+    const fn bucket(&self) -> Option<&Trie<V>> {
+        match self {
+            Self::Inner(_) => None,
+            Self::Bucket(trie) => Some(trie),
+        }
+    }
+}
+
+impl<V> Numbered<V> for Cells<'_, Node<V>> {
+    fn branch(&self, number: usize) -> Branch<'_, V> {
+        match self.get(number) {
+            Some(Node::Inner(summary)) => Branch::Numbered(self, number, summary),
+            Some(Node::Bucket(trie)) => Branch::Trie(trie),
+            None => Branch::Leaves(&[]),
+        }
+    }
+}
+
+/// Turns the first bucket into an inner node. No hash above it changes.
+fn split_bucket<V: Value>(nodes: &mut Editor<'_, Node<V>>, number: usize) {
+    let summary = summary_of(nodes.cells(), number);
+    let leaves = nodes.cells().get(number).and_then(Node::bucket).map(Trie::to_leaves).unwrap_or_default();
+    let depth = depth_of(number);
+    for (half, leaves) in (number.saturating_mul(2)..).zip(split(&leaves, depth)) {
+        nodes.set(half, Node::Bucket(Trie::build(depth.saturating_add(1), leaves)));
+    }
+    nodes.set(number, Node::Inner(summary));
+}
+
+/// Applies the changes to their buckets, and returns the numbers of these buckets, descending.
+fn change_buckets<V: Value>(
+    nodes: &mut Editor<'_, Node<V>>,
+    buckets: usize,
+    changes: &[Leaf<Option<V>>],
+    threads: usize,
+) -> Vec<usize> {
+    let mut groups = Vec::from_iter(by_bucket(buckets, changes));
+    groups.sort_by_key(|(number, _)| *number);
+    groups.reverse();
+
+    let cells = nodes.cells();
+    let bucket = |number: usize| cells.get(number).and_then(Node::bucket);
+    let tries = parallel::map(threads, &groups, &|groups| {
+        let mut tries = Vec::with_capacity(groups.len());
+        for groups in groups.chunks(LOOKUP_STEP) {
+            // A new bucket shares the unchanged rows, whose counts of references stand at their beginning.
+            let leaves = groups.iter().filter_map(|(number, _)| bucket(*number)).flat_map(leaves_of);
+            preload_rows(leaves.map(|leaf| &leaf.1), 1);
+            for (number, changes) in groups {
+                tries.push(bucket(*number).map(|trie| trie.update_at(depth_of(*number), changes, 1)));
+            }
+        }
+        tries
+    });
+
+    for ((number, _), trie) in groups.iter().zip(tries) {
+        nodes.set(*number, Node::Bucket(trie.unwrap_or_default()));
+    }
+    groups.into_iter().map(|(number, _)| number).collect()
+}
+
+/// Renews the inner nodes above the changed nodes, whose numbers descend.
+fn hash_upwards<V>(nodes: &mut Editor<'_, Node<V>>, mut changed: Vec<usize>, threads: usize) {
+    while let Some(depth) = changed.first().map(|number| depth_of(*number)).filter(|depth| *depth > 0) {
+        // Buckets lie on two levels. Those of the upper level have higher numbers than its inner nodes.
+        let upper = changed.split_off(changed.partition_point(|number| depth_of(*number) == depth));
+        let mut parents = Vec::from_iter(changed.iter().map(|number| number / 2));
+        parents.dedup();
+
+        // The halves are copied first, because a hash between two loads would keep their cache misses apart.
+        let halves = Vec::from_iter(parents.iter().map(|number| halves_of(nodes.cells(), *number)));
+        let summaries = parallel::map(threads, &halves, &|halves| {
+            halves.iter().map(|[left, right]| Summary::of_halves(left, right)).collect()
+        });
+        for (number, summary) in parents.iter().zip(summaries) {
+            nodes.set(*number, Node::Inner(summary));
+        }
+        changed = [upper, parents].concat();
+    }
+}
+
+fn summary_of<V>(nodes: &[Node<V>], number: usize) -> Summary {
+    match nodes.get(number) {
+        Some(Node::Inner(summary) | Node::Bucket(Trie { summary, .. })) => *summary,
+        None => Summary::EMPTY,
+    }
+}
+
+fn halves_of<V>(nodes: &[Node<V>], number: usize) -> [Summary; 2] {
+    let left = number.saturating_mul(2);
+    [summary_of(nodes, left), summary_of(nodes, left | 1)]
+}
+
+/// Returns the leaves of an ordinary bucket, and none of a crowded one.
+fn leaves_of<V>(bucket: &Trie<V>) -> &[Leaf<V>] {
+    match &bucket.node {
+        trie::Node::Bucket(leaves) => leaves,
+        trie::Node::Inner(_) => &[],
+    }
+}
+
+/// Brings the leaves of buckets into the processor's cache.
+fn preload_leaves<'a, V: Value + 'a>(buckets: impl Iterator<Item = &'a Trie<V>>) {
+    let leaves = buckets.flat_map(leaves_of);
+    black_box(leaves.fold(0, |sum, (key, value)| sum ^ first_bits(key) ^ value.stamp()));
+}
+
+/// Brings the first lines of rows into the processor's cache.
+fn preload_rows<'a, V: Value + 'a>(values: impl Iterator<Item = &'a V>, lines: usize) {
+    let bytes = values.flat_map(|value| value.memory().iter().step_by(LINE_BYTES).take(lines));
+    black_box(bytes.fold(0, |sum, byte| sum ^ byte));
+}
+
+fn buckets_for(leaves: u64) -> usize {
+    usize::try_from(leaves.div_ceil(LEAVES_PER_BUCKET)).unwrap_or(usize::MAX).max(1)
+}
+
+/// Groups sorted leaves by the numbers of their buckets.
+fn by_bucket<T>(buckets: usize, leaves: &[Leaf<T>]) -> impl Iterator<Item = (usize, &[Leaf<T>])> {
+    let groups =
+        leaves.chunk_by(move |left, right| bucket_of(buckets, &left.0) == bucket_of(buckets, &right.0));
+    groups.filter_map(move |group| Some((bucket_of(buckets, &group.first()?.0), group)))
+}
+
+/// Returns the number of a key's bucket. The number of a node is a 1, followed by the steps of its path.
+fn bucket_of(buckets: usize, key: &Digest) -> usize {
+    let last = (buckets as u64).saturating_mul(2).saturating_sub(1);
+    let deepest = (1 << 63 | first_bits(key) >> 1) >> last.leading_zeros();
+    usize::try_from(if deepest > last { deepest / 2 } else { deepest }).unwrap_or(usize::MAX)
+}
+
+fn depth_of(number: usize) -> usize {
+    number.checked_ilog2().unwrap_or_default() as usize
+}
+
+fn first_bits(key: &Digest) -> u64 {
+    key.as_bytes().first_chunk().map_or(0, |first| u64::from_be_bytes(*first))
+}

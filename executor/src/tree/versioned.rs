@@ -1,0 +1,309 @@
+//! An array that changes in place, and whose earlier versions stay readable.
+//!
+//! Only one version lies in the array. Each other version is a patch against a neighbour that is one step nearer to it:
+//!
+//! ```text
+//!   snapshot ──▶ height 7 ──▶ height 8 ──▶ early result of height 9
+//!    (patch)      (patch)      (patch)           (the array)
+//! ```
+//!
+//! A read follows the arrows until a patch has the cell. An update first moves its version into the array, by swapping
+//! the cells of the patches on the way. This is Baker's rerooting, so versions may branch.
+//!
+//! When a version is dropped, its patch merges into the patch that depends on it. A version that a reader holds for long
+//! therefore costs at most one copy of the array.
+//!
+//! Readers share a lock, which an update holds alone. A closure that runs under the lock must not use or drop a version
+//! of the same array.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
+
+/// The number of a version.
+type Id = u64;
+
+/// The cells in which one version differs from another.
+type Patch<T> = BTreeMap<usize, T>;
+
+/// One version of an array.
+pub(super) struct Versioned<T> {
+    id: Id,
+    shared: Arc<RwLock<Shared<T>>>,
+}
+
+/// The array and the patches of all its versions. The array never shrinks, so it has each cell of each patch.
+struct Shared<T> {
+    cells: Vec<T>,
+    links: BTreeMap<Id, Link<T>>,
+    newest: Id,
+}
+
+/// The place of a version among the others.
+struct Link<T> {
+    patch: Patch<T>,
+    /// The version to which the patch applies, or `None` if this version lies in the array.
+    base: Option<Id>,
+    /// The versions whose base this version is.
+    dependents: Vec<Id>,
+    /// Whether the version's owner has dropped it. Such a version stays only as the base of several others.
+    is_dropped: bool,
+}
+
+/// The cells of one version.
+pub(super) struct Cells<'a, T> {
+    patches: Vec<&'a Patch<T>>,
+    cells: &'a [T],
+}
+
+/// The array during an update.
+pub(super) struct Editor<'a, T> {
+    cells: &'a mut Vec<T>,
+    /// The replaced cells, in the order of their replacement.
+    replaced: Vec<(usize, T)>,
+}
+
+impl<T> Link<T> {
+    const fn in_array(dependents: Vec<Id>) -> Self {
+        Self { patch: Patch::new(), base: None, dependents, is_dropped: false }
+    }
+}
+
+impl<T> Versioned<T> {
+    pub(super) fn new(cells: Vec<T>) -> Self {
+        let links = BTreeMap::from([(0, Link::in_array(Vec::new()))]);
+        Self { id: 0, shared: Arc::new(RwLock::new(Shared { cells, links, newest: 0 })) }
+    }
+
+    /// Lends the cells of this version to `read`.
+    pub(super) fn read<R>(&self, read: impl FnOnce(&Cells<'_, T>) -> R) -> R {
+        let shared = self.shared.read().unwrap_or_else(PoisonError::into_inner);
+        let patches =
+            shared.path_from(self.id).map(|(_, link)| &link.patch).filter(|patch| !patch.is_empty());
+        read(&Cells { patches: patches.collect(), cells: &shared.cells })
+    }
+
+    /// Returns the version that `edit` makes of this one.
+    pub(super) fn update(&self, edit: impl FnOnce(&mut Editor<'_, T>)) -> Self {
+        let mut shared = self.lock();
+        shared.move_into_array(self.id);
+
+        let mut editor = Editor { cells: &mut shared.cells, replaced: Vec::new() };
+        edit(&mut editor);
+        let patch = editor.into_patch();
+
+        let id = shared.newest.saturating_add(1);
+        shared.newest = id;
+        shared.links.insert(id, Link::in_array(vec![self.id]));
+        if let Some(own) = shared.links.get_mut(&self.id) {
+            own.patch = patch;
+            own.base = Some(id);
+        }
+        Self { id, shared: Arc::clone(&self.shared) }
+    }
+
+    fn lock(&self) -> RwLockWriteGuard<'_, Shared<T>> {
+        self.shared.write().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<T> Drop for Versioned<T> {
+    fn drop(&mut self) {
+        let freed = self.lock().release(self.id);
+        // Freeing the rows of a block takes a while, in which readers need not wait.
+        drop(freed);
+    }
+}
+
+impl<T> Shared<T> {
+    /// Returns the versions from `id` to the one in the array.
+    fn path_from(&self, id: Id) -> impl Iterator<Item = (&Id, &Link<T>)> {
+        let first = self.links.get_key_value(&id);
+        std::iter::successors(first, |(_, link)| self.links.get_key_value(&link.base?))
+    }
+
+    /// Makes the array hold a version. The arrows on the way turn round, and each version keeps its neighbours.
+    fn move_into_array(&mut self, id: Id) {
+        let path: Vec<Id> = self.path_from(id).map(|(id, _)| *id).collect();
+        for next in path.into_iter().rev() {
+            self.swap_with_base(next);
+        }
+    }
+
+    /// Moves a version into the array, which must hold its base or the version itself.
+    fn swap_with_base(&mut self, id: Id) {
+        let Some(link) = self.links.get_mut(&id) else { return };
+        let Some(base) = link.base.take() else { return };
+        let mut patch = std::mem::take(&mut link.patch);
+        link.dependents.push(base);
+
+        for (index, cell) in &mut patch {
+            if let Some(present) = self.cells.get_mut(*index) {
+                std::mem::swap(cell, present);
+            }
+        }
+
+        if let Some(former) = self.links.get_mut(&base) {
+            former.dependents.retain(|dependent| *dependent != id);
+            former.patch = patch;
+            former.base = Some(id);
+        }
+    }
+
+    /// Marks a version as dropped, and removes the versions that have become needless. Returns their cells.
+    fn release(&mut self, id: Id) -> Vec<Patch<T>> {
+        if let Some(link) = self.links.get_mut(&id) {
+            link.is_dropped = true;
+        }
+
+        // A dropped version stays while it joins at least three neighbours.
+        let mut freed = Vec::new();
+        let mut next = Some(id);
+        while let Some(id) = next.take()
+            && let Some(link) = self.links.get(&id).filter(|link| link.is_dropped)
+        {
+            match (link.base, link.dependents.as_slice()) {
+                (None, &[dependent] | &[dependent, _]) => {
+                    self.swap_with_base(dependent);
+                    next = Some(id);
+                }
+                (Some(base), []) => {
+                    freed.extend(self.unlink(id, base, None));
+                    next = Some(base);
+                }
+                (Some(base), &[dependent]) => {
+                    let farther = self.unlink(id, base, Some(dependent)).unwrap_or_default();
+                    if let Some(link) = self.links.get_mut(&dependent) {
+                        link.base = Some(base);
+                        freed.push(merge(&mut link.patch, farther));
+                    }
+                }
+                _ => {}
+            }
+        }
+        freed
+    }
+
+    /// Removes a version, whose `heir` takes its place among the dependents of its base. Returns its patch.
+    fn unlink(&mut self, id: Id, base: Id, heir: Option<Id>) -> Option<Patch<T>> {
+        let dependents = &mut self.links.get_mut(&base)?.dependents;
+        dependents.retain(|dependent| *dependent != id);
+        dependents.extend(heir);
+        self.links.remove(&id).map(|link| link.patch)
+    }
+}
+
+/// Adds the cells that `nearer` lacks, in a time that follows the smaller patch. Returns the cells that `nearer` hides.
+fn merge<T>(nearer: &mut Patch<T>, mut farther: Patch<T>) -> Patch<T> {
+    if nearer.len() < farther.len() {
+        let own = std::mem::replace(nearer, farther);
+        return own
+            .into_iter()
+            .filter_map(|(index, cell)| Some((index, nearer.insert(index, cell)?)))
+            .collect();
+    }
+    let missing: Vec<_> = farther.extract_if(.., |index, _| !nearer.contains_key(index)).collect();
+    nearer.extend(missing);
+    farther
+}
+
+impl<T> Cells<'_, T> {
+    /// Returns a cell. Beyond the length that this version has set, the result has no meaning.
+    pub(super) fn get(&self, index: usize) -> Option<&T> {
+        self.patches.iter().find_map(|patch| patch.get(&index)).or_else(|| self.cells.get(index))
+    }
+}
+
+impl<T> Editor<'_, T> {
+    pub(super) fn cells(&self) -> &[T] {
+        self.cells
+    }
+
+    /// Replaces a cell, or adds the cell that follows the last one. Descending indices are the cheapest order.
+    pub(super) fn set(&mut self, index: usize, cell: T) {
+        match self.cells.get_mut(index) {
+            Some(present) => self.replaced.push((index, std::mem::replace(present, cell))),
+            None => self.cells.push(cell),
+        }
+    }
+
+    /// Returns the first content of each replaced cell.
+    fn into_patch(mut self) -> Patch<T> {
+        self.replaced.sort_by_key(|(index, _)| *index);
+        self.replaced.dedup_by_key(|(index, _)| *index);
+        self.replaced.into_iter().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use proptest::sample::Index;
+
+    use super::*;
+
+    const CELLS: usize = 12;
+
+    fn with(version: &Versioned<u8>, changes: &[(usize, u8)]) -> Versioned<u8> {
+        version.update(|editor| changes.iter().for_each(|(index, cell)| editor.set(*index, *cell)))
+    }
+
+    fn cells_of(version: &Versioned<u8>) -> Vec<u8> {
+        version.read(|cells| (0..CELLS).map(|index| *cells.get(index).unwrap()).collect())
+    }
+
+    /// Returns the number of versions and the number of cells in their patches.
+    fn kept(version: &Versioned<u8>) -> (usize, usize) {
+        let shared = version.lock();
+        (shared.links.len(), shared.links.values().map(|link| link.patch.len()).sum())
+    }
+
+    proptest! {
+        /// Each step updates any of the held versions, or drops it.
+        #[test]
+        fn versions_that_branch_and_end_in_any_order_keep_their_cells(
+            steps in vec((any::<Index>(), proptest::option::weighted(0.6, vec((0..CELLS, any::<u8>()), 0..6))), 0..80),
+        ) {
+            let mut held = vec![(Versioned::new(vec![0; CELLS]), vec![0; CELLS])];
+            for (chosen, changes) in steps {
+                let chosen = chosen.index(held.len());
+                match changes {
+                    Some(changes) => {
+                        let (version, mut expected) = (with(&held[chosen].0, &changes), held[chosen].1.clone());
+                        changes.iter().for_each(|(index, cell)| expected[*index] = *cell);
+                        held.push((version, expected));
+                    }
+                    None if held.len() > 1 => drop(held.remove(chosen)),
+                    None => {}
+                }
+
+                for (version, expected) in &held {
+                    prop_assert_eq!(&cells_of(version), expected);
+                }
+                prop_assert!(kept(&held[0].0).0 < 2 * held.len());
+            }
+        }
+    }
+
+    #[test]
+    fn version_that_is_held_for_long_costs_one_copy() {
+        let snapshot = Versioned::new(vec![0; CELLS]);
+        let mut newest = with(&snapshot, &[]);
+        for number in 0..=u8::MAX {
+            newest = with(&newest, &[(usize::from(number) % CELLS, number)]);
+        }
+        assert_eq!(kept(&newest), (2, 12));
+        assert_eq!(cells_of(&snapshot), [0; CELLS]);
+
+        drop(snapshot);
+        assert_eq!(kept(&newest), (1, 0));
+    }
+
+    #[test]
+    fn dropped_result_leaves_its_parent_in_the_array() {
+        let parent = Versioned::new(vec![0; CELLS]);
+        drop(with(&parent, &[(3, 1)]));
+        assert_eq!(kept(&parent), (1, 0));
+        assert_eq!(parent.lock().cells, [0; CELLS]);
+    }
+}

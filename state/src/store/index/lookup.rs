@@ -1,0 +1,302 @@
+//! Finds items by their IDs and by their cases.
+//!
+//! A lookup reads the tail, and then one page of each run until it is sure. Most lookups are sure after a few runs: they
+//! know from which height to look, or near which time, or they meet the applied event. An unknown ID needs all runs.
+//!
+//! Each client that can cause lookups therefore has a budget of reads, which refills with time. A lookup beyond the budget fails
+//! with [`StateError::Busy`], and succeeds later. It never answers that the ID is unknown.
+
+use std::ops::RangeInclusive;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use cybermesh_proto::{Height, ItemId};
+use twox_hash::XxHash3_64;
+
+use super::entry::{Entry, ItemPosition, Kind, PLAIN_BYTES};
+use super::run::Run;
+use crate::error::{Result, StateError, ensure_within};
+use crate::store::{INDEX, StateReader, keys};
+
+/// A page has at most 1,000 entries, which keeps responses small.
+pub(crate) const PAGE_MAX: usize = 1000;
+/// A lookup returns at most 16 positions of one item, because further duplicates add no information.
+const COPIES_MAX: usize = 16;
+/// A lookup by prefix returns at most 64 items. Only forged items share 4 bytes so often.
+const IDS_MAX: usize = 64;
+/// The first 4 runs of a lookup are free, so an empty budget never hides a recent item.
+const FREE_RUNS: usize = 4;
+/// A client's budget gains a read every 500 µs. A read from disk takes about 80 µs.
+const READ_INTERVAL: Duration = Duration::from_micros(500);
+/// A budget of admission gains a read only every 4 ms, because all submitted items wait for that one thread.
+const ADMISSION_READ_INTERVAL: Duration = Duration::from_millis(4);
+/// A budget saves up for 8 s.
+const SAVED_MAX: Duration = Duration::from_secs(8);
+/// Clients share 16 budgets by the hashes of their names. At admission, tenants share as many further ones.
+const BUDGETS: usize = 16;
+
+/// One page of the events of a case.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Page {
+    /// The positions in ascending order.
+    pub positions: Vec<ItemPosition>,
+    /// The first position of the next page, or `None` on the last page.
+    pub next: Option<ItemPosition>,
+}
+
+/// For each budget, the time at which it will be full again.
+#[derive(Default)]
+pub(super) struct Budgets(Mutex<[Option<Instant>; 2 * BUDGETS]>);
+
+/// The lookups of one caller. Each begins at the run in which the previous one ended, because the events of a bundle lie
+/// together.
+pub struct Lookup<'a> {
+    state: &'a StateReader,
+    budget: Option<usize>,
+    /// The height at which the search of the runs begins.
+    pub near: Height,
+}
+
+impl Budgets {
+    /// Returns the time after which a budget allows a lookup again, or zero.
+    fn wait(&self, budget: usize) -> Duration {
+        let full_at = self.0.lock().unwrap_or_else(PoisonError::into_inner)[budget];
+        full_at.map_or(Duration::ZERO, |at| {
+            at.saturating_duration_since(Instant::now()).saturating_sub(SAVED_MAX)
+        })
+    }
+
+    /// A lookup that has begun runs to its end, and may leave a debt. Otherwise a large store would never answer.
+    fn charge(&self, budget: usize) {
+        let full_at = &mut self.0.lock().unwrap_or_else(PoisonError::into_inner)[budget];
+        let now = Instant::now();
+        let interval = if budget < BUDGETS { READ_INTERVAL } else { ADMISSION_READ_INTERVAL };
+        *full_at = Some(full_at.map_or(now, |at| at.max(now)) + interval);
+    }
+}
+
+fn budget_of(name: &[u8]) -> usize {
+    (XxHash3_64::oneshot(name) % BUDGETS as u64) as usize
+}
+
+impl StateReader {
+    /// Begins lookups without a budget. No client must be able to cause them.
+    #[must_use]
+    pub const fn own_lookup(&self) -> Lookup<'_> {
+        Lookup { state: self, budget: None, near: Height::new(u64::MAX) }
+    }
+
+    /// Begins lookups for the items that a tenant submits.
+    #[must_use]
+    pub fn admission_lookup(&self, tenant: &str) -> Lookup<'_> {
+        Lookup { budget: Some(BUDGETS + budget_of(tenant.as_bytes())), ..self.own_lookup() }
+    }
+
+    /// Begins lookups for the client with this name.
+    #[must_use]
+    pub fn lookup_for(&self, client: &[u8]) -> Lookup<'_> {
+        Lookup { budget: Some(budget_of(client)), ..self.own_lookup() }
+    }
+
+    /// Works like [`Lookup::positions_of`] on all heights, without a budget.
+    pub fn positions_of(&self, id: &ItemId) -> Result<Vec<ItemPosition>> {
+        self.own_lookup().positions_of(id, Height::ZERO)
+    }
+
+    /// Works like [`Lookup::has_final_outcome`] on all heights, without a budget.
+    pub fn has_final_outcome(&self, id: &ItemId) -> Result<bool> {
+        self.own_lookup().has_final_outcome(id, Height::ZERO)
+    }
+}
+
+impl Lookup<'_> {
+    /// Lets the next lookup begin at the blocks of this time. The time is only a hint, so it may be false.
+    pub fn begin_at_time(&mut self, time_ms: u64) -> Result<()> {
+        let runs = self.state.index.read().runs.clone();
+        if runs.len() > FREE_RUNS {
+            let mut heights = runs.as_slice();
+            while let Some(middle) = heights.get(heights.len() / 2) {
+                if self.state.time_of(middle.last)?.ms() >= time_ms {
+                    self.near = middle.last;
+                    heights = &heights[..heights.len() / 2];
+                } else {
+                    heights = &heights[heights.len() / 2 + 1..];
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns up to 16 positions at which an item was decided. A redrive that applied the item comes first. The first
+    /// final outcome and its duplicates follow, and then the attempts without a final outcome, newest first. The list of
+    /// an applied event may lack later positions.
+    ///
+    /// The lookup may skip the heights below `since`, unless it meets a duplicate.
+    pub fn positions_of(&mut self, id: &ItemId, since: Height) -> Result<Vec<ItemPosition>> {
+        let entries = self.entries_of(id, since, &[Kind::Applied])?;
+        Ok(entries.iter().take(COPIES_MAX).map(Entry::position).collect())
+    }
+
+    /// Returns the position of an item's first final outcome, or that of a redrive which the lookup meets on its way.
+    pub fn first_final(&mut self, id: &ItemId, since: Height) -> Result<Option<ItemPosition>> {
+        let entries = self.entries_of(id, since, &[Kind::Applied, Kind::Rejected])?;
+        Ok(entries.first().filter(|entry| !entry.is(Kind::Open)).map(Entry::position))
+    }
+
+    /// Returns whether the item has a final outcome in a block that the journal retains.
+    pub fn has_final_outcome(&mut self, id: &ItemId, since: Height) -> Result<bool> {
+        const FINAL: [Kind; 4] = [Kind::Applied, Kind::Rejected, Kind::Final, Kind::Duplicate];
+        Ok(has_any(&self.entries_of(id, since, &FINAL)?, &FINAL))
+    }
+
+    /// Returns a position for each of the first 64 items whose IDs may begin with these bytes. The index has only 8 bytes
+    /// of an ID, so the caller compares the prefix with each item.
+    pub fn by_prefix(&mut self, prefix: &[u8]) -> Result<Vec<ItemPosition>> {
+        let prefix = &prefix[..prefix.len().min(PLAIN_BYTES)];
+        let range = Entry::LOWEST.beginning_with(prefix)..=Entry::HIGHEST.beginning_with(prefix);
+        let mut entries = self.search(&range, IDS_MAX * COPIES_MAX, |runs| runs, |_, _| Next::Read)?;
+        entries.retain(|entry| !entry.is(Kind::Case));
+        entries.dedup_by(|entry, previous| entry.name() == previous.name());
+        Ok(entries.iter().take(IDS_MAX).map(Entry::position).collect())
+    }
+
+    /// Returns a page of a tenant's items with this correlation ID, starting at `from`.
+    pub fn by_correlation_id(
+        &mut self,
+        tenant: &str,
+        correlation: &str,
+        from: Option<ItemPosition>,
+        limit: usize,
+    ) -> Result<Page> {
+        ensure_within("page size", limit, PAGE_MAX)?;
+        let name = self.state.index.names.of_case(tenant, correlation);
+        let end = Entry::HIGHEST.beginning_with(&name);
+
+        loop {
+            let first = from.unwrap_or(ItemPosition { height: self.state.oldest_journal(), index: 0 });
+            let next = |found: &[Entry], run: Run| {
+                let earlier = found.iter().filter(|entry| entry.position().height < run.first);
+                if run.last < first.height || earlier.count() > limit { Next::Skip } else { Next::Read }
+            };
+            let found =
+                self.search(&(Entry::new(name, Kind::Case, first)..=end), limit + 1, |runs| runs, next)?;
+
+            // The search has seen all entries from the floor that is read after it.
+            let oldest = self.state.oldest_journal();
+            if first.height >= oldest {
+                let positions = found.iter().take(limit).map(Entry::position).collect();
+                return Ok(Page { positions, next: found.get(limit).map(Entry::position) });
+            }
+            if from.is_some() {
+                return Err(StateError::Pruned { height: first.height, oldest });
+            }
+        }
+    }
+
+    /// Returns the entries of an ID, ascending. The search ends at an entry of a kind that is `enough`.
+    fn entries_of(&mut self, id: &ItemId, since: Height, enough: &[Kind]) -> Result<Vec<Entry>> {
+        let name = self.state.index.names.of_id(&id.0);
+        let range = Entry::LOWEST.beginning_with(&name)..=Entry::HIGHEST.beginning_with(&name);
+        // The runs from `since` on come first, because one of them may have a duplicate.
+        let near = if since > Height::ZERO { Height::new(u64::MAX) } else { self.near };
+        let next = |found: &[Entry], run: Run| {
+            let is_too_old = run.last < since && !has_any(found, &[Kind::Duplicate]);
+            if has_any(found, enough) || is_too_old { Next::End } else { Next::Read }
+        };
+
+        let entries = self.search(&range, COPIES_MAX, |runs| nearest_first(&runs, near), next)?;
+        if let Some(first) = entries.first() {
+            self.near = first.position().height;
+        }
+        Ok(entries)
+    }
+
+    /// Returns the retained entries of a range, ascending: up to `limit` from each list of the tail, and from each run that
+    /// `next` wants. `order` gets the runs in ascending order.
+    fn search(
+        &self,
+        range: &RangeInclusive<Entry>,
+        limit: usize,
+        order: impl FnOnce(Vec<Run>) -> Vec<Run>,
+        next: impl Fn(&[Entry], Run) -> Next,
+    ) -> Result<Vec<Entry>> {
+        let state = self.state;
+        let is_retained = |entry: &Entry| entry.position().height >= state.oldest_journal();
+        let mut found = Vec::new();
+
+        let parts = state.index.read();
+        for entries in parts.tail.ranges(range) {
+            found.extend(entries.iter().copied().filter(is_retained).take(limit));
+        }
+        let is_needless = parts.runs.last().is_none_or(|newest| matches!(next(&found, *newest), Next::End));
+        let runs = if is_needless { Vec::new() } else { parts.runs.clone() };
+        drop(parts);
+
+        let mut pages = None;
+        let mut reads = 0;
+        for run in order(runs) {
+            match next(&found, run) {
+                Next::End => break,
+                Next::Read if run.last >= state.oldest_journal() => {}
+                Next::Read | Next::Skip => continue,
+            }
+            reads += 1;
+            self.pay_for(reads)?;
+
+            let pages = match &mut pages {
+                Some(pages) => pages,
+                // The pages stay out of the cache, because a search of all runs would displace everything else.
+                None => pages.insert(state.db.cursor(&INDEX, keys::END, keys::END, false)?),
+            };
+            let end = found.len() + limit;
+            let scanned = run.scan(pages, range, |entry| {
+                found.extend(is_retained(&entry).then_some(entry));
+                found.len() < end
+            });
+            // A run that was pruned meanwhile may have lost any page.
+            if run.last >= state.oldest_journal() {
+                scanned?;
+            }
+        }
+        found.sort_unstable();
+        Ok(found)
+    }
+
+    /// Charges the budget for the n-th run of a lookup.
+    fn pay_for(&self, nth: usize) -> Result<()> {
+        let Some(budget) = self.budget.filter(|_| nth > FREE_RUNS) else { return Ok(()) };
+        let budgets = &self.state.index.budgets;
+        if nth == FREE_RUNS + 1 {
+            let wait = budgets.wait(budget);
+            if !wait.is_zero() {
+                return Err(StateError::Busy { retry_after_ms: wait.as_millis() as u64 + 1 });
+            }
+        }
+        budgets.charge(budget);
+        Ok(())
+    }
+}
+
+/// What a search does with the next run.
+enum Next {
+    Read,
+    Skip,
+    End,
+}
+
+fn has_any(entries: &[Entry], kinds: &[Kind]) -> bool {
+    entries.iter().any(|entry| kinds.iter().any(|kind| entry.is(*kind)))
+}
+
+/// Orders ascending runs by their distance from the run of a height.
+fn nearest_first(runs: &[Run], height: Height) -> Vec<Run> {
+    let (earlier, later) = runs.split_at(runs.partition_point(|run| run.last < height));
+    let mut earlier = earlier.iter().rev();
+    let mut later = later.iter();
+    let mut ordered = Vec::with_capacity(runs.len());
+    while ordered.len() < runs.len() {
+        ordered.extend(later.next());
+        ordered.extend(earlier.next());
+    }
+    ordered
+}
