@@ -91,6 +91,32 @@ fn tenant_above_a_lowered_limit_shrinks_with_each_new_score() {
 }
 
 #[test]
+fn large_row_evicts_as_many_bytes_of_its_own_tenant_as_it_adds() {
+    let mut tenants = Tenants::scoring();
+    report(&mut tenants, &[(&["b-1"], "other")]);
+    for name in ["1", "2", "3", "4", "5"] {
+        report(&mut tenants, &[(&["a-1"], name)]);
+    }
+    // Five ordinary rows fit the limit, and a row with a long name needs the room of more than two.
+    tenants.set("score_bytes_max", 700);
+    let long = "x".repeat(250);
+    assert_eq!(report(&mut tenants, &[(&["a-1"], &long)]).evicted, 3);
+    assert_eq!(scored(&tenants, "a"), ["4", "5", &long]);
+    assert_eq!(scored(&tenants, "b"), ["other"]);
+}
+
+#[test]
+fn tenant_above_a_lowered_limit_of_bytes_loses_twice_what_a_block_adds() {
+    let mut tenants = Tenants::scoring();
+    for name in ["1", "2", "3", "4", "5"] {
+        report(&mut tenants, &[(&["a-1"], name)]);
+    }
+    tenants.set("score_bytes_max", 100);
+    report(&mut tenants, &[(&["a-1"], "6")]);
+    assert_eq!(scored(&tenants, "a").concat(), "3456");
+}
+
+#[test]
 fn block_writes_one_audit_entry_for_all_automatic_rules_above_the_limit() {
     let mut tenants = Tenants::scoring();
     tenants.set("rules_max", 1);

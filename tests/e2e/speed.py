@@ -71,7 +71,11 @@ class KafkaNodes(AnyNodes):
 
     def __init__(self, program: str, folder: Path, stack: ExitStack):
         # Linux shares the cores among sessions, so the broker gets its own, as each node does.
-        run([KAFKA_SCRIPT, "start", folder / "kafka"], start_new_session=True, env=os.environ | {"KAFKA_JIT": "4"})
+        run(
+            [KAFKA_SCRIPT, "start", folder / "kafka"],
+            start_new_session=True,
+            env=os.environ | {"KAFKA_JIT": "4"},
+        )
         stack.callback(run, [KAFKA_SCRIPT, "stop", folder / "kafka"])
         self.bench_options = ("--broker", (folder / "kafka/bootstrap").read_text().strip())
 
@@ -94,7 +98,15 @@ class KafkaNodes(AnyNodes):
 
         run([KAFKA_SCRIPT, "topic", folder / "kafka", JSON_TOPIC, JSON_PARTITIONS])
         metrics = f"127.0.0.1:{free_port()}"
-        command = [program, "gateway", "--config", GATEWAY_SETTINGS, "--metrics", metrics, *self.bench_options]
+        command = [
+            program,
+            "gateway",
+            "--config",
+            GATEWAY_SETTINGS,
+            "--metrics",
+            metrics,
+            *self.bench_options,
+        ]
         command += ["--key", self.home / "producers/edge-1.key"]
         self.gateway = stack.enter_context(Process(folder / "gateway.log", command, env=self.env))
         self.wait_until_healthy(self.gateway, "--metrics", metrics)
@@ -119,9 +131,7 @@ def usage(cluster: AnyNodes) -> tuple[float, float]:
     for node in cluster.nodes:
         folder = Path(f"/proc/{node.child.pid}")
         ticks += sum(map(int, (folder / "stat").read_text().split()[13:15]))
-        written += int(
-            dict(line.split(": ") for line in (folder / "io").read_text().splitlines())["wchar"]
-        )
+        written += int(dict(line.split(": ") for line in (folder / "io").read_text().splitlines())["wchar"])
     return ticks * 10_000 / len(cluster.nodes), written / len(cluster.nodes)
 
 
@@ -154,7 +164,8 @@ def bench(cluster: AnyNodes, rate: int, seconds: int, subjects: str, bundle: int
     )
     others = {other["code"]: other["events"] for other in result["other_outcomes"]}
     shown = (
-        f"{name} {row[name]}" for name in ("applied", "certified_p50_ms", "certified_p99", "events_block", "us", "bytes")
+        f"{name} {row[name]}"
+        for name in ("applied", "certified_p50_ms", "certified_p99", "events_block", "us", "bytes")
     )
     print(
         f"{cluster.program}: {rate}/s, {subjects}, bundle {bundle}:",

@@ -240,6 +240,21 @@ impl State<'_> {
 /// The key of a changed row, with its bytes after and before the block.
 type Change = (Key, Option<Vec<u8>>, Option<Vec<u8>>);
 
+/// The size of some rows.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Size {
+    pub(crate) rows: u64,
+    /// The bytes of their keys and values.
+    pub(crate) bytes: u64,
+}
+
+impl Size {
+    const fn add_row(&mut self, key: &[u8], value_bytes: usize) {
+        self.rows = self.rows.saturating_add(1);
+        self.bytes = self.bytes.saturating_add(key.len().saturating_add(value_bytes) as u64);
+    }
+}
+
 /// The position of a row in its table, which saves further lookups of its key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Place(usize);
@@ -396,11 +411,20 @@ impl<R: Row> Table<R> {
         }
     }
 
-    /// Returns by how many rows the changes so far have grown a subtree.
-    pub(crate) fn growth(&self, subtree: &[u8]) -> i64 {
+    /// Returns the sizes of the changed rows of a subtree before the block, and now.
+    pub(crate) fn changed_sizes(&self, subtree: &[u8]) -> [Size; 2] {
+        let [mut before, mut now] = [Size::default(); 2];
         let rows = self.indices.range(subtree.to_vec()..).take_while(|(key, _)| key.starts_with(subtree));
-        let slots = rows.filter_map(|(_, index)| self.slots.get(*index));
-        slots.map(|slot| i64::from(slot.now.is_some()).saturating_sub(slot.stored.is_some().into())).sum()
+        for (key, index) in rows {
+            let Some(slot) = self.slots.get(*index).filter(|slot| slot.changed) else { continue };
+            if let Some(value) = &slot.stored {
+                before.add_row(key, value.len());
+            }
+            if let Some(row) = &slot.now {
+                now.add_row(key, row.encoded_len());
+            }
+        }
+        [before, now]
     }
 
     /// Returns the number of places.

@@ -77,6 +77,8 @@ parameters! {
     quarantine_heights: 10_000 in 100..=10_000_000,
     /// The number of subjects of one tenant above which its oldest rows are deleted.
     scores_max: 1_000_000 in 1..=100_000_000,
+    /// The bytes of one tenant's subjects, as keys and encoded rows, above which its oldest rows are deleted.
+    score_bytes_max: 300_000_000 in 100..=1_000_000_000_000,
     /// The maximum number of automatic rules of one tenant, and apart from them of its requested rules.
     rules_max: 100_000 in 1..=100_000,
     /// The number of a tenant's redriven sequence numbers from which the tenant can redrive no further ones.

@@ -34,6 +34,13 @@ impl Row for SubjectRow {
         out.0.into_vec()
     }
 
+    fn encoded_len(&self) -> usize {
+        // An ordinary row fits the buffer on the stack.
+        let mut out = Writer(Buffer::new());
+        out.row(self);
+        out.0.len()
+    }
+
     fn from_bytes(bytes: &[u8]) -> Result<Self, Refusal> {
         // The general decoder explains a refusal.
         read(bytes).map_or_else(|| decode_canonical(bytes), Ok)

@@ -17,8 +17,10 @@ use cybermesh_state::store::Version;
 
 pub(super) const MIB: u64 = 1024 * 1024;
 const GIB: u64 = 1024 * MIB;
-/// A row takes at most 200 bytes in the tree.
-const ROW_BYTES: u64 = 200;
+/// A subject takes 200 bytes in the tree, beside its key and its value.
+const SUBJECT_BYTES: u64 = 200;
+/// Any other row takes about 400 bytes, with its value and its place in the order of keys.
+const ROW_BYTES: u64 = 400;
 /// One unit of `rules_max` allows 17 rows: 4.25 rules, a pending rule, an offer, a budget and a marker, each with its
 /// expiry.
 const ROWS_PER_RULE: u64 = 17;
@@ -76,13 +78,15 @@ impl TreeLimits {
     ///
     /// Full bitmaps beyond `chunks_max` are left out: they take 120 bytes for each event a second, by default.
     fn bytes(&self) -> u64 {
-        let Parameters { scores_max, rules_max, redrives_max, chunks_max, .. } = self.parameters;
-        let scores = scores_max.saturating_mul(self.tenants);
+        let Parameters { scores_max, score_bytes_max, rules_max, redrives_max, chunks_max, .. } =
+            self.parameters;
+        let scores = (scores_max * SUBJECT_BYTES + score_bytes_max).saturating_mul(self.tenants);
         let rules = (rules_max * ROWS_PER_RULE).saturating_mul(self.tenants + 1);
         let rows_per_key = u64::from(STREAMS_MAX) * (GROUPS_KEPT + chunks_max + 1);
         let events = redrives_max.saturating_mul(self.tenants).saturating_add(self.keys * rows_per_key);
         let fleet = SCOPES_MAX * ROWS_PER_PATH * self.tenants + self.agents * ROWS_PER_AGENT;
-        scores.saturating_add(rules).saturating_add(events).saturating_add(fleet).saturating_mul(ROW_BYTES)
+        let rows = rules.saturating_add(events).saturating_add(fleet);
+        scores.saturating_add(rows.saturating_mul(ROW_BYTES))
     }
 
     /// Warns if a node with caches of `cache_bytes` can outgrow the `available` bytes.
@@ -95,7 +99,8 @@ impl TreeLimits {
         if needed <= available {
             return Check::passed("memory", seen);
         }
-        Check::warning("memory", seen, "add memory, or lower scores_max, rules_max or chunks_max", MEMORY)
+        let remedy = "add memory, or lower scores_max, score_bytes_max, rules_max or chunks_max";
+        Check::warning("memory", seen, remedy, MEMORY)
     }
 }
 
@@ -139,21 +144,21 @@ mod tests {
 
     #[test]
     fn limits_beyond_the_memory_of_the_machine_warn() {
-        let check = |tenants, scores_max| {
-            let parameters = Parameters { scores_max, ..Parameters::default() };
+        let check = |tenants, score_bytes_max| {
+            let parameters = Parameters { score_bytes_max, ..Parameters::default() };
             TreeLimits { parameters, tenants, keys: 2, agents: 0 }.check(128 << 20, 4 << 30)
         };
-        let one = check(1, 1_000_000);
-        assert_eq!(one.seen, "with all tenants at their limits the node needs 1657 MiB, and it has 4096 MiB");
+        let one = check(1, 300_000_000);
+        assert_eq!(one.seen, "with all tenants at their limits the node needs 2771 MiB, and it has 4096 MiB");
         assert_eq!(one.state, Severity::Ok);
-        assert_eq!(check(6, 1_000_000).state, Severity::Warning);
-        assert_eq!(check(6, 100_000).state, Severity::Ok);
+        assert_eq!(check(2, 300_000_000).state, Severity::Ok);
+        assert_eq!(check(2, 600_000_000).state, Severity::Warning);
     }
 
     #[test]
     fn agents_need_far_less_memory_than_as_many_producers() {
         let state = |keys, agents| {
-            TreeLimits { parameters: Parameters::default(), tenants: 1, keys, agents }.check(0, 3 << 30).state
+            TreeLimits { parameters: Parameters::default(), tenants: 1, keys, agents }.check(0, 4 << 30).state
         };
         assert_eq!([state(2, 1000), state(1002, 0)], [Severity::Ok, Severity::Warning]);
     }

@@ -154,6 +154,11 @@ pub trait Row: Wire + Clone + PartialEq + Sync {
         encode_canonical(self)
     }
 
+    /// Returns the length of [`Self::to_bytes`].
+    fn encoded_len(&self) -> usize {
+        self.to_bytes().len()
+    }
+
     /// Decodes exactly the canonical encoding.
     fn from_bytes(bytes: &[u8]) -> Result<Self, Refusal> {
         decode_canonical(bytes)

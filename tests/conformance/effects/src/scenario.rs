@@ -344,7 +344,10 @@ impl Scenario {
             6..10 => Action::ChangeParameters(control::ChangeParameters { parameters: self.parameters() }),
             11..14 => parameters(&[("half_life_ms", *self.rng.pick(&[60_000, 3_600_000, 86_400_000]))]),
             14..30 => self.change_rights(fixture),
-            30..33 => parameters(&[("chunks_max", 1), ("scores_max", *self.rng.pick(&[3, 12, 1000, 1000]))]),
+            30..33 => {
+                let (rows, bytes) = *self.rng.pick(&[(3, 100_000), (12, 1500), (1000, 600), (1000, 100_000)]);
+                parameters(&[("chunks_max", 1), ("score_bytes_max", bytes), ("scores_max", rows)])
+            }
             33..36 => parameters(&[("rules_max", *self.rng.pick(&[1, 3, 12, 1000, 1000, 1000]))]),
             36..42 => parameters(&[("approvals", *self.rng.pick(&[1, 2, 2, 2]))]),
             _ => revoke_principal(PRINCIPALS[self.rng.index(PRINCIPALS.len())]),

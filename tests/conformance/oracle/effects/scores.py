@@ -3,12 +3,14 @@
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from .encoding import encode
 from .parameters import BP_SCALE, UNIT_OF_WEIGHT
 
 ENTRIES_MAX = 8
 # A weight of 10,000 reaches 0 after 14 half-lives.
 HALVINGS = 14
 BAND = 500
+ENTRY_BYTES, COUNT_BYTES = 74, 44
 
 
 class Entry(NamedTuple):
@@ -64,6 +66,16 @@ class Subject:
         """Returns the entries that count."""
         half_life, floor = parameters["half_life_ms"], parameters["weight_floor"]
         return [entry for entry in self.entries if entry.weight_at(now, half_life) >= floor]
+
+    def size(self) -> int:
+        """Returns the bytes of the encoded row."""
+        entries = bytes(ENTRY_BYTES * len(self.entries))
+        counters = [
+            [name, counter.offences, counter.until_ms, bytes(COUNT_BYTES * len(counter.counts))]
+            for name, counter in self.counters.items()
+        ]
+        row = self.ages_from_ms, entries, self.published, self.counts_from_ms, counters, self.is_restricted
+        return len(encode(row))
 
     def publish(self, now: int, half_life: int) -> None:
         """Projects the score anew if it has left the band that consumers expect."""

@@ -171,11 +171,16 @@ class State:
         oldest = sorted(
             (self.before[key].ages_from_ms, sha256(subject_key(key)).digest(), key) for key in own
         )
-        for at_ms, _, key in oldest[:most]:
+        size = bytes_of(self.subjects, tenant)
+        added = max(size - bytes_of(self.before, tenant), 0)
+        freed = 0
+        for nth, (at_ms, _, key) in enumerate(oldest):
             expired = now - at_ms >= HALVINGS * self.parameters["half_life_ms"]
             too_many = sum(other[0] == tenant for other in self.subjects) > self.parameters["scores_max"]
-            if (expired or too_many) and self.subjects[key] == self.before[key]:
-                del self.subjects[key]
+            too_large = size - freed > self.parameters["score_bytes_max"] and freed < 2 * added
+            is_due = nth < most and (expired or too_many)
+            if (is_due or too_large) and self.subjects[key] == self.before[key]:
+                freed += bytes_of({key: self.subjects.pop(key)}, tenant)
                 self.evicted += not expired
 
     def expiries(self) -> list:
@@ -270,6 +275,11 @@ class State:
 def subject_key(key) -> bytes:
     """Returns the key in the state of a (tenant, kind, value)."""
     return key_of(SUBJECTS_SPACE, key[0], "\0".join(key[1:]).encode())
+
+
+def bytes_of(subjects: dict, tenant: str) -> int:
+    """Returns the bytes of the keys and values of a tenant's subjects."""
+    return sum(len(subject_key(key)) + row.size() for key, row in subjects.items() if key[0] == tenant)
 
 
 def author_outcome(key, event: Event):
