@@ -28,6 +28,8 @@ use crate::rules::{Size, bytes, fresh_until, push_horizon};
 
 /// The pool expects a block every 20 ms until consensus reports its pace.
 const PACE_FIRST_US: u64 = 20_000;
+/// The longest pace is 200 ms. Slower blocks do not widen the window further.
+const PACE_MAX_US: u64 = 200_000;
 /// At most 32 own event batches are undecided. This limit is half of the push window, so peers never decline
 /// a push because the window is full.
 const EVENT_BATCHES_MAX: usize = 32;
@@ -84,6 +86,8 @@ pub struct Pool {
     last_batch: TimeUs,
     /// The expected time between two blocks with payload.
     pub(crate) pace_us: u64,
+    /// The time at which the newest block was applied.
+    last_applied: TimeUs,
     /// The time at which the pace allows the next batch for critical events.
     urgent_at: TimeUs,
     pub(crate) disk: DiskSpace,
@@ -111,6 +115,7 @@ impl Pool {
             last_block: TimeUs::ZERO,
             last_batch: TimeUs::ZERO,
             pace_us: PACE_FIRST_US,
+            last_applied: TimeUs::new(0),
             urgent_at: TimeUs::ZERO,
             disk: DiskSpace::Ample,
             own: OwnItems::default(),
@@ -377,6 +382,10 @@ impl Pool {
     /// Processes an applied block. An item leaves the pool if all its outcomes are final. A non-final outcome drops an
     /// item only if the failed copy was in this node's own batch.
     pub fn applied(&mut self, now: TimeUs, height: Height, batches: &[BatchRef], outcomes: &[ItemOutcome]) {
+        // Blocks can come more slowly than the pace, and the window must still hold two of them.
+        let interval_us = now.get().saturating_sub(std::mem::replace(&mut self.last_applied, now).get());
+        let pace_us = self.pace_us.max(interval_us.min(PACE_MAX_US));
+
         for ItemOutcome { id, codes, batch } in outcomes {
             if codes.contains(&Code::GovernanceApplied) {
                 self.allowances = Allowances::default();
@@ -396,7 +405,7 @@ impl Pool {
             if planted(Fault::OrderedForgotten) {
                 continue;
             }
-            self.own.decided(&batch.id, now, self.pace_us);
+            self.own.decided(&batch.id, now, pace_us);
             self.ordered.insert(batch.id);
             self.index.close(&batch.id);
         }
