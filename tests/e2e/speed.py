@@ -165,7 +165,7 @@ def bench(cluster: AnyNodes, rate: int, seconds: int, subjects: str, bundle: int
     others = {other["code"]: other["events"] for other in result["other_outcomes"]}
     shown = (
         f"{name} {row[name]}"
-        for name in ("applied", "certified_p50_ms", "certified_p99", "events_block", "us", "bytes")
+        for name in ("applied", "certified_p50_ms", "certified_p99", "events_per_block", "us", "bytes")
     )
     print(
         f"{cluster.program}: {rate}/s, {subjects}, bundle {bundle}:",
@@ -232,7 +232,7 @@ def highest(cluster: AnyNodes, figures: dict, name: str, seconds: int, subjects:
         yield
     figures[f"highest rate {name}, events/s"] = kept
     figures[f"CPU per event and replica at the highest rate {name}, µs"] = result["us"] if kept else 0.0
-    figures[f"events in a block at the highest rate {name}"] = int(result["events_block"]) if kept else 0
+    figures[f"events in a block at the highest rate {name}"] = int(result["events_per_block"]) if kept else 0
 
 
 def add_counting(cluster: AnyNodes):

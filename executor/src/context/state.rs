@@ -240,11 +240,10 @@ impl State<'_> {
 /// The key of a changed row, with its bytes after and before the block.
 type Change = (Key, Option<Vec<u8>>, Option<Vec<u8>>);
 
-/// The size of some rows.
+/// A number of rows, and the bytes of their keys and values.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Size {
     pub(crate) rows: u64,
-    /// The bytes of their keys and values.
     pub(crate) bytes: u64,
 }
 

@@ -18,7 +18,9 @@ fn bench_through_the_broker_finds_the_record_of_every_signed_or_json_event() {
     assert_eq!(answer["rounds"][0]["applied"], "30", "{answer}");
 
     let node = &answer["processes"][0];
-    for figure in [&answer["rounds"][0]["events_block"], &node["written_b_event"], &node["sent_b_event"]] {
+    for figure in
+        [&answer["rounds"][0]["events_per_block"], &node["written_b_per_event"], &node["sent_b_per_event"]]
+    {
         assert!(figure.as_str().is_some_and(|text| text.parse::<u64>().unwrap() > 0), "{answer}");
     }
 

@@ -24,7 +24,7 @@ pub const RESOURCE: Column = Column(6);
 /// All labels, each as `name=value` with a length prefix. See [`labelled`].
 const LABELS: Column = Column(7);
 /// The correlation ID, which may be empty. A case alone needs no scan: see
-/// [`by_correlation_id`](crate::StateReader::by_correlation_id).
+/// [`by_correlation_id`](crate::store::Lookup::by_correlation_id).
 pub const CASE: Column = Column(8);
 
 pub(super) fn add_rows<'a>(block: &mut BlockRows<'a>, items: &'a [DecidedItem]) {

@@ -85,8 +85,8 @@ fn empty_block_stays_within_its_limits() {
 
 #[test]
 fn policy_with_counters_adds_no_key_for_an_event() {
-    // A few repeated findings change no entry, so only their counters write the row.
-    for (subjects, most) in [("new", 3.0), ("uniform:10000", 10.0)] {
+    // One finding in 20 repeats that of its producer and changes no entry, so only its counter writes the row.
+    for (subjects, most) in [("new", 3.0), ("uniform:10000", 120.0)] {
         let [without, with] =
             ["", " --policy"].map(|flag| run(&format!("--state-only --subjects {subjects}{flag}")));
         let added = |name| figure(&with, name, 1) - figure(&without, name, 1);
