@@ -104,6 +104,13 @@ pub(crate) struct ItemInfo {
     pub(crate) charges: Vec<Charge>,
 }
 
+impl ItemInfo {
+    /// Returns whether the item is a bundle of lifts or kill switches in the first lane.
+    pub(crate) const fn is_remedy(&self) -> bool {
+        matches!((self.lane, &self.owner), (Lane::System, Owner::Key(..)))
+    }
+}
+
 /// A quota that applies to events of a bundle, with the chain's usage at the time of the submission.
 #[derive(Clone, Debug)]
 pub(crate) struct Charge {
@@ -249,9 +256,9 @@ impl CheckedBatch {
         self.info.iter().any(|info| info.lane == Lane::Critical)
     }
 
-    /// Returns whether the batch contains only system items.
-    pub(crate) fn is_system(&self) -> bool {
-        self.info.iter().all(|info| info.lane == Lane::System)
+    /// Returns whether the batch contains only system items other than remedies, which no policy limits.
+    pub(crate) fn may_use_reserve(&self) -> bool {
+        self.info.iter().all(|info| info.lane == Lane::System && !info.is_remedy())
     }
 }
 

@@ -41,7 +41,8 @@ pub(crate) enum Status {
 #[derive(Clone, Debug)]
 pub(crate) struct IndexEntry {
     pub(crate) signed: Signed<BatchHeader>,
-    pub(crate) system: bool,
+    /// Whether a node with a low disk still orders the batch.
+    pub(crate) may_use_reserve: bool,
     /// Whether the batch has a critical event.
     pub(crate) critical: bool,
     pub(crate) status: Status,
@@ -118,9 +119,9 @@ impl BatchIndex {
         let slot = (signed.statement.epoch, author, signed.statement.batch_seq);
         self.numbers.entry(slot).or_insert(id);
 
-        let system = checked.is_some_and(CheckedBatch::is_system);
+        let may_use_reserve = checked.is_some_and(CheckedBatch::may_use_reserve);
         let critical = checked.is_some_and(CheckedBatch::has_critical);
-        let entry = IndexEntry { signed, system, critical, status, arrival: self.arrivals };
+        let entry = IndexEntry { signed, may_use_reserve, critical, status, arrival: self.arrivals };
         if status == Status::Open {
             self.open.put(id, &entry);
         }

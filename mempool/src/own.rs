@@ -19,6 +19,10 @@ use crate::window::{Delivery, Window};
 
 /// At most 65,536 dropped items wait for the caller to collect them. Beyond that, the pool accepts no items.
 const DROPPED_MAX: usize = 64 * 1024;
+/// Up to 4 undecided system batches leave at once, independently of the batches of events.
+const SYSTEM_BATCHES_AT_ONCE: usize = 4;
+/// Each applied block allows one more, up to 8. A sender that keeps the first 4 busy thus delays others by one block only.
+const SYSTEM_BATCHES_MAX: usize = 8;
 
 /// The pool's answer to a submitted item.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -92,6 +96,8 @@ pub(crate) struct OwnItems {
     drafts: BTreeMap<Arrival, (bool, usize)>,
     batches: BTreeMap<BatchId, OwnBatch>,
     pub(crate) window: Window,
+    /// Whether this node has packed system items since it applied the last block.
+    pub(crate) has_system_batch_since_block: bool,
     numbers: Arrival,
     /// The transactions and bytes of the items in each lane.
     pub(crate) lanes: BTreeMap<Lane, (u64, u64)>,
@@ -158,6 +164,7 @@ impl OwnItems {
 
         if !items.is_empty() {
             self.drafts.insert(draft, (lanes == Lanes::System, items.len()));
+            self.has_system_batch_since_block |= lanes == Lanes::System;
         }
         items.sort_unstable_by_key(|(number, _)| *number);
         items.into_iter().map(|(_, item)| item).collect()
@@ -193,15 +200,21 @@ impl OwnItems {
         }
 
         if has_unknown {
-            for item in batch.items() {
+            for mut item in batch.items() {
                 if !self.entries.contains_key(&item.id()) && open(&item.id()) {
+                    if item.info().is_remedy() && !self.system.has_room_for_remedy(&item) {
+                        item.info_mut().lane = Lane::High;
+                    }
                     self.insert(now, item, Stage::Batched(id));
                 }
             }
         }
 
         let resend_at = later(now, pause);
-        let system = batch.is_system();
+        // A second check of an item forgets that admission has taken it out of the first lane, so the entry's lane counts.
+        let system = batch.info().iter().all(|info| {
+            self.entries.get(&info.id).map_or(info.lane, |entry| entry.item.lane()) == Lane::System
+        });
         let bytes = Size::of_batch(header).weighted_bytes();
         let in_flight = self.in_flight(false).bytes.saturating_add(bytes);
         let batch =
@@ -340,6 +353,13 @@ impl OwnItems {
             batches: sum.batches.saturating_add(1),
             bytes: sum.bytes.saturating_add(batch.bytes),
         })
+    }
+
+    /// Returns the time since which the waiting system items need a batch, if one may leave.
+    pub(crate) fn system_batch_due(&self) -> Option<TimeUs> {
+        let since = self.since(self.queue.oldest_system()?)?;
+        let max = if self.has_system_batch_since_block { SYSTEM_BATCHES_AT_ONCE } else { SYSTEM_BATCHES_MAX };
+        (self.in_flight(true).batches < max).then_some(since)
     }
 
     /// The undecided batches of this node.

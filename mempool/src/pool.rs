@@ -18,7 +18,7 @@ use cybermesh_proto::{
 
 use crate::allowance::Allowances;
 use crate::block::{Availability, BlockParams, ItemOutcome, choose, may_order, validate};
-use crate::checked::{BatchDraft, CheckedBatch, CheckedItem, Lane, Owner};
+use crate::checked::{BatchDraft, CheckedBatch, CheckedItem, Lane};
 use crate::disk::DiskSpace;
 use crate::index::{BatchIndex, RecentIds, Status};
 use crate::own::{Admission, DroppedItem, OwnItems, later};
@@ -43,8 +43,6 @@ const URGENT_BURST_US: u64 = 3 * URGENT_PACE_US;
 /// The critical lane is urgent while it has at most 256 KiB of undecided events. Producers choose the severity, so a flood
 /// of critical events gets only the lane's weight.
 const URGENT_BYTES_MAX: u64 = 256 * 1024;
-/// At most 4 own system batches are undecided, independently of the event batches.
-const SYSTEM_BATCHES_MAX: usize = 4;
 /// A node accepts 64 undecided pushed batches per author. The node fetches further batches when a block names
 /// them.
 const WINDOW_BATCHES: usize = 64;
@@ -147,8 +145,8 @@ impl Pool {
         }
 
         // No policy limits remedies, so a flood of them must neither fill the first lane nor use up the disk's reserve.
-        if let (Lane::System, Owner::Key(tenant, _)) = (item.lane(), &item.info().owner)
-            && (self.disk != DiskSpace::Ample || !self.own.system.has_room_for_remedy(tenant, &item))
+        if item.info().is_remedy()
+            && (self.disk != DiskSpace::Ample || !self.own.system.has_room_for_remedy(&item))
         {
             item.info_mut().lane = Lane::High;
         }
@@ -221,11 +219,11 @@ impl Pool {
             return None;
         }
 
-        let in_flight = self.own.in_flight(lanes == Lanes::System);
         if lanes == Lanes::System {
-            let since = self.own.since(self.own.queue.oldest_system()?)?;
-            return (in_flight.batches < SYSTEM_BATCHES_MAX).then_some(since);
+            return self.own.system_batch_due();
         }
+
+        let in_flight = self.own.in_flight(false);
         if lanes == Lanes::Critical {
             let since = self.own.since(self.own.queue.oldest_critical()?)?;
             let (_, bytes) = self.own.lanes.get(&Lane::Critical)?;
@@ -357,7 +355,7 @@ impl Pool {
     pub fn choose(&self, params: &BlockParams, exclude: &[BatchId]) -> Vec<BatchRef> {
         let exclude: BTreeSet<_> = exclude.iter().collect();
         choose(&self.index, &self.settings.limits, self.n, params, |id, entry| {
-            exclude.contains(id) || (!entry.system && self.disk != DiskSpace::Ample)
+            exclude.contains(id) || (!entry.may_use_reserve && self.disk != DiskSpace::Ample)
         })
     }
 
@@ -385,6 +383,7 @@ impl Pool {
         // Blocks can come more slowly than the pace, and the window must still hold two of them.
         let interval_us = now.get().saturating_sub(std::mem::replace(&mut self.last_applied, now).get());
         let pace_us = self.pace_us.max(interval_us.min(PACE_MAX_US));
+        self.own.has_system_batch_since_block = false;
 
         for ItemOutcome { id, codes, batch } in outcomes {
             if codes.contains(&Code::GovernanceApplied) {
@@ -458,8 +457,9 @@ impl Pool {
 
     /// Returns whether the disk has space for a vote on these available batches.
     pub(crate) fn has_space_for(&self, batches: &[BatchRef]) -> bool {
-        let is_system = |batch: &BatchRef| self.index.get(&batch.id).is_some_and(|entry| entry.system);
-        self.disk == DiskSpace::Ample || batches.iter().all(is_system)
+        let is_exempt =
+            |batch: &BatchRef| self.index.get(&batch.id).is_some_and(|entry| entry.may_use_reserve);
+        self.disk == DiskSpace::Ample || batches.iter().all(is_exempt)
     }
 
     pub(crate) fn is_ordered(&self, id: &BatchId) -> bool {

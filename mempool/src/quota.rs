@@ -141,18 +141,25 @@ impl Quota {
         Ok(())
     }
 
-    /// Returns whether the quota of the first lane has room for a tenant's remedy. No other item there has a key as its owner.
-    pub(crate) fn has_room_for_remedy(&self, tenant: &str, item: &CheckedItem) -> bool {
+    /// Returns whether the quota of the first lane has room for a remedy. No other item there has a key as its owner.
+    pub(crate) fn has_room_for_remedy(&self, item: &CheckedItem) -> bool {
+        let signer = &item.info().owner;
+        let Owner::Key(tenant, _) = signer else { return false };
+
         let mut of_all = cost(item);
         let mut of_tenant = cost(item);
         for (owner, bytes) in &self.owners {
             let Owner::Key(other, _) = owner else { continue };
             of_all = of_all.saturating_add(*bytes);
-            if **other == *tenant {
+            if other == tenant {
                 of_tenant = of_tenant.saturating_add(*bytes);
             }
         }
-        of_tenant <= TENANT_REMEDY_BYTES_MAX && of_all <= REMEDY_BYTES_MAX
+
+        // A key's first remedy may exceed the limits, so one key's lifts do not push out a colleague's kill switch.
+        let factor = if self.owners.contains_key(signer) { 1 } else { 2 };
+        of_tenant <= TENANT_REMEDY_BYTES_MAX.saturating_mul(factor)
+            && of_all <= REMEDY_BYTES_MAX.saturating_mul(factor)
     }
 
     /// Limits the events of tickets, agents and sources, which no window of sequence numbers limits.

@@ -128,6 +128,55 @@ fn flood_of_lifts_leaves_the_first_lane_to_the_kill_switch_of_another_tenant() {
 }
 
 #[test]
+fn flood_of_lifts_leaves_the_first_lane_to_the_kill_switch_of_a_colleague() {
+    let flooder = operator("acme");
+    let colleague = Account::new("on-call", "acme", Role::Producer, &["Rule.*"]).ed25519_only();
+    let mut node = Node::new(&[&flooder, &colleague]);
+    for seq in 1..=200 {
+        assert_eq!(node.submit(commands(&flooder, seq, &["Rule.Lift.v1"], 10)), Admission::Accepted);
+    }
+    assert!(node.pool.load().lanes.contains_key(&Lane::High), "the lifts exceed the tenant's share");
+    node.submit(commands(&colleague, 1, &["Rule.Suspend.v1"], 10));
+
+    let items = node.pack().unwrap().items();
+    assert_eq!(first_event(items.last().unwrap()).producer(), colleague.kid());
+}
+
+#[test]
+fn sender_that_keeps_four_system_batches_undecided_delays_the_kill_switch_by_one_block() {
+    let (flooder, other) = (operator("acme"), operator("globex"));
+    let mut node = Node::new(&[&flooder, &other]);
+    for seq in 1..=4 {
+        node.submit(commands(&flooder, seq, &["Rule.Lift.v1"], 10));
+        node.pack().unwrap();
+    }
+    node.submit(commands(&other, 1, &["Rule.Suspend.v1"], 10));
+    assert!(node.pack().is_none());
+
+    node.apply(&[], Code::EventApplied);
+    assert_eq!(first_event(&node.pack().unwrap().items()[0]).producer(), other.kid());
+}
+
+#[test]
+fn surplus_lifts_stay_out_of_the_first_lane_after_a_second_check() {
+    let (flooder, other) = (operator("acme"), operator("globex"));
+    let mut node = Node::new(&[&flooder, &other]);
+    for seq in 1..=8 {
+        node.submit(commands(&flooder, seq, &["Rule.Lift.v1"], 25_000));
+        node.wait(1_000_000);
+        // The signer checks a bundle with a chain of custody again.
+        let draft = node.pool.pack(node.now).unwrap();
+        let checked = draft.items.iter().map(|item| node.registry.check(item.item().clone()).unwrap());
+        let batch = node.registry.batch(0, seq, draft.reg.get(), checked.collect());
+        node.pool.add_own_batch(node.now, &batch);
+    }
+
+    node.number = 8;
+    node.submit(commands(&other, 1, &["Rule.Suspend.v1"], 10));
+    assert_eq!(first_event(&node.pack().unwrap().items()[0]).producer(), other.kid());
+}
+
+#[test]
 fn lifts_cannot_use_up_the_reserve_of_a_disk() {
     let account = operator("acme");
     let mut node = Driver::new();
@@ -135,8 +184,15 @@ fn lifts_cannot_use_up_the_reserve_of_a_disk() {
     node.run(Input::Disk(DiskSpace::Low));
 
     let lift = node.registry.check(commands(&account, 1, &["Rule.Lift.v1"], 10)).unwrap();
-    let Some(Effect::Admitted(answers)) = node.run(Input::Submit(vec![lift])).pop() else { panic!() };
+    let Some(Effect::Admitted(answers)) = node.run(Input::Submit(vec![lift.clone()])).pop() else { panic!() };
     assert!(matches!(&answers[0].1, Admission::Refused(refusal) if refusal.code == Code::NodeDiskFull));
+
+    // A peer with a free disk gets no vote for them either.
+    let batch = node.registry.batch(1, 1, 1000, vec![lift]);
+    node.push(&batch);
+    let is_vote = |effect: &Effect| matches!(effect, Effect::BatchesAvailable(_));
+    assert!(!node.run(Input::Fetch(node.block(1001, &[&batch]), None)).iter().any(is_vote));
+    assert!(node.run(Input::Disk(DiskSpace::Ample)).iter().any(is_vote));
 }
 
 #[test]

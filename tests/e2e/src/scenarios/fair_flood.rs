@@ -21,7 +21,9 @@ use crate::operator::metric;
 use crate::{Plan, TestCluster, TestError};
 
 /// The undecided events of the flood, which are several seconds of work and still fit the detector's share of the mempool.
-const FLOOD_IN_FLIGHT: usize = 12_000;
+const FLOOD_IN_FLIGHT: usize = 6000;
+/// With large payloads, the nodes need longer for the flood than the test needs to sign it.
+const PAYLOAD_BYTES: usize = 2000;
 const TRIES: usize = 20;
 const OTHER_TENANT: &str = "globex";
 const OUTCOME_WAIT_MS: u32 = 10_000;
@@ -40,7 +42,11 @@ async fn scenario(cluster: &mut TestCluster, slack: u32) -> Result<(), TestError
     };
     neighbour.tenant = OTHER_TENANT.into();
     // As with a real detector, most large bundles have a critical event.
-    let make = |number| Event { severity_id: if number % 50 == 0 { 5 } else { 3 }, ..finding(number) };
+    let make = |number| Event {
+        severity_id: if number % 50 == 0 { 5 } else { 3 },
+        payload: vec![b' '; PAYLOAD_BYTES].into(),
+        ..finding(number)
+    };
     let mut flood = Load::of(cluster, flooder, FLOOD_IN_FLIGHT, u64::MAX, make);
     flood.await_events(cluster, FLOOD_IN_FLIGHT as u64).await?;
 
