@@ -15,9 +15,9 @@
 //!
 //! Busy cores alone do not slow a quiet chain. Otherwise any client could delay critical events with forged bundles.
 //!
-//! Above 3,000 decided events/s, full cores lower the rate further, down to 5 blocks a second at 6,000 events/s. The view
-//! timeout then doubles. Each validator counts the decided events itself, and all count the same events. Neither its own
-//! cores nor a leader can therefore lengthen a validator's timeout.
+//! Above 3,000 decided events/s, the load is heavy. The cores then count as full at 85 %, and the rate can fall to 5 blocks
+//! a second at 4,500 events/s. The view timeout then doubles. Each validator counts the decided events itself, as it applies
+//! them. Neither its own cores nor a leader's claim can therefore lengthen a validator's timeout.
 //!
 //! Under steady load, the pace is at least [`Config::pace_steady`]. A block with a critical event ignores that limit.
 
@@ -29,16 +29,23 @@ use crate::config::Config;
 const RELAXED_PERCENT: u32 = 65;
 /// The leader reaches its lowest block rate when its cores are 95 % busy.
 const FULL_PERCENT: u32 = 95;
+/// Under heavy load, the leader keeps a further 10 % of the cores idle, because a backlog shrinks only in idle time.
+const HEAVY_RESERVE_PERCENT: u32 = 10;
 /// Block rates are thousandths of the highest rate, which [`Config::pace_min`] sets.
 const RATE_MAX: u32 = 1000;
+/// Full cores lower the block rate to a fifth, and under heavy load to a tenth.
+const RATE_MIN: u32 = 200;
+const HEAVY_RATE_MIN: u32 = 100;
 /// Up to 600 decided events/s keep the highest block rate, whatever fills the cores. Twice as many allow half that rate.
 const QUIET_EVENTS_PER_S: u32 = 600;
 /// At 3,000 events/s, the pace can reach [`Config::busy_block`]. Only higher rates stretch that limit and the view timeout.
 const HEAVY_EVENTS_PER_S: u32 = 3000;
-/// The longest pace has doubled at 6,000 events/s.
-const PACE_DOUBLED_EVENTS_PER_S: u32 = 6000;
-/// The view timeout has doubled at 4,500 events/s already, because a leader may count a higher rate than its voters.
-const TIMEOUT_DOUBLED_EVENTS_PER_S: u32 = 4500;
+/// The longest pace has doubled at 4,500 events/s.
+const PACE_DOUBLED_EVENTS_PER_S: u32 = 4500;
+/// The view timeout has doubled at 3,750 events/s already, because a leader may count a higher rate than its voters.
+const TIMEOUT_DOUBLED_EVENTS_PER_S: u32 = 3750;
+/// A measurement counts at most 6,000 events/s, so the load stops being heavy within three quiet measurements.
+const COUNTED_EVENTS_PER_S_MAX: u32 = 6000;
 /// One measurement moves the block rate a quarter of the way to its target.
 const SMOOTHING: u32 = 4;
 /// A leader waits at least 4 times as long as its newest execution took. Blocks are executed one at a time, so
@@ -65,15 +72,22 @@ impl Load {
     pub const INTERVAL: Duration = Duration::from_millis(250);
 
     /// Returns the block rate that suits this load.
-    fn rate(self) -> u32 {
-        let allowed_by =
-            |events_per_s| (RATE_MAX * QUIET_EVENTS_PER_S).checked_div(events_per_s).unwrap_or(RATE_MAX);
-        let lowest = allowed_by(self.events_per_s.clamp(HEAVY_EVENTS_PER_S, PACE_DOUBLED_EVENTS_PER_S));
-        let idle = FULL_PERCENT.saturating_sub(self.busy_percent);
-        let above_lowest =
-            idle.saturating_mul(RATE_MAX.saturating_sub(lowest)) / (FULL_PERCENT - RELAXED_PERCENT);
-        lowest.saturating_add(above_lowest).max(allowed_by(self.events_per_s)).min(RATE_MAX)
+    fn rate(self, is_heavy: bool) -> u32 {
+        if is_heavy {
+            return rate_at(self.busy_percent.saturating_add(HEAVY_RESERVE_PERCENT), HEAVY_RATE_MIN);
+        }
+
+        let allowed = (RATE_MAX * QUIET_EVENTS_PER_S).checked_div(self.events_per_s).unwrap_or(RATE_MAX);
+        rate_at(self.busy_percent, RATE_MIN).max(allowed).min(RATE_MAX)
     }
+}
+
+/// Returns the block rate on the straight line from the highest rate to `lowest`.
+fn rate_at(busy_percent: u32, lowest: u32) -> u32 {
+    let idle = FULL_PERCENT.saturating_sub(busy_percent);
+    let above_lowest =
+        idle.saturating_mul(RATE_MAX.saturating_sub(lowest)) / (FULL_PERCENT - RELAXED_PERCENT);
+    lowest.saturating_add(above_lowest).min(RATE_MAX)
 }
 
 /// The measurements that set the pace of this node's proposals.
@@ -81,8 +95,7 @@ impl Load {
 pub(crate) struct Pace {
     /// The smoothed block rate.
     rate: u32,
-    /// The smoothed rate of decided events. Rates beyond the last threshold count as that threshold, so the value falls
-    /// below the thresholds within three quiet measurements.
+    /// The smoothed rate of decided events.
     events_per_s: u32,
     /// The number of recent measurements with the events of steady load.
     streak: u32,
@@ -100,8 +113,8 @@ impl Pace {
         let is_quiet = load.events_per_s < STEADY_EVENTS_PER_S;
         self.streak = if is_quiet { self.streak / 2 } else { self.streak.saturating_add(1).min(STREAK_MAX) };
 
-        self.rate = smoothed(self.rate, load.rate());
-        self.events_per_s = smoothed(self.events_per_s, load.events_per_s.min(PACE_DOUBLED_EVENTS_PER_S));
+        self.events_per_s = smoothed(self.events_per_s, load.events_per_s.min(COUNTED_EVENTS_PER_S_MAX));
+        self.rate = smoothed(self.rate, load.rate(self.events_per_s > HEAVY_EVENTS_PER_S));
     }
 
     /// Returns the pace of a block without critical events.

@@ -79,7 +79,7 @@ fn r13_pace_grows_to_100_ms_as_the_cores_fill_and_returns_when_they_are_idle() {
 #[test]
 fn r13_pace_grows_to_200_ms_only_under_heavy_load_on_full_cores() {
     let (_, mut replica, _) = leader_above_payload();
-    let loads = [(100, 3000), (100, 4500), (100, 6000), (100, u32::MAX), (90, 20_000), (50, 20_000)];
+    let loads = [(100, 3000), (100, 3750), (85, 4500), (100, u32::MAX), (80, 20_000), (50, 20_000)];
     assert_eq!(
         loads.map(|(busy, events)| settled_ms(&mut replica, busy, events)),
         [100, 150, 200, 200, 80, 50]
@@ -99,7 +99,7 @@ fn timeout_ms(loads: impl IntoIterator<Item = (u32, u32)>) -> u128 {
 #[test]
 fn r13_view_timeout_follows_the_decided_rate_and_never_the_own_cores() {
     for busy in [0, 100] {
-        let timeouts = [0, 3000, 3750, 4500, u32::MAX].map(|events| timeout_ms([(busy, events); 30]));
+        let timeouts = [0, 3000, 3375, 3750, u32::MAX].map(|events| timeout_ms([(busy, events); 30]));
         assert_eq!(timeouts, [400, 400, 600, 800, 800]);
     }
     assert_eq!(timeout_ms([(100, u32::MAX); 2]), 400, "a burst does not count");
