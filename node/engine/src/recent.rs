@@ -54,3 +54,37 @@ impl RecentBatches {
         lock(&self.0).batches.iter().find(|(kept, _)| kept == id).map(|(_, batch)| Arc::clone(batch))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_proto::Count;
+
+    use super::*;
+    use crate::test_node::TestNode;
+
+    /// Adds batches whose headers claim this many bytes, and returns how many of them are kept.
+    fn kept(batches: u64, bytes: u64) -> usize {
+        let node = TestNode::new();
+        let mut batch = node.batch(0, 1, &node.producer).get().clone();
+        batch.header.bytes = Count::new(bytes);
+        let recent = RecentBatches::default();
+
+        let mut ids = Vec::new();
+        for _ in 0..batches {
+            batch.header.batch_seq = batch.header.batch_seq.next();
+            let header = &batch.header;
+            let reference = BatchRef { id: header.id(), author: header.author, batch_seq: header.batch_seq };
+            ids.push(reference.id);
+            recent.add(&[reference], std::slice::from_ref(&batch));
+        }
+
+        let newest = ids.iter().rev().take_while(|id| recent.get(id).is_some()).count();
+        assert_eq!(ids.iter().filter_map(|id| recent.get(id)).count(), newest, "the oldest batches go first");
+        newest
+    }
+
+    #[test]
+    fn only_the_newest_128_batches_or_32_mib_are_kept() {
+        assert_eq!([kept(200, 1000), kept(200, 1024 * 1024)], [128, 31]);
+    }
+}

@@ -355,6 +355,34 @@ mod tests {
         assert_eq!(answer(&node, item), "admitted", "a full bitmap does not count");
     }
 
+    #[test]
+    fn bundle_is_deferred_and_not_called_used_while_its_tenant_has_no_budget_of_lookups() {
+        let mut node = TestNode::new();
+        let producer = ProducerId { tenant: "acme", kid: node.producer.key_list().kid() };
+        let mut chunk = Chunk::new(0, 0);
+        chunk.set(0);
+        let stream = Stream { top: 1, chunks: 1, ..Stream::default() };
+        let mut writes = vec![
+            (keys::stream(producer, 0), Some(encode_canonical(&stream))),
+            (keys::chunk(producer, 0, 0), Some(encode_canonical(&chunk))),
+        ];
+        for _ in 0..40 {
+            let block = block_writing(&node, std::mem::take(&mut writes));
+            node.state.as_mut().unwrap().commit(&block.commit()).unwrap();
+            node.shared.state.flush_index().unwrap();
+        }
+
+        let item = checked(&node, bundle_of(&node, 1..=1));
+        let (state, chain) = (&node.shared.state, node.shared.genesis.chain());
+        let mut refusals = (0..10_000).map(|_| match check(state, chain, &item, &mut FreshSeqs::default()) {
+            Ok(Spent::Refused(refusal)) => refusal,
+            _ => panic!("another event has used the number"),
+        });
+        assert_eq!(refusals.next().unwrap().code, Code::EventSeqUsed);
+        let deferred = refusals.find(|refusal| refusal.code != Code::EventSeqUsed).unwrap();
+        assert_eq!((deferred.code, deferred.retry_after_ms.is_some()), (Code::MempoolFull, true));
+    }
+
     fn redrive(node: &TestNode, tenant: &str, attempt: u32, height: u64) -> Item {
         let redrive = Redrive {
             chain: node.shared.genesis.chain().0.as_bytes().to_vec(),

@@ -6,6 +6,7 @@ use cybermesh_answers::pb;
 use cybermesh_model::rows::Space;
 use cybermesh_proto::event_type::{FINDING_URN, VERDICTS};
 use cybermesh_proto::{Code, Digest, Height, ItemId};
+use cybermesh_state::StateError;
 use tonic::Status;
 
 use super::Queries;
@@ -18,6 +19,9 @@ use crate::reads::{ClientView, Cost};
 const VERDICTS_MAX: u32 = 200;
 /// A page looks for the last event of 20 silent detectors, because each takes a search.
 const SILENT_MAX: usize = 20;
+
+/// The number of verdicts for each key and type of verdict.
+type Judged = BTreeMap<(String, String), u32>;
 
 impl Queries {
     pub(crate) async fn list_detectors(
@@ -34,7 +38,7 @@ impl Queries {
         let filter = Some(pb::Filter { types, outcomes, ..range.clone() });
         let newest = pb::ListEventsRequest { filter, page_size: VERDICTS_MAX, ..Default::default() };
         let verdicts = self.list_events(rights, newest).await?;
-        let judged =
+        let (judged, is_complete) =
             self.reads.run(rights, Cost::Search, move |view| count_verdicts(view, &verdicts.events)).await?;
 
         let by = pb::Group::Producers.into();
@@ -63,18 +67,16 @@ impl Queries {
                 Some(pb::Activity { events, last_event_at, confirmed, refuted, false_positives });
         }
 
-        list.verdicts_complete = verdicts.next_page_token.is_none();
+        list.verdicts_complete = is_complete && verdicts.next_page_token.is_none();
         list.as_of.get_or_insert_default().complete_since =
             counts.as_of.and_then(|as_of| as_of.complete_since);
         Ok(list)
     }
 }
 
-/// Counts the newest verdict on each finding that the client may read, by the finding's key and the verdict's type.
-fn count_verdicts(
-    view: &ClientView,
-    newest_first: &[pb::Item],
-) -> Result<BTreeMap<(String, String), u32>, ReadError> {
+/// Counts the newest verdict on each finding that the client may read, by the finding's key and the verdict's type. Also
+/// returns whether the client's budget of lookups sufficed for all verdicts.
+fn count_verdicts(view: &ClientView, newest_first: &[pb::Item]) -> Result<(Judged, bool), ReadError> {
     let mut counts = BTreeMap::new();
     let mut judged = BTreeSet::new();
     let mut lookup = view.lookup();
@@ -82,7 +84,13 @@ fn count_verdicts(
         let Some(id) = verdict.resource().strip_prefix(FINDING_URN).and_then(Digest::from_hex) else {
             continue;
         };
-        let Some(position) = lookup.first_final(&ItemId(id), Height::ZERO)? else { continue };
+        let position = match lookup.first_final(&ItemId(id), Height::ZERO) {
+            Ok(Some(position)) => position,
+            Ok(None) => continue,
+            // A retry would spend its budget on the same verdicts.
+            Err(StateError::Busy { .. }) => return Ok((counts, false)),
+            Err(error) => return Err(error.into()),
+        };
         let item = view.transaction(position)?;
         if let Some(finding) = item.event()
             && finding.event().tenant == verdict.tenant
@@ -92,5 +100,5 @@ fn count_verdicts(
             *counts.entry((finding.producer().to_string(), verdict.r#type.clone())).or_default() += 1;
         }
     }
-    Ok(counts)
+    Ok((counts, true))
 }

@@ -16,6 +16,7 @@ mod issuer;
 mod lists;
 mod log;
 mod logins;
+mod lookups;
 mod model;
 mod neighbours;
 mod proofs;
