@@ -274,6 +274,11 @@ groups:
         for: 0s
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }}: a scope has reached rules_max, so new attackers are not blocked; rules left out in five minutes: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#rulesleftout}
+      - alert: SubjectsForgotten
+        expr: increase(cybermesh_engine_scores_evicted_early_total[5m]) > 0
+        for: 0s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: a tenant has reached scores_max or score_bytes_max, so it forgets attackers within an hour; subjects lost in five minutes: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#subjectsforgotten}
       - alert: RulesHeldBack
         expr: increase(cybermesh_policy_held_back_total[5m]) > 0
         for: 0s

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use cybermesh_effects::codes;
 use cybermesh_effects::scenario::Scenario;
 use cybermesh_executor::context::applied::Applied;
+use cybermesh_model::parameters::Parameters;
 use cybermesh_model::protected::site_of;
 use cybermesh_model::rows::{
     Conduct, Origin, PendingRule, Pool, Room, RuleAction, RuleCounts, RuleRow, ScopeRow, Space, Used, decode,
@@ -16,6 +17,7 @@ use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::scope_of;
 use cybermesh_proto::wire::{Text, decode_canonical};
 
+use crate::site::{EVE, Site, on_failure};
 use crate::tenants::{HOUR, Tenants, user};
 
 const A: &[&str] = &["a-1", "a-2"];
@@ -68,6 +70,19 @@ fn score_above_the_limit_evicts_the_oldest_score_without_a_rule_of_its_own_tenan
 }
 
 #[test]
+fn only_a_score_that_has_changed_within_the_hour_counts_as_evicted_early() {
+    let mut tenants = Tenants::scoring();
+    tenants.set("scores_max", 1);
+    report(&mut tenants, &[(&["a-1"], "first")]);
+    let counts = [("soon", HOUR / 2), ("late", HOUR)].map(|(name, wait_ms)| {
+        tenants.now += wait_ms;
+        let applied = report(&mut tenants, &[(&["a-1"], name)]);
+        (applied.evicted, applied.evicted_early)
+    });
+    assert_eq!(counts, [(1, 1), (1, 0)]);
+}
+
+#[test]
 fn oldest_score_with_a_finding_in_the_same_block_is_not_evicted() {
     let mut tenants = Tenants::scoring();
     tenants.set("scores_max", 2);
@@ -103,6 +118,35 @@ fn large_row_evicts_as_many_bytes_of_its_own_tenant_as_it_adds() {
     assert_eq!(report(&mut tenants, &[(&["a-1"], &long)]).evicted, 3);
     assert_eq!(scored(&tenants, "a"), ["4", "5", &long]);
     assert_eq!(scored(&tenants, "b"), ["other"]);
+}
+
+/// Returns the encoded bytes of each subject of a site.
+fn subject_sizes(site: &Site) -> Vec<usize> {
+    site.chain.rows(Space::Subjects).iter().map(|(key, value)| key.len() + value.len()).collect()
+}
+
+#[test]
+fn counters_that_grow_evict_other_subjects_although_no_subject_is_new() {
+    let mut site = Site::with(&on_failure("count: 20, within: 1h, action: block, for: 1h"));
+    for host in 1..=10 {
+        site.fail(&format!("198.51.100.{host}"), 1);
+    }
+    let limit: usize = subject_sizes(&site).iter().sum();
+    site.set("score_bytes_max", limit as u64);
+
+    site.fail("198.51.100.10", 15);
+    let sizes = subject_sizes(&site);
+    assert!(site.last.evicted > 1 && sizes.iter().sum::<usize>() <= limit, "{sizes:?} for {limit}");
+    assert!(sizes.iter().any(|size| *size > 600), "the grown row stays: {sizes:?}");
+}
+
+#[test]
+fn default_limit_of_bytes_holds_a_million_subjects_with_a_finding_and_a_counted_event() {
+    let mut site = Site::with(&on_failure("count: 5, within: 10m, action: block, for: 1h"));
+    site.report(&["det"], EVE, 4);
+    site.fail(EVE, 1);
+    let [size] = subject_sizes(&site)[..] else { panic!("the site has one subject") };
+    assert!(size as u64 * 1_000_000 <= Parameters::default().score_bytes_max, "a row has {size} bytes");
 }
 
 #[test]

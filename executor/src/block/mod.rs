@@ -201,7 +201,7 @@ fn finish(
     header: &Header,
     items: Vec<DecidedItem>,
     outcomes: &[Outcome<'_>],
-    evicted: u64,
+    evicted: subject_expiry::Evicted,
 ) -> Result<Executed> {
     let mut logs: Logs = ctx.state.get_required::<Logs>(&keys::single(Space::Logs))?.clone();
     let mut history = frontier(&logs.history)?;
@@ -266,7 +266,8 @@ fn finish(
         audit_leaves,
         outbound: numbered.rows,
         heads: numbered.heads,
-        evicted,
+        evicted: evicted.all,
+        evicted_early: evicted.early,
         left_out: ctx.left_out.len() as u64,
         quarantines,
         due,

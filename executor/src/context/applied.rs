@@ -107,6 +107,8 @@ pub struct Applied {
     pub heads: OutboxHeads,
     /// The number of scores that were deleted because their tenant was above its limit.
     pub evicted: u64,
+    /// The number of those scores that had changed within the last hour.
+    pub evicted_early: u64,
     /// The number of automatic rules that the limit of their scope prevented.
     pub left_out: u64,
     /// The current and past quarantines that can still affect leader selection.

@@ -17,9 +17,18 @@ use crate::tree::Tree;
 const SPARE_SCORES: u64 = 16;
 /// A tenant above its limit of bytes loses up to 2 bytes for each byte that a block adds.
 const BYTES_FREED_PER_ADDED: u64 = 2;
+/// A score that is evicted within an hour of its last change may still have been counting an attacker's events.
+const EARLY_MS: u64 = 60 * 60 * 1000;
 
-/// Deletes scores that existed before this block. Returns how many went because their tenant was above its limit.
-pub(crate) fn run(ctx: &mut BlockContext<'_>, tree: &Tree) -> u64 {
+/// The numbers of scores that a block deletes because their tenant is above a limit.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Evicted {
+    pub(crate) all: u64,
+    pub(crate) early: u64,
+}
+
+/// Deletes scores that existed before this block.
+pub(crate) fn run(ctx: &mut BlockContext<'_>, tree: &Tree) -> Evicted {
     let mut changed: Vec<(String, usize)> = Vec::new();
     ctx.state.subjects.for_each_changed(|key, _| {
         let scope = scope_of(key).unwrap_or_default();
@@ -29,11 +38,21 @@ pub(crate) fn run(ctx: &mut BlockContext<'_>, tree: &Tree) -> u64 {
         }
     });
 
-    changed.into_iter().map(|(scope, changed)| run_for_tenant(ctx, tree, &scope, changed)).sum()
+    let mut evicted = Evicted::default();
+    for (scope, changed) in changed {
+        run_for_tenant(ctx, tree, &scope, changed, &mut evicted);
+    }
+    evicted
 }
 
 /// Deletes old scores of a tenant, of whose scores the block has changed `changed`.
-fn run_for_tenant(ctx: &mut BlockContext<'_>, tree: &Tree, scope: &str, changed: usize) -> u64 {
+fn run_for_tenant(
+    ctx: &mut BlockContext<'_>,
+    tree: &Tree,
+    scope: &str,
+    changed: usize,
+    evicted: &mut Evicted,
+) {
     let Parameters { half_life_ms, scores_max, score_bytes_max, .. } = ctx.parameters;
     let lifetime_ms = half_life_ms.saturating_mul(HALVINGS_MAX);
     let subtree = keys::subtree(Space::Subjects, scope);
@@ -51,21 +70,23 @@ fn run_for_tenant(ctx: &mut BlockContext<'_>, tree: &Tree, scope: &str, changed:
     let expected = scores.saturating_sub(scores_max).saturating_add(SPARE_SCORES);
     let expected = usize::try_from(expected).unwrap_or(usize::MAX).min(examined);
     let mut oldest = tree.oldest_scores(scope, expected);
-    let mut evicted = 0_u64;
     for nth in 0_usize.. {
         if nth >= examined && bytes <= bytes_goal {
             break;
         }
         let Some(score) = oldest.next() else { break };
-        let is_expired = ctx.now_ms.saturating_sub(score.ages_from_ms()) >= lifetime_ms;
+        let age_ms = ctx.now_ms.saturating_sub(score.ages_from_ms());
+        let is_expired = age_ms >= lifetime_ms;
         if !is_expired && scores <= scores_max && bytes <= bytes_goal {
             break;
         }
         if ctx.state.subjects.delete_unchanged(&score) {
             scores = scores.saturating_sub(1);
             bytes = bytes.saturating_sub(score.size());
-            evicted = evicted.saturating_add((!is_expired).into());
+            if !is_expired {
+                evicted.all = evicted.all.saturating_add(1);
+                evicted.early = evicted.early.saturating_add((age_ms < EARLY_MS).into());
+            }
         }
     }
-    evicted
 }

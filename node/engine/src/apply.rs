@@ -195,6 +195,7 @@ impl Applier {
         metrics.items.inc_by(applied.items.len() as u64);
         metrics.events.inc_by(applied.items.iter().filter(|item| item.search_keys.is_some()).count() as u64);
         metrics.evicted.inc_by(applied.evicted);
+        metrics.evicted_early.inc_by(applied.evicted_early);
         metrics.left_out.inc_by(applied.left_out);
 
         self.shared.handle.recent.add(&block.batches, &batches);

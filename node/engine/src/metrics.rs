@@ -19,7 +19,8 @@ cybermesh_metrics::metrics! {
         events: IntCounter = "events_total", "Events with a final outcome, without duplicates";
         replayed: IntCounterVec = "replayed_total" by ["author"],
             "Items that were decided before, by the author of their batch";
-        evicted: IntCounter = "scores_evicted_total", "Scores deleted because their tenant had too many";
+        evicted: IntCounter = "scores_evicted_total", "Scores deleted because their tenant had too many, or too many bytes of them";
+        evicted_early: IntCounter = "scores_evicted_early_total", "Evicted scores that had changed within the last hour";
         left_out: IntCounter = "rules_left_out_total", "Automatic rules for which their scope had no room";
         pins: IntGauge = "snapshot_pins", "Versions of the state that are kept for joining peers";
         finality: Histogram = "finality_seconds" in FINALITY_SECONDS,

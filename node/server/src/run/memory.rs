@@ -21,7 +21,7 @@ struct StoresMemory {
 /// Registers the collector.
 pub(super) fn report_memory(engine: EngineHandle, registry: &Registry) {
     let EngineHandle { state, payload, .. } = engine;
-    let help = "Memory of the caches and write buffers of the stores";
+    let help = "Memory of the rows, the index, and the caches and write buffers of the stores";
     let gauge = IntGaugeVec::new(Opts::new("cybermesh_stores_memory_bytes", help), &["what"]);
     cybermesh_metrics::register(registry, gauge.map(|gauge| StoresMemory { gauge, state, payload }));
 }

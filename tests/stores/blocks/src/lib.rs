@@ -237,6 +237,7 @@ pub fn block_with_state(
         outbound,
         heads: heads(height),
         evicted: 0,
+        evicted_early: 0,
         left_out: 0,
         quarantines: Vec::new(),
         due: None,

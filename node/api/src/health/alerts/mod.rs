@@ -274,6 +274,19 @@ const ALERTS: &[Alert] = &[
         command: "cybermesh audit list",
     },
     Alert {
+        name: "SubjectsForgotten",
+        check: "subjects",
+        condition: Condition::Increase("cybermesh_engine_scores_evicted_early_total", 0.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: [
+            "every tenant has room for the subjects of the last hour",
+            "a tenant has reached scores_max or score_bytes_max, so it forgets attackers within an hour; subjects lost in five minutes: {}",
+        ],
+        remedy: "find the producer that floods the tenant, and give it a quota, or raise these limits",
+        command: "cybermesh event top producers --since 1h",
+    },
+    Alert {
         name: "RulesHeldBack",
         check: "rules",
         condition: Condition::Increase(HELD_BACK, 0.0),
