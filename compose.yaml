@@ -25,7 +25,7 @@ x-node: &node
   <<: *program
   restart: unless-stopped
   stop_grace_period: 20s
-  mem_limit: 2g
+  mem_limit: 6g
   environment:
     CYBERMESH_STORAGE__MAX_GIB: 20
   depends_on:
@@ -177,16 +177,16 @@ services:
     ports: ["127.0.0.1:9092:9092"]
     logging: *logging
 
-  # Creates the JSON topics, and ends. The bridges create all others.
+  # Creates the JSON topics with their numbers of partitions, and ends. The bridges create all others.
   topics:
     image: *kafka
     command:
       - bash
       - -ec
       - >-
-        for topic in ai.anomalies.json cybermesh.events.json cybermesh.rules.json; do
-        /opt/kafka/bin/kafka-topics.sh --bootstrap-server kafka:19092 --create --if-not-exists --topic $$topic
-        --config compression.type=uncompressed; done
+        for topic in ai.anomalies.json:8 cybermesh.events.json:1 cybermesh.rules.json:1; do
+        /opt/kafka/bin/kafka-topics.sh --bootstrap-server kafka:19092 --create --if-not-exists --topic $${topic%:*}
+        --partitions $${topic#*:} --config compression.type=uncompressed; done
     tmpfs: [/var/lib/kafka/data, /mnt/shared/config, /etc/kafka/secrets]
     depends_on:
       kafka: {condition: service_healthy}

@@ -111,8 +111,7 @@ impl MemoryBudget {
 }
 
 impl Default for MemoryBudget {
-    /// Uses 64 MiB of cache and 32 MiB of memtables. A node then stays below 400 MB under load and below 150
-    /// MB when idle.
+    /// Uses 64 MiB of cache and 32 MiB of memtables. The rows of the state need memory of their own.
     fn default() -> Self {
         Self::new(64 * 1024 * 1024, 32 * 1024 * 1024)
     }

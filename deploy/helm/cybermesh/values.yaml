@@ -20,7 +20,7 @@ validators:
   disk: 100Gi
   # Settings of docs/reference/settings.md. The stores should take at most three quarters of the disk.
   settings: {storage.max_gib: 75}
-  resources: {requests: {cpu: "1", memory: 4Gi}, limits: {memory: 4Gi}}
+  resources: {requests: {cpu: "1", memory: 4Gi}, limits: {memory: 6Gi}}
   nodeSelector: {}
   tolerations: []
 

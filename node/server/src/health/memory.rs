@@ -6,12 +6,13 @@ use std::fs::read_to_string;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
-    GROUPS_KEPT, Row, SCOPES_MAX, STREAMS_MAX, Space, TicketRow, decode, keys, read,
+    GROUPS_KEPT, Policies, Row, SCOPES_MAX, STREAMS_MAX, Space, TicketRow, decode, keys, read,
 };
 use cybermesh_model::view::ViewError;
 use cybermesh_node_api::health::checks::{Check, MEMORY};
 use cybermesh_proto::Digest;
 use cybermesh_proto::genesis::Genesis;
+use cybermesh_proto::limits::BLOCK_TRANSACTIONS_MAX;
 use cybermesh_state::StateReader;
 use cybermesh_state::store::Version;
 
@@ -19,6 +20,10 @@ pub(super) const MIB: u64 = 1024 * 1024;
 const GIB: u64 = 1024 * MIB;
 /// A subject takes 200 bytes in the tree, beside its key and its value.
 const SUBJECT_BYTES: u64 = 200;
+/// A counter keeps twice its `count` of events, each in 44 bytes.
+const COUNT_BYTES: u64 = 88;
+/// A block has up to 8 copies of each row that it changes: in its result, its undo record and the database's buffers.
+const BLOCK_COPIES: u64 = 8;
 /// Any other row takes about 400 bytes, with its value and its place in the order of keys.
 const ROW_BYTES: u64 = 400;
 /// One unit of `rules_max` allows 17 rows: 4.25 rules, a pending rule, an offer, a budget and a marker, each with its
@@ -36,6 +41,7 @@ const AGENT_BYTES: u64 = 512 << 10;
 const OTHER_BYTES: u64 = 512 << 20;
 
 /// The values of the chain that limit the size of the tree.
+#[derive(Default)]
 pub(super) struct TreeLimits {
     parameters: Parameters,
     tenants: u64,
@@ -43,24 +49,23 @@ pub(super) struct TreeLimits {
     keys: u64,
     /// The agents that all tickets have enrolled or can still enrol.
     agents: u64,
+    /// The bytes of the counters of one subject, if all are full.
+    counter_bytes: u64,
+    /// The bytes of the subjects above lowered limits. A tenant loses them only as new subjects arrive.
+    surplus_bytes: u64,
 }
 
 impl TreeLimits {
     /// Returns the limits with which a chain begins.
     pub(super) fn of_genesis(genesis: &Genesis) -> Self {
         let tenants: BTreeSet<_> = genesis.registry.iter().map(|key| key.tenant.as_str()).collect();
-        Self {
-            parameters: Parameters::default(),
-            tenants: tenants.len() as u64,
-            keys: genesis.registry.len() as u64,
-            agents: 0,
-        }
+        Self { tenants: tenants.len() as u64, keys: genesis.registry.len() as u64, ..Self::default() }
     }
 
     /// Reads the current limits. The engine deals with an unreadable store.
     pub(super) fn read(state: &StateReader) -> Option<Self> {
         let version = state.current();
-        let parameters = read(&version, &keys::single(Space::Parameters)).ok()??;
+        let parameters: Parameters = read(&version, &keys::single(Space::Parameters)).ok()??;
         // The list of scopes includes `*`.
         let scopes = version.tree().entry(&keys::single(Space::Tenants))?.rows;
         let mut keys = version.tree().entry(&keys::single(Space::Keys)).map_or(0, |entry| entry.rows);
@@ -71,7 +76,25 @@ impl TreeLimits {
             agents += u64::from(if ticket.withdrawn { ticket.used } else { ticket.count });
         };
         for_each_row(&version, add).ok()?;
-        Some(Self { parameters, tenants: scopes.saturating_sub(1), keys, agents })
+
+        let of_all = counter_bytes(&version, &keys::single(Space::Policies))?;
+        let mut of_tenant = 0;
+        let mut surplus_bytes = 0;
+        for tenant in version.tree().tenants() {
+            of_tenant = of_tenant.max(counter_bytes(&version, &keys::subtree(Space::Policies, tenant))?);
+
+            let subjects = keys::subtree(Space::Subjects, tenant);
+            let rows = version.tree().entry(&subjects).map_or(0, |entry| entry.rows);
+            surplus_bytes += surplus(&parameters, rows, version.tree().bytes_of(&subjects));
+        }
+        Some(Self {
+            parameters,
+            tenants: scopes.saturating_sub(1),
+            keys,
+            agents,
+            counter_bytes: of_all + of_tenant,
+            surplus_bytes,
+        })
     }
 
     /// Returns the bytes of the largest tree. The scope `*` has rules, too.
@@ -86,12 +109,18 @@ impl TreeLimits {
         let events = redrives_max.saturating_mul(self.tenants).saturating_add(self.keys * rows_per_key);
         let fleet = SCOPES_MAX * ROWS_PER_PATH * self.tenants + self.agents * ROWS_PER_AGENT;
         let rows = rules.saturating_add(events).saturating_add(fleet);
-        scores.saturating_add(rows.saturating_mul(ROW_BYTES))
+        scores.saturating_add(self.surplus_bytes).saturating_add(rows.saturating_mul(ROW_BYTES))
+    }
+
+    /// Returns the further bytes that a full block needs if each of its events changes a subject with full counters.
+    fn block_bytes(&self) -> u64 {
+        let stored = self.parameters.score_bytes_max.saturating_mul(self.tenants);
+        (self.counter_bytes * BLOCK_TRANSACTIONS_MAX as u64).min(stored) * BLOCK_COPIES
     }
 
     /// Warns if a node with caches of `cache_bytes` can outgrow the `available` bytes.
     pub(super) fn check(&self, cache_bytes: u64, available: u64) -> Check {
-        let others = OTHER_BYTES + FLEET_BYTES_MAX.min(self.agents * AGENT_BYTES);
+        let others = OTHER_BYTES + self.block_bytes() + FLEET_BYTES_MAX.min(self.agents * AGENT_BYTES);
         let needed = self.bytes().saturating_add(cache_bytes).saturating_add(others);
         let need = size(needed);
         let have = size(available);
@@ -99,9 +128,34 @@ impl TreeLimits {
         if needed <= available {
             return Check::passed("memory", seen);
         }
-        let remedy = "add memory, or lower scores_max, score_bytes_max, rules_max or chunks_max";
-        Check::warning("memory", seen, remedy, MEMORY)
+        let remedy = format!(
+            "add memory, or lower scores_max, score_bytes_max, rules_max or chunks_max, which allow {} of rows, \
+             or the counts of the policies, which allow a block of {}",
+            size(self.bytes()),
+            size(self.block_bytes())
+        );
+        Check::warning("memory", seen, &remedy, MEMORY)
     }
+}
+
+/// Returns the memory that a tenant's subjects take beyond its limits.
+fn surplus(parameters: &Parameters, rows: u64, bytes: u64) -> u64 {
+    rows.saturating_sub(parameters.scores_max) * SUBJECT_BYTES
+        + bytes.saturating_sub(parameters.score_bytes_max)
+}
+
+/// Returns the bytes that the full counters of the policies under a key take in the row of a subject.
+fn counter_bytes(version: &Version, key: &[u8]) -> Option<u64> {
+    let policies: Policies = read(version, key).ok()?.unwrap_or_default();
+    let mut bytes = 0;
+    for revision in &policies.current {
+        // Doubted events have counters of their own.
+        let counters = if revision.policy.propose_if.is_some() { 2 } else { 1 };
+        for trigger in revision.policy.clauses.iter().filter_map(|clause| clause.trigger.as_ref()) {
+            bytes += counters * u64::from(trigger.count) * COUNT_BYTES;
+        }
+    }
+    Some(bytes)
 }
 
 /// Returns the memory of the machine, or the lower limit of this process's control group.
@@ -146,7 +200,7 @@ mod tests {
     fn limits_beyond_the_memory_of_the_machine_warn() {
         let check = |tenants, score_bytes_max| {
             let parameters = Parameters { score_bytes_max, ..Parameters::default() };
-            TreeLimits { parameters, tenants, keys: 2, agents: 0 }.check(128 << 20, 4 << 30)
+            TreeLimits { parameters, tenants, keys: 2, ..TreeLimits::default() }.check(128 << 20, 4 << 30)
         };
         let one = check(1, 300_000_000);
         assert_eq!(one.seen, "with all tenants at their limits the node needs 2771 MiB, and it has 4096 MiB");
@@ -156,9 +210,29 @@ mod tests {
     }
 
     #[test]
+    fn policies_with_high_counts_need_memory_for_a_full_block() {
+        let state = |counts: u64| {
+            let counter_bytes = counts * COUNT_BYTES;
+            let limits = TreeLimits { tenants: 1, keys: 2, counter_bytes, ..TreeLimits::default() };
+            limits.check(128 << 20, 4 << 30).state
+        };
+        assert_eq!([state(50), state(400)], [Severity::Ok, Severity::Warning]);
+    }
+
+    #[test]
+    fn lowered_limits_do_not_count_as_freed_memory() {
+        let bytes = |parameters: Parameters| {
+            let surplus_bytes = surplus(&parameters, 1_000_000, 300_000_000);
+            TreeLimits { parameters, tenants: 1, surplus_bytes, ..TreeLimits::default() }.bytes()
+        };
+        let lowered = Parameters { scores_max: 10, score_bytes_max: 1000, ..Parameters::default() };
+        assert_eq!(bytes(lowered), bytes(Parameters::default()));
+    }
+
+    #[test]
     fn agents_need_far_less_memory_than_as_many_producers() {
         let state = |keys, agents| {
-            TreeLimits { parameters: Parameters::default(), tenants: 1, keys, agents }.check(0, 4 << 30).state
+            TreeLimits { tenants: 1, keys, agents, ..TreeLimits::default() }.check(0, 4 << 30).state
         };
         assert_eq!([state(2, 1000), state(1002, 0)], [Severity::Ok, Severity::Warning]);
     }
