@@ -71,8 +71,7 @@ pub enum StateError {
     },
     /// A build from before the first release wrote the store, in a layout that has no migration.
     #[error(
-        "the {store} was written by a development build of CyberMesh, whose layout this version cannot read; \
-         create a new cluster, or delete the node's stores and let it join again (docs/operating/backup.md)"
+        "the {store} was written by a development build of CyberMesh, whose layout this version cannot read"
     )]
     Unreleased {
         /// The name of the store.

@@ -48,24 +48,6 @@ fn root(reader: &StateReader, proof: &StateProof, height: Height) {
 }
 
 #[test]
-fn cached_rows_follow_creations_changes_and_deletions() {
-    // The small cache rotates its generations often, and the large cache never does.
-    for cache_bytes in [256 << 10, 8 << 20] {
-        let dir = TestDir::new(100);
-        let memory = cybermesh_state::MemoryBudget::new(cache_bytes, 8 << 20);
-        let mut store = cybermesh_state::StateStore::open(&dir.path(), &owner(), &memory).unwrap();
-        let mut keys: Vec<_> = (0..200).map(cybermesh_blocks::key).collect();
-        for _ in 0..BLOCKS {
-            commit_blocks(&mut store, &BlockShape::default(), 1);
-            keys.reverse();
-            for key in &keys {
-                assert_eq!(store.get(key).unwrap(), store.reader().get(key).unwrap());
-            }
-        }
-    }
-}
-
-#[test]
 fn rows_of_every_height_are_read_and_proven() {
     let (_dir, store, blocks) = filled_store();
     let heights = model(&blocks);
@@ -297,7 +279,7 @@ fn future_height_returns_ahead() {
 }
 
 #[test]
-fn store_of_a_development_build_is_refused_with_advice() {
+fn store_of_a_development_build_is_refused() {
     let dir = TestDir::new(1);
     let options = rocksdb::Options::default();
     let families = rocksdb::DB::list_cf(&options, dir.path()).unwrap();

@@ -341,6 +341,9 @@ pub(super) fn refused(path: &Path, error: &StateError, owner: &Owner) -> Failure
         _ if is_damage(error) => bad_home(format!("{path} is damaged"), format!("{error}; {remedy}")),
         StateError::Full { .. } => caused(Code::NodeDiskFull, "cannot be opened"),
         StateError::TooNew { .. } => caused(Code::StoreTooNew, "is of a newer program"),
+        StateError::Unreleased { .. } => {
+            Failure::usage(format!("{path}: {error}"), "create a new cluster in a new directory")
+        }
         StateError::Missing { .. } => bad_home(format!("{path} contains no store"), remedy),
         _ => caused(Code::ConfigHome, "cannot be opened"),
     }
@@ -391,6 +394,16 @@ impl LostStoreMarker {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn store_of_a_development_build_needs_a_new_cluster() {
+        let owner = Owner {
+            chain: cybermesh_proto::ChainId(cybermesh_proto::Digest::ZERO),
+            instance: cybermesh_state::InstanceId([1; 16]),
+        };
+        let failure = refused(Path::new("state"), &StateError::Unreleased { store: "state store" }, &owner);
+        assert_eq!(failure.next_step(), "create a new cluster in a new directory");
+    }
 
     #[test]
     fn file_that_the_process_cannot_open_is_no_damage() {
