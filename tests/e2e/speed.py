@@ -32,6 +32,8 @@ BUSES = ["none", "kafka"]
 SINGLE_FROM, BUNDLED_FROM, PRECISION = 2000, 5000, 0.05
 KAFKA_SINGLE_FROM, KAFKA_BUNDLED_FROM = 300, 2000
 PROBE_SECONDS = 6
+# Java's optimizing compiler competes with the nodes for about a minute.
+KAFKA_WARM_UP_SECONDS = 30
 KAFKA_SCRIPT = Path(__file__).resolve().parents[2] / "scripts/kafka.sh"
 GATEWAY_SETTINGS = Path(__file__).resolve().parents[2] / "deploy/compose/gateway.toml"
 # This size of a bundle stands for plain JSON, which the gateway bundles. Its topic has 8 partitions.
@@ -267,7 +269,8 @@ def measurements(cluster: AnyNodes, figures: dict, seconds: int, stored: int) ->
 def kafka_measurements(cluster: KafkaNodes, figures: dict, seconds: int, stored: int) -> list:
     """Warms up the broker's JVM, and returns the generators of the rounds through Kafka."""
     zipf = f"zipf:{stored}"
-    bench(cluster, 200, PROBE_SECONDS, zipf, 1)
+    for rate, bundle in ((200, 1), (1000, BUNDLE), (500, JSON)):
+        bench(cluster, rate, min(seconds, KAFKA_WARM_UP_SECONDS), zipf, bundle)
     return [
         steady(cluster, figures, "at 200 single events/s through Kafka", 200, seconds, zipf, 1),
         highest(cluster, figures, "of single events through Kafka", seconds, zipf, 1, KAFKA_SINGLE_FROM),

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::Args;
+use clap::builder::RangedU64ValueParser;
 use cybermesh_client::{Client, Cluster};
-use cybermesh_local::bench::{Bench, Load, Round, Usage, highest, round};
+use cybermesh_local::bench::{Bench, Load, Round, Stats, Usage, highest, round};
 use cybermesh_local::produce::{BENCH_STREAM, Producer, registered};
 use cybermesh_service::process::block_on;
 use cybermesh_service::{Exit, Failure};
-use cybermesh_terminal::{Answer, Format};
+use cybermesh_terminal::{Answer, Format, progress};
 use hdrhistogram::Histogram;
 
 use crate::shared::nodes::{BrokerArgs, NodeArgs};
@@ -27,11 +28,11 @@ pub(crate) struct Arguments {
     #[arg(long, num_args = 1..)]
     keys: Vec<PathBuf>,
     /// Maximum number of producers that send.
-    #[arg(long, default_value_t = 100)]
+    #[arg(long, default_value_t = 100, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     producers: usize,
     #[command(flatten)]
     load: Load,
-    /// Search for the highest rate that the cluster sustains.
+    /// Search for the highest rate at which the cluster applies all events, and certifies 99 % within a second.
     #[arg(long)]
     highest: bool,
     /// Send plain JSON to this topic of a gateway, instead of signed bundles.
@@ -49,11 +50,11 @@ pub(crate) struct Arguments {
 
 pub(crate) fn run(arguments: Arguments, _format: Format) -> Result<Answer, Failure> {
     let Arguments { load, highest: searches, .. } = arguments;
-    let load = Load { rate: load.rate.max(1), seconds: load.seconds.max(1), ..load };
 
     block_on(async {
         let bench = &mut connect(&arguments).await?;
-        let rounds = if searches { highest(bench, load).await? } else { vec![round(bench, load).await?] };
+        let rounds =
+            if searches { highest(bench, load, show_round).await? } else { vec![round(bench, load).await?] };
 
         let gathered =
             load.bundle.unwrap_or(1).saturating_sub(1).saturating_mul(bench.producers.len() as u64);
@@ -95,7 +96,7 @@ async fn open_producers(
         if bench.keys.is_empty() { vec![cluster.folder.join("producers")] } else { bench.keys.clone() };
 
     let mut producers = Vec::new();
-    for file in files(&paths)?.into_iter().take(bench.producers.max(1)) {
+    for file in files(&paths)?.into_iter().take(bench.producers) {
         let keys = if bench.keys.is_empty() {
             bench.passphrase.or_of_cluster(&cluster.folder).open(&file)?
         } else {
@@ -128,12 +129,39 @@ fn files(paths: &[PathBuf]) -> Result<Vec<PathBuf>, Failure> {
     Ok(files)
 }
 
+fn show_round(round: &Round) {
+    let verdict = if round.is_sustained() { "sustained".into() } else { shortfall(&round.stats) };
+    progress::suspend(|| eprintln!("{} events/s: {verdict}", round.load.rate));
+}
+
+/// Says why a round was not sustained.
+fn shortfall(stats: &Stats) -> String {
+    let sent = stats.sent;
+    if stats.answered() == 0 {
+        return "no event got an outcome; check the nodes, and the bridge or gateway that reads the topic"
+            .into();
+    }
+
+    let others = stats.by_code.iter().filter(|(code, _)| !code.starts_with("event.applied"));
+    if let Some((code, count)) = others.max_by_key(|(_, count)| **count) {
+        return format!("{count} of {sent} events ended with {code}");
+    }
+    if stats.certified.len() < sent {
+        return format!(
+            "the cluster did not keep up: it certified {} of {sent} events",
+            stats.certified.len()
+        );
+    }
+    let p99_ms = stats.certified.value_at_quantile(0.99) / 1000;
+    format!("the cluster did not keep up: the p99 is {p99_ms} ms, above one second")
+}
+
 fn answer(rounds: &[Round], searched: bool) -> Answer {
     let best = rounds.iter().filter(|round| round.is_sustained()).max_by_key(|round| round.load.rate);
     let headline = match (best, searched) {
         (Some(best), true) => format!("highest sustained rate: {} events/s", best.load.rate),
         (Some(best), false) => format!("{} events/s sustained for {} s", best.load.rate, best.load.seconds),
-        (None, _) => "the cluster did not keep up".into(),
+        (None, _) => rounds.last().map(|round| shortfall(&round.stats)).unwrap_or_default(),
     };
 
     let columns = [
@@ -154,8 +182,9 @@ fn answer(rounds: &[Round], searched: bool) -> Answer {
         "of ceiling",
     ];
 
+    let has_outcomes = rounds.iter().any(|round| round.stats.answered() > 0);
     let next = "`cybermesh bench --highest` finds the highest rate";
-    let mut answer = Answer::new(headline).optional("next", (!searched).then_some(next));
+    let mut answer = Answer::new(headline).optional("next", (has_outcomes && !searched).then_some(next));
     if let Some(round) = best.or(rounds.last()) {
         answer = costs(answer, round);
     }

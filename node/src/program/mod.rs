@@ -127,7 +127,8 @@ enum Group {
     /// Measure the throughput and latency of the cluster.
     ///
     /// With --broker, the events go to `ai.anomalies.v1`, and each counts as certified when its record arrives on
-    /// `control.events.v1`.
+    /// `control.events.v1`. The events are real, so your policies may block their subjects, which lie in the unused
+    /// network 240.0.0.0/5.
     Bench(Box<crate::bench::Arguments>),
 }
 

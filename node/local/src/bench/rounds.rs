@@ -149,8 +149,12 @@ async fn wait_until_drained(clients: &mut [Client]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Searches for the highest sustained rate, and returns all rounds.
-pub async fn highest(bench: &mut Bench, load: Load) -> Result<Vec<Round>, Failure> {
+/// Searches for the highest sustained rate, and returns all rounds. `on_round` gets each round as it ends.
+pub async fn highest(
+    bench: &mut Bench,
+    load: Load,
+    on_round: impl Fn(&Round),
+) -> Result<Vec<Round>, Failure> {
     let mut search = Search::default();
     let mut next = Some(load.rate);
     let mut rounds = Vec::new();
@@ -160,6 +164,7 @@ pub async fn highest(bench: &mut Bench, load: Load) -> Result<Vec<Round>, Failur
     {
         let round = round(bench, Load { rate, ..load }).await?;
         next = search.after(rate, round.is_sustained());
+        on_round(&round);
         rounds.push(round);
     }
     Ok(rounds)

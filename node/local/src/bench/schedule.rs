@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use clap::builder::RangedU64ValueParser;
 use cybermesh_client::{BundleSize, GATHER_MAX, Place, UnsignedEvent};
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::limits::BUNDLE_EVENTS_MAX;
@@ -16,6 +17,8 @@ use crate::produce::{BENCH_STREAM, Producer, SignatureMode};
 
 /// Memory limit for the bundles of one round, enough for 60 s at 80,000 events/s.
 const BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
+/// A payload of 63 KiB leaves room for the other fields of an event.
+const PAYLOAD_MAX: u64 = 63 * 1024;
 /// An event takes about 250 bytes without its payload and its share of the signatures.
 const EVENT_BYTES: u64 = 250;
 
@@ -25,13 +28,13 @@ pub struct Load {
     /// Events per second.
     ///
     /// With --highest, the search starts at this rate.
-    #[arg(long, default_value_t = 1000)]
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..))]
     pub rate: u64,
     /// Duration of a round, in seconds.
-    #[arg(long, default_value_t = 10)]
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     pub seconds: u64,
     /// Bytes of payload in each event.
-    #[arg(long, default_value_t = 512)]
+    #[arg(long, default_value_t = 512, value_parser = RangedU64ValueParser::<usize>::new().range(..=PAYLOAD_MAX))]
     pub payload: usize,
     /// Subjects: `new`, `uniform:N` or `zipf:N`.
     ///

@@ -198,7 +198,7 @@ settings! {
         /// decided events/s.
         base_ms: Bounded<50, 60_000> = "400";
         /// The time between blocks under steady load, in ms; at most a quarter of `base_ms` takes effect. A longer
-        /// time saves CPU time and disk writes. Critical events and events on a quiet chain do not wait for it.
+        /// time saves CPU time and disk writes. Small critical bundles and events on a quiet chain do not wait for it.
         pace_ms: Bounded<20, 100> = "50";
         /// The timeout of an idle view, in ms. The value must exceed `idle_block_ms` plus
         /// `settling_block_ms`.

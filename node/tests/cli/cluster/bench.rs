@@ -1,4 +1,4 @@
-//! Tests `cybermesh bench --broker`.
+//! Tests `cybermesh bench`.
 
 use std::fs;
 
@@ -37,4 +37,17 @@ fn bench_through_the_broker_finds_the_record_of_every_signed_or_json_event() {
     gateway.until_record(&json!({ "event": "gateway_resume" }));
     let answer = dev.cli("bench --json-topic ai.anomalies.json --rate 30 --seconds 1").as_json().run().json();
     assert_eq!(answer["rounds"][0]["applied"], "30", "{answer}");
+}
+
+#[test]
+fn search_shows_each_round_and_names_the_refusal_that_fails_it() {
+    let dev = Dev::start();
+    let output = dev.cli("bench --highest --signatures ed25519 --producers 1 --rate 1 --seconds 1").run();
+    let cause = "1 of 1 events ended with authn.deny.half_missing";
+    assert!(output.stderr.starts_with(&format!("1 events/s: {cause}\n")), "{}", output.stderr);
+    assert!(output.stdout.starts_with(cause), "{}", output.stdout);
+
+    for argument in ["--rate 0", "--seconds 0", "--producers 0", "--payload 99999999"] {
+        dev.cli(format!("bench {argument}")).run().exits(2);
+    }
 }
