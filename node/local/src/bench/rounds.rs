@@ -80,7 +80,7 @@ impl Round {
 pub async fn round(bench: &mut Bench, load: Load) -> Result<Round, Failure> {
     let Bench { nodes, clients, broker, json_topic, producers } = bench;
     let connections =
-        if json_topic.is_some() { Vec::new() } else { schedule::sign(clients.len(), producers, load)? };
+        if json_topic.is_some() { Vec::new() } else { sign(clients.len(), producers, load).await? };
     let per_sample = usage::VERIFY_BATCH.div_ceil(connections.len().max(1));
     let samples = connections.iter().flat_map(|connection| connection.iter().take(per_sample));
     let signature_ns = usage::signature_ns(samples.map(|due| due.bytes.as_slice()), producers);
@@ -107,6 +107,18 @@ pub async fn round(bench: &mut Bench, load: Load) -> Result<Round, Failure> {
         wait_until_drained(clients).await?;
     }
     Ok(round)
+}
+
+/// Signs on another thread. That can take minutes, and a node closes a connection that does not answer its pings.
+async fn sign(
+    connections: usize,
+    producers: &mut Vec<Producer>,
+    load: Load,
+) -> Result<Vec<Vec<ScheduledBundle>>, Failure> {
+    let mut lent = std::mem::take(producers);
+    let (signed, returned) = blocking(move || (schedule::sign(connections, &mut lent, load), lent)).await?;
+    *producers = returned;
+    signed
 }
 
 /// Returns the height that the first node has applied.
