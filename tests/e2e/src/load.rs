@@ -201,6 +201,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// The maximum number of new events in one tick, about 100 KiB, and of bundles in one request.
 const PER_MESSAGE: usize = 256;
+/// A request has at most 2 MiB of bundles, because a node ends the call at 4 MiB.
+const MESSAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// The sizes of a session's bundles, in turn. A bundle is smaller if the pace allows no more events.
 const BUNDLE_SIZES: [usize; 7] = [1, 2, 16, 1, 5, 64, 3];
 /// The maximum number of requests queued for the connection.
@@ -350,7 +352,7 @@ impl Session {
                         self.generate(&mut call)?;
                     }
                     call.next.retain(|number| self.waiting.contains_key(number));
-                    let numbers: Vec<_> = call.next.drain(..call.next.len().min(PER_MESSAGE)).collect();
+                    let numbers: Vec<_> = call.next.drain(..self.fitting(&call.next)).collect();
                     let bundles: Vec<_> = numbers.iter().filter_map(|number| Some(self.waiting.get(number)?.bytes.clone())).collect();
                     if !bundles.is_empty() && messages.try_send(pb::LoadRequest { bundles }).is_ok() {
                         call.numbers.extend(numbers);
@@ -362,6 +364,16 @@ impl Session {
             }
         }
         Ok(())
+    }
+
+    /// Returns how many of the next bundles fit one request.
+    fn fitting(&self, next: &VecDeque<usize>) -> usize {
+        let mut bytes = 0;
+        let fits = |number: &&usize| {
+            bytes += self.waiting.get(*number).map_or(0, |bundle| bundle.bytes.len());
+            bytes <= MESSAGE_BYTES_MAX
+        };
+        next.iter().take(PER_MESSAGE).take_while(fits).count()
     }
 
     fn generate(&mut self, call: &mut Call) -> Result<(), TestError> {
