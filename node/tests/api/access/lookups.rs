@@ -1,7 +1,6 @@
 //! A client that has used up its budget of lookups is told so, and never that an old event does not exist.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use cybermesh_api::pb;
 use cybermesh_proto::consensus::Item;
@@ -26,7 +25,7 @@ fn bury_and_drain(node: &mut Node, first_seq: u64) -> Arc<()> {
         while alive.upgrade().is_some() {
             let answer = state.lookup_for(b"local").has_final_outcome(&ItemId(Digest::ZERO), Height::ZERO);
             if matches!(answer, Err(StateError::Busy { .. })) {
-                std::thread::sleep(Duration::from_millis(1));
+                Wait::begin().pause("the budget stays empty");
             }
         }
     });
