@@ -25,7 +25,7 @@ x-node: &node
   <<: *program
   restart: unless-stopped
   stop_grace_period: 20s
-  mem_limit: 6g
+  mem_limit: 7g
   environment:
     CYBERMESH_STORAGE__MAX_GIB: 20
   depends_on:

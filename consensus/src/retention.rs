@@ -30,6 +30,8 @@ pub const HEIGHTS_MIN: u64 = 2048;
 const HEADROOM_SHARES: u64 = 8;
 /// One cut takes at most 1/4 of each window. Heights differ in size, so a cut can free more than its share.
 const CUT_SHARES_MIN: u64 = 4;
+/// At the size limit, the blocks that are older than an hour go before any event. They only spare a peer a snapshot.
+const SPARE_BLOCKS_AFTER: Duration = Duration::from_secs(3600);
 /// The stores have 60 rounds (30 s) to free the space of a cut.
 const PATIENCE_ROUNDS: u32 = 60;
 /// The pause between two calls of [`SizeLimit::step`]. A busy node writes only a few megabytes in 500 ms.
@@ -94,15 +96,20 @@ impl Retention {
         kept: &History,
         mut time_of: impl FnMut(Height) -> Result<TimeUs, E>,
     ) -> Result<Floors, E> {
-        let mut raise = |floor: Height, window: Option<Duration>, limit: Height| {
-            let floor = kept.cut.raise(floor, limit);
-            let Some(window) = window else { return Ok(floor) };
-            let begin = TimeUs::new(kept.now.get().saturating_sub(micros(window)));
-            partition_point(floor, limit, |height| Ok(time_of(height)? < begin))
-        };
         let limit = self.oldest_needed(kept);
-        let blocks = raise(kept.floors.blocks, self.blocks, limit)?;
-        let events = raise(kept.floors.events, self.events, limit)?.min(blocks).max(kept.floors.events);
+        let begin_of = |window: Duration| TimeUs::new(kept.now.get().saturating_sub(micros(window)));
+        let cut_blocks = kept.cut.raise(kept.floors.blocks, limit);
+        let takes_only_spare =
+            cut_blocks > kept.floors.blocks && time_of(cut_blocks)? < begin_of(SPARE_BLOCKS_AFTER);
+        let cut_events =
+            if takes_only_spare { kept.floors.events } else { kept.cut.raise(kept.floors.events, limit) };
+
+        let mut raise = |floor: Height, window: Option<Duration>| {
+            let Some(window) = window else { return Ok(floor) };
+            partition_point(floor, limit, |height| Ok(time_of(height)? < begin_of(window)))
+        };
+        let blocks = raise(cut_blocks, self.blocks)?;
+        let events = raise(cut_events, self.events)?.min(blocks).max(kept.floors.events);
         Ok(Floors { blocks, events })
     }
 
@@ -238,6 +245,16 @@ mod tests {
         assert_eq!(floors(windows(6000, 3000), KEPT), [4000, 4000]);
         assert_eq!(floors(Retention { events: None, ..windows(3000, 1) }, KEPT), [7000, 0]);
         assert_eq!(floors(Retention::FULL_HISTORY, KEPT), [0, 0]);
+    }
+
+    #[test]
+    fn cut_takes_the_blocks_that_are_older_than_an_hour_before_any_event() {
+        let after_cut = |blocks| {
+            let floors = Floors { blocks: Height::new(blocks), events: Height::ZERO };
+            self::floors(windows(86_400, 86_400), History { floors, cut: Cut(Some(4)), ..KEPT })
+        };
+        assert_eq!(after_cut(0), [1988, 0]);
+        assert_eq!(after_cut(6352), [6752, 1988]);
     }
 
     #[test]

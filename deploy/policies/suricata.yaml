@@ -36,6 +36,16 @@ policy:
       within: 1h
       action: block
       for: [1h, 4h, 1d]
+    # One signature without end would otherwise use up the detector's quota, and hide all other attackers.
+    - name: many-alerts
+      condition: >-
+        "suricata" in producer.groups && subject.kind in ["ip", "cidr"]
+        && event.labels.detector == "suricata" && event.severity_id == 3
+        && event.labels.handshake == "true" && event.labels.role == "attacker"
+      count: 50
+      within: 10m
+      action: block
+      for: [1h, 4h, 1d]
     # Without this clause, several sensors that see one forged packet or one shared server would block it through the score.
     - name: unproven
       condition: event.labels.detector == "suricata"
@@ -71,7 +81,7 @@ policy:
       groups: [suricata]
       expect: block
     - name: one signature of priority 2 does not
-      repeat: 50
+      repeat: 49
       event:
         type: Ids.Alert.v1
         entity_kind: ip
@@ -80,6 +90,16 @@ policy:
         labels: {detector: suricata, handshake: "true", role: attacker, signature_id: 1}
       groups: [suricata]
       expect: nothing
+    - name: fifty alerts of one signature block
+      repeat: 50
+      event:
+        type: Ids.Alert.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        severity_id: 3
+        labels: {detector: suricata, handshake: "true", role: attacker, signature_id: 1}
+      groups: [suricata]
+      expect: block
     - name: three such signatures in a server's answers are ignored
       repeat: 3
       event:

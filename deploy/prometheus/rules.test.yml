@@ -261,3 +261,51 @@ tests:
           - exp_labels: {severity: warning, author: "2"}
             exp_annotations: {summary: "validator 2 fills the blocks with items that were decided before", runbook: docs/operating/runbooks.md#validatorreplays}
       - {eval_time: 40m, alertname: ValidatorReplays, exp_alerts: []}
+  - name: a certificate warns in its last 30 days, and is critical after its end
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_certificate_seconds_left{instance="gateway", file="tls.crt", name="edge"}', values: 2600000 2505600 -5}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: CertificateExpires, exp_alerts: []}
+      - eval_time: 1m
+        alertname: CertificateExpires
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: gateway, file: tls.crt, name: edge}
+            exp_annotations: {summary: "gateway: the certificate edge in tls.crt expires in 29 days", runbook: docs/operating/runbooks.md#certificateexpires}
+      - {eval_time: 1m, alertname: CertificateExpired, exp_alerts: []}
+      - {eval_time: 2m, alertname: CertificateExpires, exp_alerts: []}
+      - eval_time: 2m
+        alertname: CertificateExpired
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: gateway, file: tls.crt, name: edge}
+            exp_annotations: {summary: "gateway: the certificate edge in tls.crt has expired", runbook: docs/operating/runbooks.md#certificateexpired}
+  - name: one skipped record raises an alert, also if Prometheus has never seen a zero
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_bridge_skipped_records_total{instance="bridge"}', values: 1x30}
+      - {series: 'cybermesh_gateway_records_total{instance="gateway", kind="skipped"}', values: 0x19 1x10}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: RecordSkipped
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: bridge}
+            exp_annotations: {summary: bridge has skipped a forged or unreadable Kafka record, runbook: docs/operating/runbooks.md#recordskipped}
+      - {eval_time: 18m, alertname: RecordSkipped, exp_alerts: []}
+      - eval_time: 21m
+        alertname: RecordSkipped
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: gateway, kind: skipped}
+            exp_annotations: {summary: gateway has skipped a forged or unreadable Kafka record, runbook: docs/operating/runbooks.md#recordskipped}
+  - name: one silent agent among a thousand is no failure, but the silence of all is
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_agents_silent{node="node-1"}', values: 1 1000}
+      - {series: 'cybermesh_agents_failing{node="node-1"}', values: 0 0}
+      - {series: 'cybermesh_agents_enforcing{node="node-1"}', values: 999 0}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: NoAgentEnforces, exp_alerts: []}
+      - eval_time: 1m
+        alertname: NoAgentEnforces
+        exp_alerts:
+          - exp_labels: {severity: critical, node: node-1}
+            exp_annotations: {summary: "node-1: every agent is silent, paused or failing, so no host is known to enforce new rules; agents: 1000", runbook: docs/operating/runbooks.md#noagentenforces}

@@ -24,6 +24,17 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }} is {{ $value }} heights behind", runbook: docs/operating/runbooks.md#nodebehind}
+  # Every process with a port for metrics exports the certificates that it has loaded, including those of CAs.
+  - name: cybermesh-certificates
+    rules:
+      - alert: CertificateExpires
+        expr: (cybermesh_certificate_seconds_left > 0) / 86400 < 30
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }}: the certificate {{ $labels.name }} in {{ $labels.file }} expires in {{ $value | printf `%.0f` }} days", runbook: docs/operating/runbooks.md#certificateexpires}
+      - alert: CertificateExpired
+        expr: cybermesh_certificate_seconds_left <= 0
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }}: the certificate {{ $labels.name }} in {{ $labels.file }} has expired", runbook: docs/operating/runbooks.md#certificateexpired}
   # A snapshot deletes a node's past events. After 15 days, the node has half of the default window again.
   - name: cybermesh-history
     interval: 1m
@@ -137,6 +148,11 @@ groups:
         expr: increase(cybermesh_bridge_resets_total{cause!="expired"}[15m]) > 0 or (cybermesh_bridge_resets_total{cause!="expired"} > 0 unless cybermesh_bridge_resets_total{cause!="expired"} offset 15m)
         labels: {severity: warning}
         annotations: {summary: "the bridge {{ $labels.instance }} began at the oldest record or height: {{ $labels.cause }}", runbook: docs/operating/runbooks.md#bridgereset}
+      - alert: RecordSkipped
+        # The alert also covers the gateways.
+        expr: increase(cybermesh_bridge_skipped_records_total[15m]) > 0 or (cybermesh_bridge_skipped_records_total > 0 unless cybermesh_bridge_skipped_records_total offset 15m) or increase(cybermesh_gateway_records_total{kind="skipped"}[15m]) > 0 or (cybermesh_gateway_records_total{kind="skipped"} > 0 unless cybermesh_gateway_records_total{kind="skipped"} offset 15m)
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} has skipped a forged or unreadable Kafka record", runbook: docs/operating/runbooks.md#recordskipped}
       - alert: OldEvents
         expr: increase(cybermesh_bridge_old_events_total[15m]) > 0 or (cybermesh_bridge_old_events_total > 0 unless cybermesh_bridge_old_events_total offset 15m)
         labels: {severity: warning}
@@ -199,6 +215,11 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations: {summary: "no block was decided for more than a minute, or no node answers", runbook: docs/operating/runbooks.md#nothingdecided}
+      - alert: ChainAhead
+        expr: cybermesh_chain_ahead_seconds > 300
+        for: 0s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }}: the chain's time is {{ $value | printf `%.0f` }} s ahead of this clock, so new attacks count as old and are not blocked", runbook: docs/operating/runbooks.md#chainahead}
       - alert: NodeAlarm
         expr: increase(cybermesh_engine_alarms_total[5m]) > 0
         for: 0s
@@ -230,7 +251,7 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }}: the node waits {{ $value | printf `%.0f` }} ms (p99) for its disk before it may vote", runbook: docs/operating/runbooks.md#slowdisk}
       - alert: DiskFillsSoon
-        expr: predict_linear(cybermesh_disk_free_bytes[6h], 3 * 86400) < cybermesh_disk_reserve_bytes
+        expr: (predict_linear(cybermesh_disk_free_bytes[6h], 3 * 86400) + clamp_min(predict_linear(cybermesh_storage_bytes[6h], 3 * 86400) - (cybermesh_storage_max_bytes > 0), 0) or predict_linear(cybermesh_disk_free_bytes[6h], 3 * 86400)) < cybermesh_disk_reserve_bytes
         for: 3600s
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }}: the node will use up its disk within three days", runbook: docs/operating/runbooks.md#diskfillssoon}
@@ -294,11 +315,31 @@ groups:
         for: 60s
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }}: a producer or tenant uses {{ $value | printf `%.0f` }} % of its quota", runbook: docs/operating/runbooks.md#quotanearlyused}
+      - alert: NoAgentEnforces
+        expr: cybermesh_agents_silent + cybermesh_agents_failing > 0 and cybermesh_agents_enforcing == 0
+        for: 0s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }}: every agent is silent, paused or failing, so no host is known to enforce new rules; agents: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#noagentenforces}
       - alert: AgentsSilent
         expr: cybermesh_agents_silent > 0
         for: 0s
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }}: agents are stale or unreachable, and may lack new rules; agents: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#agentssilent}
+      - alert: AgentsFailing
+        expr: cybermesh_agents_failing > 0
+        for: 0s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: agents are paused, or cannot enforce some rules; agents: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#agentsfailing}
+      - alert: AllBlocksSuspended
+        expr: cybermesh_kill_switches_global > 0
+        for: 0s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }}: the kill switch is on for all tenants, so no automatic rule is enforced", runbook: docs/operating/runbooks.md#allblockssuspended}
+      - alert: BlocksSuspended
+        expr: cybermesh_kill_switches > 0
+        for: 0s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: a kill switch suspends automatic rules; scopes: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#blockssuspended}
       - alert: SourcesSilent
         expr: cybermesh_sources_silent > 0
         for: 0s

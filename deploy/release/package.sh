@@ -56,8 +56,7 @@ for name in "$@"; do
     root=$scratch/$name
     case $name in
         cybermesh)
-            collect "$name" "$root/usr" man1 cybermesh{,@,-backup,-dlq,-list@}.service cybermesh-{backup,dlq,list@}.timer
-            install -D -m 644 -t "$root/usr/lib/systemd/system/cybermesh@audit.service.d" deploy/cybermesh@audit.conf
+            collect "$name" "$root/usr" man1 cybermesh{,@,-audit,-backup,-dlq,-list@}.service cybermesh-{audit,backup,dlq,list@}.timer
             install -D -m 644 -t "$root/usr/share/cybermesh/lists" deploy/lists/*.env
             # The book names these files by their paths in the sources.
             for file in deploy/{prometheus/rules.yml,grafana/dashboards/*.json,forward/*,policies/*,aws/*}; do

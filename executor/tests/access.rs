@@ -36,7 +36,7 @@ fn chain() -> TestChain {
 /// Decides one transaction in a block whose time is `NOW` plus its height.
 fn decide(chain: &mut TestChain, action: Action, signers: &[&str]) -> Applied {
     let height = chain.parent.height.next().get();
-    let item = governance(chain.chain.id, 100, height, action, signers);
+    let item = governance(chain.chain.id, chain.until_ms(), height, action, signers);
     chain.batches(NOW + height, vec![vec![item]])
 }
 
@@ -261,7 +261,8 @@ fn removal_of_a_validator_deletes_only_its_own_report() {
     let set: Vec<_> = chain.trusted.genesis().validators.iter().cloned().collect();
     let items = vec![log_report(&chain, 0, 7, 1), log_report(&chain, 1, 8, 1)];
     chain.block(NOW, items);
-    let removal = governance(chain.chain.id, 100, 1, validators(&[set[0].name.as_str()], &[]), &TWO);
+    let removal =
+        governance(chain.chain.id, chain.until_ms(), 1, validators(&[set[0].name.as_str()], &[]), &TWO);
     chain.block(NOW + 1, vec![removal]);
     let row = |index: usize| chain.row::<Reported>(&keys::by_validator(Space::Reported, &set[index]));
     assert_eq!([row(0), row(1)].map(|row| row.map(|row| (row.seq, row.at_ms))), [None, Some((8, NOW))]);
@@ -271,7 +272,7 @@ fn removal_of_a_validator_deletes_only_its_own_report() {
 fn log_report_of_a_removed_validator_or_a_past_epoch_is_stale() {
     let mut chain = TestChain::new(&Setup { n: 5, ..Setup::default() });
     let name = chain.trusted.genesis().validators.iter().next().unwrap().name.clone();
-    let removal = governance(chain.chain.id, 100, 1, validators(&[name.as_str()], &[]), &TWO);
+    let removal = governance(chain.chain.id, chain.until_ms(), 1, validators(&[name.as_str()], &[]), &TWO);
     let late = log_report(&chain, 1, 1, 1);
     let items = vec![removal, log_report(&chain, 0, 1, 1)];
     assert_eq!(chain.block(NOW, items), [Code::GovernanceApplied, Code::ReportStale]);

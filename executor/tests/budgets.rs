@@ -29,31 +29,49 @@ fn fail(site: &mut Site, names: &[&str], about: &str) {
 }
 
 #[test]
-fn flood_from_one_48_gets_16_rules_and_one_pending_rule_and_other_attackers_are_blocked() {
+fn flood_from_one_48_gets_256_rules_and_one_pending_rule_and_other_attackers_are_blocked() {
     let mut site = Site::ready();
     let flood = site.alerts("edge", crowd(1000));
-    assert_eq!((site.rules().len(), site.held()), (16, vec![Held::Crowded]));
+    assert_eq!((site.rules().len(), site.held()), (256, vec![Held::Crowded]));
     assert_eq!(site.pending_rule().rule.subject.value.as_str(), "2001:db8:bad::/48");
 
     let others = Vec::from_iter(ipv4(1..21).chain(ipv6(1..21)));
     site.alerts("edge", &others);
     assert_eq!(site.ruled().iter().filter(|about| others.contains(about)).count(), 40);
-    assert_eq!((site.judge("Refute", &flood[16]), site.held()), (Code::EventApplied, vec![]));
+    assert_eq!((site.judge("Refute", &flood[256]), site.held()), (Code::EventApplied, vec![]));
+}
+
+#[test]
+fn attacker_with_a_56_is_blocked_in_every_subnet() {
+    let mut site = Site::ready();
+    for subnet in crowd(256) {
+        site.logins("edge", &subnet, 5);
+    }
+    assert_eq!((site.rules().len(), site.held()), (256, vec![]));
+}
+
+#[test]
+fn one_48_gets_at_most_a_quarter_of_max_blocks() {
+    let mut site = Site::with(&format!("max_blocks: 40, {}", at_once("block")));
+    for about in crowd(60).chain(ipv6(1..21)) {
+        fail(&mut site, &["det"], &about);
+    }
+    assert_eq!((site.rules().len(), site.held()), (30, vec![Held::Crowded]));
 }
 
 #[test]
 fn crowded_48_with_a_spared_address_is_not_proposed_whole() {
     let mut site = Site::ready();
     site.enable("acme/friends", "never_block: ['2001:db8:bad:ffff::1']");
-    site.alerts("edge", crowd(17));
-    assert_eq!(site.pending_rule().rule.subject.value.as_str(), "2001:db8:bad:10::/64");
+    site.alerts("edge", crowd(257));
+    assert_eq!(site.pending_rule().rule.subject.value.as_str(), "2001:db8:bad:100::/64");
 }
 
 #[test]
 fn addresses_behind_nat64_share_no_48() {
     let mut site = Site::ready();
-    site.alerts("edge", ipv4(0..20).map(|address| format!("64:ff9b::{address}")));
-    assert_eq!(site.rules().len(), 20);
+    site.alerts("edge", ipv4(0..250).chain(ipv4(256..266)).map(|address| format!("64:ff9b::{address}")));
+    assert_eq!(site.rules().len(), 260);
 }
 
 #[test]

@@ -224,10 +224,10 @@ fn analysts_judge_events_of_their_tenant_that_are_not_their_own() {
 }
 
 #[test]
-fn a_trusted_group_and_requesting_rules_of_other_tenants_are_separate_rights() {
+fn a_trusted_group_and_requesting_rules_of_all_tenants_are_separate_rights() {
     let account = || Account::new("both", "acme", cybermesh_proto::genesis::Role::Producer, &["*", "Rule.*"]);
     let request =
-        RuleRequest { scope: "globex".into(), ttl_ms: 9000, reason: "because".into(), ..Default::default() };
+        RuleRequest { scope: "*".into(), ttl_ms: 9000, reason: "because".into(), ..Default::default() };
     for (key, denies, requested) in [
         (account().in_group("trusted"), true, Code::RuleScope),
         (account().all_tenants(), false, Code::EventApplied),
@@ -292,7 +292,8 @@ fn items_see_the_writes_of_earlier_items_in_the_block() {
     let applied = fixture.batches(NOW, vec![vec![signed(&det, &found)], vec![signed(&det, &found)]]);
     assert_eq!(codes(&applied), [Code::EventApplied, Code::EventSeqUsed]);
 
-    let revoke = governance(fixture.chain.id, 50, 1, revoke(det.kid()), &["admin-1", "admin-3"]);
+    let revoke =
+        governance(fixture.chain.id, fixture.until_ms(), 1, revoke(det.kid()), &["admin-1", "admin-3"]);
     let next = critical(&det, 2, NOW, "ip", "198.51.100.9");
     assert_eq!(
         fixture.block(NOW, vec![revoke, signed(&det, &next)]),

@@ -32,7 +32,13 @@ use crate::tenants::{HOUR, Tenants, account, user};
 
 /// Returns the transaction of a single administrator.
 fn alone(tenants: &Tenants, action: Action) -> Item {
-    governance(tenants.chain.chain.id, 999, tenants.chain.parent.height.get(), action, &["admin-3"])
+    governance(
+        tenants.chain.chain.id,
+        tenants.chain.until_ms(),
+        tenants.chain.parent.height.get(),
+        action,
+        &["admin-3"],
+    )
 }
 
 /// Checks that admission and a block refuse an event with this code, and that the event changes nothing.
@@ -223,7 +229,9 @@ fn applied_enrolment_is_no_rejection_that_a_redrive_could_prove() {
     let service = Account::new("svc", "a", Role::Service, &[]);
     let tenants = Tenants::new();
     let actions = [register(&service), issue_ticket(&key_list(EDGE), "a", 1, tenants.now + 1, false)];
-    let govern = |action| governance(tenants.chain.chain.id, 9, 0, action, &["admin-1", "admin-2"]);
+    let govern = |action| {
+        governance(tenants.chain.chain.id, tenants.chain.until_ms(), 0, action, &["admin-1", "admin-2"])
+    };
     let enrolment = tenants.enrolment(EDGE, FRA, FRA);
     let mut history = History::new(tenants.chain.clone());
     history.block(tenants.now, actions.map(govern).into());

@@ -19,6 +19,7 @@ use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::{Code, Height, Kid};
 
 const NOW: u64 = BEGIN_MS + 1000;
+const DAY: u64 = 86_400_000;
 const TWO: [&str; 2] = ["admin-1", "admin-2"];
 
 fn fixture(accounts: &[&Account]) -> TestChain {
@@ -29,9 +30,9 @@ fn next_ms(fixture: &TestChain) -> u64 {
     NOW + fixture.parent.height.get()
 }
 
-/// Decides a block of transactions, each signed by two administrators and valid for 100 heights.
+/// Decides a block of transactions, each signed by two administrators.
 fn act(fixture: &mut TestChain, nonce: u64, actions: &[Action]) -> Vec<Code> {
-    let until = fixture.parent.height.get() + 100;
+    let until = fixture.until_ms();
     let id = fixture.chain.id;
     let sign = |(nonce, action): (u64, &Action)| governance(id, until, nonce, action.clone(), &TWO);
     let items = (nonce..).zip(actions).map(sign).collect();
@@ -46,9 +47,13 @@ fn end_of(fixture: &TestChain, kid: Kid) -> Option<u64> {
     key_row(fixture, kid).unwrap().end.map(Height::get)
 }
 
+fn overlap_end_of(fixture: &TestChain, kid: Kid) -> Option<u64> {
+    key_row(fixture, kid).unwrap().overlap_ends_ms
+}
+
 fn seen(fixture: &TestChain, item: &Item) -> Option<SeenTransaction> {
     let signed = SignedGovernance::decode(item.bytes()).unwrap();
-    fixture.row(&keys::seen(signed.transaction().valid_until_height, &signed.id()))
+    fixture.row(&keys::seen(signed.transaction().valid_until_ms, &signed.id()))
 }
 
 /// Combines the Ed25519 key of one key list with the ML-DSA key of another.
@@ -64,10 +69,10 @@ fn with_key_list(account: &Account, key_list: KeyList) -> Account {
 }
 
 #[test]
-fn a_transaction_takes_effect_once_and_up_to_its_last_height() {
+fn a_transaction_takes_effect_once_and_up_to_its_last_time() {
     let mut fixture = fixture(&[]);
-    let item = governance(fixture.chain.id, 3, 1, parameters(&[("weight_floor", 9000)]), &TWO);
-    let last = governance(fixture.chain.id, 3, 2, parameters(&[("weight_floor", 9100)]), &TWO);
+    let item = governance(fixture.chain.id, NOW + 2, 1, parameters(&[("weight_floor", 9000)]), &TWO);
+    let last = governance(fixture.chain.id, NOW + 2, 2, parameters(&[("weight_floor", 9100)]), &TWO);
     let codes = fixture.block(NOW, vec![item.clone(), item.clone()]);
     assert_eq!(codes, [Code::GovernanceApplied, Code::GovernanceRepeated]);
     fixture.block(NOW + 1, vec![]);
@@ -87,7 +92,7 @@ fn a_transaction_takes_effect_once_and_up_to_its_last_height() {
 fn refused_transaction_has_no_effect_when_replayed() {
     let late = Account::producer("late", "acme");
     let mut fixture = fixture(&[]);
-    let too_early = governance(fixture.chain.id, 90, 1, revoke(late.kid()), &TWO);
+    let too_early = governance(fixture.chain.id, fixture.until_ms(), 1, revoke(late.kid()), &TWO);
     assert_eq!(fixture.block(NOW, vec![too_early.clone()]), [Code::GovernanceKeyUnknown]);
     assert_eq!(act(&mut fixture, 2, &[register(&late)]), [Code::GovernanceApplied]);
     assert_eq!(fixture.block(NOW + 5, vec![too_early]), [Code::GovernanceRepeated]);
@@ -100,8 +105,8 @@ fn a_transaction_dated_too_far_ahead_takes_no_effect_later_either() {
     let change = |until, nonce| {
         governance(fixture.chain.id, until, nonce, parameters(&[("weight_floor", 9000)]), &TWO)
     };
-    let far = [change(1_000_002, 1), change(i64::MAX as u64, 2)];
-    let nearly = change(1_000_001, 3);
+    let far = [change(NOW + 90 * DAY + 1, 1), change(i64::MAX as u64, 2)];
+    let nearly = change(NOW + 90 * DAY + 2, 3);
     assert_eq!(fixture.block(NOW, far.to_vec()), [Code::GovernanceExpired; 2]);
     assert_eq!(fixture.block(NOW + 1, far.to_vec()), [Code::GovernanceRepeated; 2]);
     assert_eq!(fixture.row::<Parameters>(&keys::single(Space::Parameters)).unwrap().weight_floor, 500);
@@ -128,7 +133,7 @@ fn refused_transaction_writes_only_its_replay_marker() {
     ];
     let plain = fixture.try_block(NOW, vec![vec![]]);
     for (action, code) in cases {
-        let item = governance(fixture.chain.id, 50, 1, action, &TWO);
+        let item = governance(fixture.chain.id, fixture.until_ms(), 1, action, &TWO);
         let applied = fixture.try_block(NOW, vec![vec![item]]);
         assert_eq!(applied.items[0].outcome, code.number(), "{}", code.name());
         let writes = crate::effects_of(&applied);
@@ -143,7 +148,7 @@ fn refused_transaction_writes_only_its_replay_marker() {
 fn transaction_below_the_threshold_writes_nothing() {
     let mut fixture = fixture(&[]);
     let change = |signers: &[&str]| {
-        governance(fixture.chain.id, 50, 1, parameters(&[("weight_floor", 9000)]), signers)
+        governance(fixture.chain.id, fixture.until_ms(), 1, parameters(&[("weight_floor", 9000)]), signers)
     };
     let items =
         vec![change(&["admin-1"]), change(&["admin-1", "det-1"]), change(&["admin-1", "admin-2", "det-1"])];
@@ -168,14 +173,14 @@ fn removed_administrators_lose_authority_within_the_block() {
     let mut fixture = fixture(&[]);
     let id = fixture.chain.id;
     let step = |nonce, value, signers: &[&str]| {
-        governance(id, 50, nonce, parameters(&[("weight_floor", value)]), signers)
+        governance(id, NOW + 50, nonce, parameters(&[("weight_floor", value)]), signers)
     };
     let new = administrators(1, &[key_list("admin-1"), key_list("admin-4")]);
     let codes = fixture.block(
         NOW,
         vec![
             step(1, 9000, &["admin-2", "admin-3"]),
-            governance(id, 50, 2, new, &["admin-2", "admin-3"]),
+            governance(id, NOW + 50, 2, new, &["admin-2", "admin-3"]),
             step(3, 9100, &["admin-2", "admin-3"]),
             step(4, 9200, &["admin-1", "admin-2"]),
             step(5, 9300, &["admin-4"]),
@@ -288,14 +293,14 @@ fn an_overlap_never_lengthens_the_life_of_a_key() {
     let det = Account::producer("det-1", "acme");
     let mut fixture = fixture(&[&det]);
     assert_eq!(act(&mut fixture, 1, &[renew(det.kid(), &key_list("det-1b"), 10)]), [Code::GovernanceApplied]);
-    assert_eq!(end_of(&fixture, det.kid()), Some(11));
+    assert_eq!(overlap_end_of(&fixture, det.kid()), Some(NOW + 10));
     assert_eq!(
         act(&mut fixture, 2, &[renew(det.kid(), &key_list("det-1c"), 500)]),
         [Code::GovernanceApplied]
     );
-    assert_eq!(end_of(&fixture, det.kid()), Some(11), "the longer overlap changes nothing");
+    assert_eq!(overlap_end_of(&fixture, det.kid()), Some(NOW + 10), "the longer overlap changes nothing");
     assert_eq!(act(&mut fixture, 3, &[renew(det.kid(), &key_list("det-1d"), 2)]), [Code::GovernanceApplied]);
-    assert_eq!(end_of(&fixture, det.kid()), Some(5), "the shorter overlap moves the end");
+    assert_eq!(overlap_end_of(&fixture, det.kid()), Some(NOW + 4), "the shorter overlap moves the end");
     let item_for = |seq| signed(&det, &event(&det, 0, seq, NOW, "user", "mallory"));
     assert_eq!(fixture.block(NOW + 3, vec![item_for(1)]), [Code::EventApplied], "height 4");
     let ended =
@@ -307,12 +312,47 @@ fn an_overlap_never_lengthens_the_life_of_a_key() {
 }
 
 #[test]
-fn the_longest_overlap_is_ten_million_heights() {
+fn the_longest_overlap_is_a_year() {
     let [a, b] = ["a", "b"].map(|name| Account::producer(name, "acme"));
     let mut fixture = fixture(&[&a, &b]);
-    let overlap = |account: &Account, name, heights| renew(account.kid(), &key_list(name), heights);
-    act(&mut fixture, 1, &[overlap(&a, "a2", i64::MAX as u64), overlap(&b, "b2", 10_000_000)]);
-    assert_eq!((end_of(&fixture, a.kid()), end_of(&fixture, b.kid())), (Some(10_000_001), Some(10_000_001)));
+    let overlap = |account: &Account, name, ms| renew(account.kid(), &key_list(name), ms);
+    act(&mut fixture, 1, &[overlap(&a, "a2", i64::MAX as u64), overlap(&b, "b2", 365 * DAY)]);
+    assert_eq!([a, b].map(|account| overlap_end_of(&fixture, account.kid())), [Some(NOW + 365 * DAY); 2]);
+}
+
+#[test]
+fn motion_and_overlap_outlast_many_blocks_and_end_after_a_quiet_week() {
+    let det = Account::producer("det-1", "acme");
+    let mut fixture = fixture(&[&det]);
+    act(&mut fixture, 1, &[renew(det.kid(), &key_list("det-1b"), 7 * DAY)]);
+    let [first, second] = [2, 3].map(|nonce| {
+        governance(fixture.chain.id, NOW + 7 * DAY - 1, nonce, parameters(&[("gap_ms", 70_000)]), &TWO)
+    });
+    let finding = |seq, at_ms| signed(&det, &event(&det, 0, seq, at_ms, "user", "mallory"));
+    for ms in 1..200 {
+        fixture.block(NOW + ms, vec![]);
+    }
+
+    let last_ms = NOW + 7 * DAY - 1;
+    assert_eq!(
+        fixture.block(last_ms, vec![first, finding(1, last_ms)]),
+        [Code::GovernanceApplied, Code::EventApplied]
+    );
+    assert_eq!(
+        fixture.block(last_ms + 1, vec![second, finding(2, last_ms)]),
+        [Code::GovernanceExpired, Code::AuthnDenyRevoked]
+    );
+}
+
+#[test]
+fn revocation_within_an_overlap_keeps_its_height() {
+    let det = Account::producer("det-1", "acme");
+    let mut fixture = fixture(&[&det]);
+    act(&mut fixture, 1, &[renew(det.kid(), &key_list("det-1b"), 10)]);
+    act(&mut fixture, 2, &[revoke(det.kid())]);
+    assert_eq!(fixture.rows(Space::Due), []);
+    fixture.block(NOW + 10, vec![]);
+    assert_eq!((end_of(&fixture, det.kid()), overlap_end_of(&fixture, det.kid())), (Some(2), None));
 }
 
 #[test]
@@ -386,7 +426,7 @@ fn stricter_signature_demand_applies_to_the_next_item() {
     let half = |seq| signed_with(&det, &event(&det, 0, seq, NOW, "user", "mallory"), &[Algorithm::Ed25519]);
     let mut raised = amend(&det, 5000);
     raised.ed25519_only = false;
-    let raise = governance(fixture.chain.id, 50, 1, Action::AmendKey(raised), &TWO);
+    let raise = governance(fixture.chain.id, fixture.until_ms(), 1, Action::AmendKey(raised), &TWO);
     let codes = fixture.block(NOW, vec![half(1), raise, half(2)]);
     assert_eq!(codes, [Code::EventApplied, Code::GovernanceApplied, Code::AuthnDenyDemandRaised]);
 }

@@ -142,7 +142,7 @@ structs! {
         ages_from_ms, published, counts_from_ms, is_restricted; entries: vec![max(); ENTRIES_MAX]; counters: counters()
     }
     Supported { min, max }
-    rows::Account { policy, quota, kid }
+    rows::Account { policy, quota, kid, is_for_commands }
     rows::Acknowledgement { id, signed_ms, at_ms, enforcement }
     rows::Activity { policy, revision, blocks, late, too_wide, too_many; matches: vec![max(); CLAUSES_MAX] }
     rows::Administrators { threshold, keys }
@@ -161,7 +161,7 @@ structs! {
     rows::EpochRow { root, set, protocol }
     rows::Heads { seqs }
     rows::KeyPart { since }
-    rows::KeyRow { tenant, subject, terms, end, stolen; role: Role::Producer }
+    rows::KeyRow { tenant, subject, terms, end, overlap_ends_ms, stolen; role: Role::Producer }
     rows::LogRow { size, peaks, last }
     rows::Logs { history, audit, commits, last_commit }
     rows::Marker { seq, expires_ms }

@@ -183,7 +183,7 @@ fn request_above_the_limit_is_refused_and_automatic_rules_count_apart() {
         ("a-operator", "Deny", "a", "ann", Code::EventApplied),
         ("a-operator", "Deny", "a", "bob", Code::RuleFull),
         ("a-operator", "Allow", "a", "ann", Code::RuleFull),
-        ("c-operator", "Deny", "a", "bob", Code::RuleFull),
+        ("c-operator", "Deny", "a", "bob", Code::RuleScope),
         ("a-operator", "Deny", "a", "ann", Code::EventApplied),
         ("b-operator", "Deny", "b", "bob", Code::EventApplied),
         ("c-operator", "Deny", "*", "bob", Code::EventApplied),

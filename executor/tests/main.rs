@@ -16,6 +16,7 @@ mod gaps;
 mod governance;
 mod history;
 mod largest;
+mod leaps;
 mod limits;
 mod lists;
 mod members;

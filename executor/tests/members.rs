@@ -25,7 +25,7 @@ fn short_lookback_chain(n: usize) -> TestChain {
 }
 
 fn by_two(fixture: &TestChain, nonce: u64, action: Action) -> Item {
-    governance(fixture.chain.id, fixture.parent.height.get() + 50, nonce, action, &["admin-1", "admin-2"])
+    governance(fixture.chain.id, fixture.until_ms(), nonce, action, &["admin-1", "admin-2"])
 }
 
 fn block(fixture: &mut TestChain, items: Vec<Item>) -> Applied {

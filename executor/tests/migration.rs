@@ -62,7 +62,8 @@ fn with_policy() -> History {
     let mut history = History::new(chain_of(genesis));
     let policy = encode_canonical(&cybermesh_policy::parse(POLICY).unwrap().policy);
     let action = Action::SetPolicy(SetPolicy { policy, revision: 0, mode: u8::from(Mode::Enabled).into() });
-    let change = governance(history.fixture.chain.id, 10, 0, action, &["admin-1", "admin-2"]);
+    let change =
+        governance(history.fixture.chain.id, history.fixture.until_ms(), 0, action, &["admin-1", "admin-2"]);
     assert_eq!(codes(&history.block(NOW, vec![change])), [Code::GovernanceApplied]);
     history
 }

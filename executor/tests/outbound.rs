@@ -52,7 +52,13 @@ impl Generator {
         let height = self.history.height() + 1;
         if height == 1 {
             let action = set_policy(&compiled(TRUSTED), 0, Mode::Enabled);
-            items.push(governance(self.history.fixture.chain.id, 50, 1, action, &["admin-1", "admin-2"]));
+            items.push(governance(
+                self.history.fixture.chain.id,
+                self.history.fixture.until_ms(),
+                1,
+                action,
+                &["admin-1", "admin-2"],
+            ));
         }
         if self.rng.once_in(9) {
             items.push(two_votes(&self.history.fixture, 2, 0, height));
@@ -225,7 +231,7 @@ fn heads_count_heights_with_leaves_and_epochs() {
         "an empty height has no commit record"
     );
     let action = validators(&[], &[validator("node-5")]);
-    let change = governance(fixture.chain.id, 50, 1, action, &["admin-1", "admin-2"]);
+    let change = governance(fixture.chain.id, fixture.until_ms(), 1, action, &["admin-1", "admin-2"]);
     let ending = fixture.batches(NOW + 2, vec![vec![change]]);
     let epoch_before = heads(&fixture.chain, &fixture.store, ending.decision.epoch).unwrap();
     assert_eq!(

@@ -153,7 +153,7 @@ fn four_eyes_apply_to_all_tenants_and_to_prefixes_shorter_than_16_or_48_bits() {
         ("Allow", "acme/edge", "2001:db8::/47", true),
         ("Deny", "acme", "64:ff9b::198.50.0.0/111", true),
         ("Deny", "acme", "198.51.0.0/16", false),
-        ("Deny", "globex", "2001:db8::/48", false),
+        ("Deny", "acme", "2001:db8::/48", false),
         ("Suspend", "*", SWITCH, false),
     ];
     for (word, scope, about, needs_approval) in requests {

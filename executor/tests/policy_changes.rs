@@ -220,7 +220,7 @@ fn largest_policy_fits_a_transaction_of_all_administrators() {
     let names = Vec::from_iter((0..ADMINISTRATORS_MAX).map(|number| format!("admin-{number}")));
     let names = Vec::from_iter(names.iter().map(String::as_str));
     let change = Action::SetPolicy(site.change(&largest, Mode::Enabled));
-    let item = governance(site.chain.chain.id, 1, 1, change, &names);
+    let item = governance(site.chain.chain.id, site.chain.until_ms(), 1, change, &names);
     assert!(item.bytes().len() + VALUE_BYTES_MAX <= GOVERNANCE_BYTES_MAX);
     assert_eq!(site.try_policy(&largest, Mode::Enabled), Code::GovernanceApplied);
     expect_provable(&site, &keys::revision("acme", 1));

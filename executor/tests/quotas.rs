@@ -89,7 +89,16 @@ fn backdated_event_is_charged_at_the_time_of_its_block() {
 }
 
 #[test]
-fn operators_have_no_quota() {
+fn rejected_command_is_charged_to_its_key_apart_from_the_findings() {
+    let mut site = Site::with("quotas: [{per: tenant, events: 7/min}]");
+    assert_eq!(site.make("cy", "Deny", "globex", EVE), Code::RuleScope);
+    let [Usage { account: holder, events, .. }]: [Usage; 1] = site.all().try_into().unwrap();
+    assert_eq!((holder.kid, holder.is_for_commands), (Some(account("cy").kid()), true));
+    assert_eq!(events.unwrap().used(site.now), 1);
+}
+
+#[test]
+fn command_that_succeeds_uses_no_quota() {
     let mut site = Site::with("quotas: [{per: producer, events: 1/min}, {per: tenant, events: 1/min}]");
     assert_eq!(
         (site.make("cy", "Deny", "acme", EVE), site.chain.rows(Space::Usage)),

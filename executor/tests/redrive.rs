@@ -92,7 +92,7 @@ fn tenant_at_its_limit_redrives_no_further_sequence_number() {
     history.block(NOW, origins.to_vec());
     let limit = governance(
         history.fixture.chain.id,
-        50,
+        history.fixture.until_ms(),
         1,
         parameters(&[("redrives_max", 1)]),
         &["admin-1", "admin-2"],
@@ -288,7 +288,13 @@ fn only_a_service_of_the_events_tenant_may_redrive() {
     let expected = [Code::AuthzDenyTenant, Code::AuthnDenyRevoked, Code::AuthnDenyRevoked];
     let last = ask(&operator());
     assert_eq!(codes(&history.block(LATER, items)), expected);
-    let end = governance(history.fixture.chain.id, 50, 1, revoke(operator().kid()), &["admin-1", "admin-2"]);
+    let end = governance(
+        history.fixture.chain.id,
+        history.fixture.until_ms(),
+        1,
+        revoke(operator().kid()),
+        &["admin-1", "admin-2"],
+    );
     let applied = history.block(LATER + 1, vec![end, last]);
     assert_eq!(
         codes(&applied),
@@ -308,7 +314,13 @@ fn redriven_event_is_checked_against_the_current_registry() {
     let cases = [revoke(det.kid()), amended(&|key| key.types = vec!["Other.*".into()])];
     for action in cases {
         let (mut history, origin) = rejected();
-        let change = governance(history.fixture.chain.id, 50, 1, action, &["admin-1", "admin-2"]);
+        let change = governance(
+            history.fixture.chain.id,
+            history.fixture.until_ms(),
+            1,
+            action,
+            &["admin-1", "admin-2"],
+        );
         let redrive = history.redrive(&operator(), &origin, 0, rejection(&history));
         let applied = history.block(LATER, vec![change, redrive]);
         assert_eq!(codes(&applied), [Code::GovernanceApplied, Code::RedriveRejected]);
@@ -343,7 +355,13 @@ fn redriven_verdict_takes_effect_but_a_rule_request_never_does() {
     };
     let mut reach = amend(&requester, 10_000);
     reach.all_tenants = true;
-    let reach = governance(history.fixture.chain.id, 50, 1, Action::AmendKey(reach), &["admin-1", "admin-2"]);
+    let reach = governance(
+        history.fixture.chain.id,
+        history.fixture.until_ms(),
+        1,
+        Action::AmendKey(reach),
+        &["admin-1", "admin-2"],
+    );
     let items = vec![ask(0, 0), ask(0, 1), reach, ask(1, 1), ask(1, 0)];
     let applied = history.block(NOW + 400_000, items);
     let (done, rejected) = (Code::RedriveApplied, Code::RedriveRejected);

@@ -26,7 +26,7 @@ fn fixture(accounts: &[&Account]) -> TestChain {
 
 /// Decides a block of transactions, each signed by two administrators.
 fn act(fixture: &mut TestChain, nonce: u64, actions: &[Action]) -> Vec<Code> {
-    let until = fixture.parent.height.get() + 100;
+    let until = fixture.until_ms();
     let id = fixture.chain.id;
     let sign = |(nonce, action): (u64, &Action)| {
         governance(id, until, nonce, action.clone(), &["admin-1", "admin-2"])

@@ -62,15 +62,15 @@ fn rule_binds_the_paths_below_its_scope_by_whole_segments() {
 }
 
 #[test]
-fn key_writes_only_under_its_tenant_unless_it_has_the_right_for_all() {
+fn key_writes_only_under_its_tenant_even_with_the_right_for_all() {
     let mut tenants = Tenants::new();
     for (operator, scope, code) in [
         ("a-operator", FRA, Code::EventApplied),
         ("a-operator", "b/edge", Code::RuleScope),
         ("a-operator", "ab/edge", Code::RuleScope),
         ("b-operator", FRA, Code::RuleScope),
-        ("c-operator", "b/edge", Code::EventApplied),
-        ("c-operator", "d/edge", Code::RuleTenant),
+        ("c-operator", "b/edge", Code::RuleScope),
+        ("c-operator", "d/edge", Code::RuleScope),
         ("c-operator", "*/edge", Code::RuleRequest),
         ("a-operator", "a/", Code::RuleRequest),
         ("a-operator", "a//edge", Code::RuleRequest),
@@ -82,7 +82,7 @@ fn key_writes_only_under_its_tenant_unless_it_has_the_right_for_all() {
             assert_eq!(tenants.request(operator, word, scope, &subject), code, "{operator} {word} {scope}");
         }
     }
-    assert_eq!(tenants.rules(), [FRA, "b/edge"]);
+    assert_eq!(tenants.rules(), [FRA]);
 }
 
 #[test]

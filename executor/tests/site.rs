@@ -155,7 +155,7 @@ impl Site {
         let due = self
             .all::<Due>()
             .iter()
-            .filter(|due| Space::of(due.key.as_slice()) != Some(Space::Subjects))
+            .filter(|due| !matches!(Space::of(due.key.as_slice()), Some(Space::Subjects | Space::Keys)))
             .count();
         assert_eq!(due, entries + markers + budgets + offers, "each of these rows has one expiry");
         let switches = self.rules().iter().filter(|rule| rule.action == RuleAction::Suspend).count();
@@ -181,7 +181,13 @@ impl Site {
     }
 
     pub fn transaction(&mut self, action: Action) -> Item {
-        governance(self.chain.chain.id, 100_000, self.next("nonce"), action, &["admin-1", "admin-2"])
+        governance(
+            self.chain.chain.id,
+            self.chain.until_ms(),
+            self.next("nonce"),
+            action,
+            &["admin-1", "admin-2"],
+        )
     }
 
     pub fn govern(&mut self, action: Action) -> Code {

@@ -73,7 +73,13 @@ impl Tenants {
     /// Decides a transaction of a quorum.
     pub fn propose(&mut self, action: Action) -> Code {
         self.number += 1;
-        let item = governance(self.chain.chain.id, 1000, self.number, action, &["admin-1", "admin-2"]);
+        let item = governance(
+            self.chain.chain.id,
+            self.chain.until_ms(),
+            self.number,
+            action,
+            &["admin-1", "admin-2"],
+        );
         self.chain.block(self.now, vec![item])[0]
     }
 
@@ -223,19 +229,18 @@ fn row_ages_from_the_end_of_its_rule() {
 }
 
 #[test]
-fn rule_for_a_tenant_is_refused_until_its_first_key_or_grant() {
+fn tenant_exists_from_its_first_key_or_grant_and_no_foreign_operator_learns_of_it() {
     let by_key = register(&Account::producer("det", "d"));
     let by_grant = set_principal("cert:ann", 0, &[grant("viewer", "d")], &[]);
     for action in [by_key, by_grant] {
         let mut tenants = Tenants::scoring();
         assert_eq!(tenants.request("a-operator", "Deny", "d", &user("eve")), Code::RuleScope);
         for word in ["Deny", "Lift"] {
-            assert_eq!(tenants.request("c-operator", word, "d", &user("eve")), Code::RuleTenant);
+            assert_eq!(tenants.request("c-operator", word, "d", &user("eve")), Code::RuleScope);
         }
         assert!(!tenants.chain.store.tree().has_tenant("d"));
         tenants.govern(action);
         assert!(tenants.chain.store.tree().has_tenant("d"));
-        assert_eq!(tenants.request("c-operator", "Deny", "d", &user("eve")), Code::EventApplied);
-        assert_eq!(tenants.rules(), ["d"]);
+        assert_eq!(tenants.request("c-operator", "Deny", "d", &user("eve")), Code::RuleScope);
     }
 }

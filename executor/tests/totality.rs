@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Once;
 
 use cybermesh_effects::chain::BEGIN_MS;
-use cybermesh_effects::items::{event, signed, transactions};
-use cybermesh_effects::policies::TRUSTED;
+use cybermesh_effects::items::{event, governance, signed, transactions};
+use cybermesh_effects::policies::{TRUSTED, compiled};
 use cybermesh_effects::scenario::Scenario;
-use cybermesh_effects::system_items::log_report;
+use cybermesh_effects::system_items::{log_report, set_policy};
 use cybermesh_effects::{Account, Setup, TestChain, codes};
 use cybermesh_executor::context::applied::Applied;
 use cybermesh_model::chain::Topic;
@@ -153,7 +153,9 @@ fn numbers_at_their_limits_have_a_code_and_move_nothing_else() {
 fn extreme_block_times_are_accepted() {
     let det = Account::producer("det-1", "acme").in_group("trusted");
     let mut fixture = TestChain::new(&Setup { accounts: vec![det.clone()], ..Setup::default() });
-    assert_eq!(fixture.set_policy(0, TRUSTED, Mode::Enabled), Code::GovernanceApplied);
+    let trust = set_policy(&compiled(TRUSTED), 0, Mode::Enabled);
+    let trust = governance(fixture.chain.id, 1, 1, trust, &["admin-1", "admin-2"]);
+    assert_eq!(fixture.block(0, vec![trust]), [Code::GovernanceApplied]);
     let item_for =
         |seq, at| signed(&det, &Event { severity_id: 6, ..event(&det, 0, seq, at, "user", "mallory") });
     let far = ((1_u64 << 63) - 1) / 1000;

@@ -49,7 +49,7 @@ fn report(chain: &mut TestChain, newest: &[u32]) {
 }
 
 fn govern(chain: &mut TestChain, actions: Vec<Action>) -> Applied {
-    let until = chain.parent.height.get() + 9;
+    let until = chain.until_ms();
     let sign = |(nonce, action)| governance(chain.chain.id, until, nonce, action, &["admin-1", "admin-2"]);
     let items = (0..).zip(actions).map(sign).collect();
     chain.batches(now(chain), vec![items])

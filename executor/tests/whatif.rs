@@ -90,7 +90,8 @@ impl Past {
 
     fn govern(&mut self, action: Action) {
         let (chain, height) = (self.history.fixture.chain.id, self.history.height());
-        let item = governance(chain, height + 10, height, action, &["admin-1", "admin-2"]);
+        let item =
+            governance(chain, self.history.fixture.until_ms(), height, action, &["admin-1", "admin-2"]);
         assert_eq!(self.block(1, vec![item]), [Code::GovernanceApplied]);
     }
 

@@ -20,7 +20,7 @@ const GAP_MS: u64 = 600_000;
 pub fn limit_chunks(chain: &TestChain, chunks_max: u64) -> Item {
     let height = chain.parent.height.get();
     let action = parameters(&[("chunks_max", chunks_max)]);
-    governance(chain.chain.id, height + 50, height, action, &["admin-1", "admin-2"])
+    governance(chain.chain.id, chain.until_ms(), height, action, &["admin-1", "admin-2"])
 }
 
 /// One stream, of which every block is checked against a plain set.

@@ -10,7 +10,8 @@ use cybermesh_effects::system_items::{
     validators,
 };
 use cybermesh_effects::{Account, Setup, TestChain, codes};
-use cybermesh_executor::block::genesis::{carry_over, first_rows};
+use cybermesh_executor::block::continuation::Continuation;
+use cybermesh_executor::block::genesis::first_rows;
 use cybermesh_executor::block::{Outlook, Parent, outlook};
 use cybermesh_executor::context::applied::Applied;
 use cybermesh_executor::context::secret::Secret;
@@ -67,7 +68,7 @@ fn deny(user: &str) -> Item {
 }
 
 fn govern(chain: &TestChain, action: Action) -> Item {
-    governance(chain.chain.id, 1000, 1, action, &["admin-1", "admin-2"])
+    governance(chain.chain.id, chain.until_ms(), 1, action, &["admin-1", "admin-2"])
 }
 
 fn findings_about(chain: &TestChain, user: &str) -> Option<usize> {
@@ -151,8 +152,14 @@ pub fn continued_after(mut old: TestChain, items: Vec<Item>) -> TestChain {
 
 /// Returns a chain that continues the newest decision of another.
 pub fn continued(old: TestChain, last: Decision) -> TestChain {
+    let time_us = last.time_us.next();
+    continued_at(&old, last, time_us)
+}
+
+/// Works like [`continued`], with any time for the new genesis.
+pub fn continued_at(old: &TestChain, last: Decision, time_us: TimeUs) -> TestChain {
     let genesis = Genesis {
-        time_us: TimeUs::new(last.time_us.get() + 1),
+        time_us,
         registry: List::default(),
         continues: Some(last.clone()),
         ..old.trusted.genesis().clone()
@@ -160,7 +167,7 @@ pub fn continued(old: TestChain, last: Decision) -> TestChain {
     let first = first_rows(&genesis).unwrap();
     let mut rows: BTreeMap<_, _> = first.into_iter().map(|(key, value)| (key, value.unwrap())).collect();
     for row in Space::ALL.into_iter().flat_map(|space| old.rows(space)) {
-        rows.extend(carry_over(last.height, row).unwrap());
+        rows.extend(Continuation::new(&last, time_us).carry_over(row).unwrap());
     }
     let secret: Secret = old.row(&keys::single(Space::Secret)).unwrap();
     let store = MemoryStore::from_rows(Height::ZERO, rows, |id| secret.salt(Height::ZERO, id)).unwrap();

@@ -7,6 +7,9 @@
 //! A bundle passes a quota if the first event to which the quota applies fits. The pool then charges all such events, so
 //! a bundle may overdraw a quota once.
 //!
+//! A command costs something only if the chain rejects it, so the pool charges none. It refuses a key's commands while the
+//! rejected ones have used up a quota, except lifts and kill switches.
+//!
 //! Only checked items get here, so a forged event uses no quota. A restart forgets the undecided events. The chain
 //! still counts them, and the producer repays the excess.
 
@@ -22,7 +25,7 @@ use cybermesh_model::rows::{Account, Key, KeyRow, Meter, Policies, Row, Space, U
 use cybermesh_model::subject::Subject;
 use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::access::ALL_TENANTS;
-use cybermesh_proto::event_type::is_exempt;
+use cybermesh_proto::event_type::{REMEDIES, is_reserved, is_unnumbered};
 use cybermesh_proto::{Code, Height, Refusal};
 
 use crate::checked::{Charge, CheckedItem, Lane, Owner};
@@ -64,20 +67,27 @@ impl Allowances {
             // The executor refuses the event of a key that has ended, and charges nothing.
             let Some(key) = key else { continue };
             let Some(terms) = key.at(applied.next()) else { continue };
-            for signed in bundle.events().iter().filter(|signed| !is_exempt(&signed.event().r#type)) {
+            for signed in bundle.events() {
                 let event = signed.event();
+                if is_unnumbered(&event.r#type) || REMEDIES.contains(&event.r#type.as_str()) {
+                    continue;
+                }
+                let is_command = is_reserved(&event.r#type);
                 let subject = Subject::parse(&event.entity_kind, &event.entity_value);
                 // Admission foresees only the dead letter of an invalid subject.
-                let charged = (signed.index(), charged_bytes(signed, subject.is_some()));
+                let charged =
+                    (!is_command).then(|| (signed.index(), charged_bytes(signed, subject.is_some())));
                 let name = key.subject.as_str();
                 let facts = Facts::new(event, subject.as_ref(), name, &terms.groups, terms.standing_bp);
-                for (account, quota) in in_force.quotas(&facts, kid) {
-                    // The strictest priority binds the bundle, or one event could lift all others above their limit.
-                    info.lane = info.lane.max(most_urgent_lane(quota.priority));
+                for (account, quota) in in_force.quotas(&facts, kid, is_command) {
+                    if !is_command {
+                        // The strictest priority binds the bundle, or one event could lift all others above their limit.
+                        info.lane = info.lane.max(most_urgent_lane(quota.priority));
+                    }
                     if let Some(charge) =
                         info.charges.iter_mut().find(|charge| charge.usage.account == account)
                     {
-                        charge.events.push(charged);
+                        charge.events.extend(charged);
                         continue;
                     }
 
@@ -87,7 +97,7 @@ impl Allowances {
                         quota.events.map(|rate| Meter::of(rate, stored.and_then(|usage| usage.events)));
                     let bytes = quota.bytes.map(|rate| Meter::of(rate, stored.and_then(|usage| usage.bytes)));
                     let usage = Usage { account, events, bytes };
-                    info.charges.push(Charge { key, usage, now_ms, events: vec![charged] });
+                    info.charges.push(Charge { key, usage, now_ms, events: Vec::from_iter(charged) });
                 }
             }
         }
@@ -168,17 +178,21 @@ impl Undecided {
                 Some((meter.wait_ms(amount, *now_ms), &usage.account, meter.rate, unit, index))
             })
         });
-        let Some((wait_ms @ 1.., Account { policy, kid, .. }, rate, unit, index)) =
+        let Some((wait_ms @ 1.., Account { policy, kid, is_for_commands, .. }, rate, unit, index)) =
             waits.max_by_key(|wait| wait.0)
         else {
             return Ok(());
         };
 
-        let holder = if kid.is_some() { "producer" } else { "tenant" };
+        let holder = match kid {
+            Some(_) if *is_for_commands => "key's rejected commands have",
+            Some(_) => "producer has",
+            None => "tenant has",
+        };
         let amount = rate.amount;
         let seconds = rate.period_ms / 1000;
         let note = format!(
-            "the {holder} has used up its quota of {amount} {unit} in {seconds} s (policy {} of {}); the event fits in \
+            "the {holder} used up its quota of {amount} {unit} in {seconds} s (policy {} of {}); the event fits in \
              {wait_ms} ms",
             policy.name, policy.tenant
         );

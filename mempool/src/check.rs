@@ -23,7 +23,9 @@ use cybermesh_proto::consensus::{
     Batch, BatchHeader, Checked, Committee, Evidence, Item, ItemKind, LogReport,
 };
 use cybermesh_proto::event::{Bundle, SignedEvent, Signer, verify_batch};
-use cybermesh_proto::event_type::{AGENT_ENFORCED, REMEDIES, SOURCE_REPORT, is_unnumbered, may_sign};
+use cybermesh_proto::event_type::{
+    AGENT_ENFORCED, REMEDIES, SOURCE_REPORT, is_reserved, is_unnumbered, may_sign,
+};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
@@ -324,6 +326,11 @@ impl RegistryView<'_> {
         if field > self.protocol.event_field_max {
             let note = format!("protocol version {version} has no event field {field}");
             return Err(refused(Code::EventMalformed, note));
+        }
+
+        let command_max = self.protocol.command_bytes_max;
+        if is_reserved(&signed.event().r#type) && signed.event_bytes().len() > command_max {
+            return Err(refused(Code::EventTooLarge, format!("a command has at most {command_max} bytes")));
         }
 
         let length = bytes(signed.size());

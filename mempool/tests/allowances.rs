@@ -36,7 +36,8 @@ impl Cluster {
 
     fn govern(&mut self, action: Action) {
         let nonce = self.chain.parent.height.get();
-        let item = |chain| governance(chain, 2000, nonce, action.clone(), &["admin-1", "admin-2"]);
+        let until_ms = self.chain.until_ms();
+        let item = |chain| governance(chain, until_ms, nonce, action.clone(), &["admin-1", "admin-2"]);
         assert_eq!(self.chain.block(self.now_ms, vec![item(self.chain.chain.id)]), [Code::GovernanceApplied]);
         for node in &mut self.nodes {
             let checked = node.registry.check(item(node.registry.rules.chain)).unwrap();
@@ -95,6 +96,35 @@ fn limited(accounts: &[&Account], quotas: Vec<Quota>) -> Cluster {
     let mut cluster = Cluster::new(accounts);
     cluster.set_policy(quotas, None);
     cluster
+}
+
+#[test]
+fn rejected_commands_use_up_a_quota_but_never_hold_back_a_lift() {
+    use cybermesh_effects::items::{event, signed};
+    use cybermesh_proto::message::pb::event::v1::Event;
+
+    let operator = Account::operator("op", "acme");
+    let mut cluster = limited(&[&operator], vec![per_minute(Per::Tenant, 3)]);
+    let junk = |seq, word: &str, bytes| {
+        let command = Event {
+            r#type: format!("Rule.{word}.v1"),
+            ..event(&operator, 0, seq, BEGIN_MS, "ip", "192.0.2.1")
+        };
+        signed(&operator, &cybermesh_effects::items::with_payload(command, "text/plain", vec![7; bytes]))
+    };
+    assert!(
+        cluster.nodes[0].registry.check(junk(1, "DenyList", 2048)).is_err(),
+        "a command has at most 2 KiB"
+    );
+
+    // Commands in flight may all succeed, so they do not count yet.
+    for seq in 1..=5 {
+        assert_eq!(cluster.submit_to(0, junk(seq, "DenyList", 100)), Admission::Accepted);
+    }
+    assert_eq!(cluster.decide(), 5);
+    let refusal = cluster.refusal(junk(6, "DenyList", 100));
+    assert_eq!((refusal.code, refusal.retry_after_ms), (Code::QuotaExceeded, Some(60_000)));
+    assert_eq!(cluster.submit_to(0, junk(6, "Lift", 100)), Admission::Accepted);
 }
 
 #[test]

@@ -99,6 +99,11 @@ fn commands(account: &Account, first: u64, types: &[&str], payload: usize) -> It
     bundle(account, &Vec::from_iter(events))
 }
 
+/// Returns the bundle with this number, which has lifts of about 25,000 bytes.
+fn large_lifts(account: &Account, number: u64) -> Item {
+    commands(account, 1 + 15 * number, &["Rule.Lift.v1"; 15], 1450)
+}
+
 #[test]
 fn only_a_small_bundle_of_nothing_but_remedies_takes_the_first_lane() {
     let account = operator("acme");
@@ -109,7 +114,6 @@ fn only_a_small_bundle_of_nothing_but_remedies_takes_the_first_lane() {
     assert_eq!(lane(&["Rule.Suspend.v1", "Rule.Lift.v1"], 10), Lane::System);
     assert_eq!(lane(&["Rule.Lift.v1"; 15], 10), Lane::System);
     assert_eq!(lane(&["Rule.Lift.v1"; 16], 10), Lane::Normal);
-    assert_eq!(lane(&["Rule.Lift.v1"], 40_000), Lane::Normal);
     assert_eq!(lane(&["Rule.Lift.v1", "Rule.Allow.v1"], 10), Lane::Normal);
 }
 
@@ -117,8 +121,8 @@ fn only_a_small_bundle_of_nothing_but_remedies_takes_the_first_lane() {
 fn flood_of_lifts_leaves_the_first_lane_to_the_kill_switch_of_another_tenant() {
     let (flooder, other) = (operator("acme"), operator("globex"));
     let mut node = Node::new(&[&flooder, &other]);
-    for seq in 1..=200 {
-        assert_eq!(node.submit(commands(&flooder, seq, &["Rule.Lift.v1"], 25_000)), Admission::Accepted);
+    for number in 0..200 {
+        assert_eq!(node.submit(large_lifts(&flooder, number)), Admission::Accepted);
     }
     assert_eq!(node.submit(commands(&other, 1, &["Rule.Suspend.v1"], 10)), Admission::Accepted);
 
@@ -162,7 +166,7 @@ fn surplus_lifts_stay_out_of_the_first_lane_after_a_second_check() {
     let (flooder, other) = (operator("acme"), operator("globex"));
     let mut node = Node::new(&[&flooder, &other]);
     for seq in 1..=8 {
-        node.submit(commands(&flooder, seq, &["Rule.Lift.v1"], 25_000));
+        node.submit(large_lifts(&flooder, seq - 1));
         node.wait(1_000_000);
         // The signer checks a bundle with a chain of custody again.
         let draft = node.pool.pack(node.now).unwrap();

@@ -2,7 +2,7 @@
 //
 // A lying node writes the texts of its checks, so the page quotes them, and leaves out the commands that they suggest.
 
-import { ApiError, withoutCommands } from './api.js';
+import { ApiError, nodeSays, withoutCommands } from './api.js';
 import { auditPage, clusterLinks } from './audit.js';
 import {
   failedPage,
@@ -49,6 +49,12 @@ const REFRESH_MS = 2000;
 const STALL_MS = 30_000;
 /** The chart of the load spans at least ten minutes, so that its first bars are narrow. */
 const LOAD_SPAN_MS = 10 * MINUTE_MS;
+/** The page Now shows at most 16 checks, so that a lying node cannot bury the other troubles. */
+const CHECKS_MAX = 16;
+/** The page Now has lines of its own for these checks. */
+const SHOWN_WITH_PROOF = /^(peer |agents$|sources$|source lag$)/;
+/** By default, an event counts as late after five minutes. */
+const AHEAD_MS = 5 * MINUTE_MS;
 
 /** @param {View} view @returns {Promise<Cluster>} */
 async function readCluster({ api, chain, signal }) {
@@ -66,6 +72,12 @@ function conclusion({ validators: result, health }) {
   if (result instanceof ApiError)
     return ['failed', `The state of the cluster is unknown. ${refusalSentence(result)}`, ''];
   if (result.proof === 'failed') return ['failed', 'The list of validators fails its proof.', ''];
+
+  const ahead = Number(result.time_ms) - Date.now();
+  if (ahead > AHEAD_MS) {
+    const cause = `It is ${duration(ahead)} ahead of this computer's clock. The runbook ChainAhead has the way back.`;
+    return ['failed', "The chain's time is ahead, so new attackers are not blocked.", cause];
+  }
 
   const { validators, quorum, present, newest_age_ms } = result.value;
   if (present === null && newest_age_ms !== null) {
@@ -121,16 +133,31 @@ function absence({ validators }) {
 export async function troubles(view) {
   const cluster = await readCluster(view);
   const [tone, text] = conclusion(cluster);
-  return tone === 'ok'
-    ? []
-    : [
-        {
-          tone,
-          text: absence(cluster) + text.replace(/^Working/, 'The cluster works'),
-          href: href(['cluster']),
-          isDoubt: true,
-        },
-      ];
+  const own = { tone, text: absence(cluster) + text.replace(/^Working/, 'The cluster works') };
+  return [...(tone === 'ok' ? [] : [own]), ...checkTroubles(cluster.health)].map((trouble) => ({
+    ...trouble,
+    href: href(['cluster']),
+    isDoubt: true,
+  }));
+}
+
+/**
+ * Returns the checks that `cybermesh status` shows. The page reads links, agents and sources with proofs.
+ * @param {Cluster['health']} health @returns {{tone: Tone, text: string}[]}
+ */
+function checkTroubles(health) {
+  return (loaded(health)?.checks ?? [])
+    .filter(({ state, concern }) => state === 'failed' || (state === 'warning' && concern !== 'setup'))
+    .filter(({ check, state }) => state === 'failed' || !SHOWN_WITH_PROOF.test(check))
+    .slice(0, CHECKS_MAX)
+    .map(({ state, concern, seen, remedy }) => {
+      const stops = state === 'failed' && concern === 'protection';
+      const text = nodeSays(sentence(seen), remedy && sentence(remedy));
+      return {
+        tone: state === 'failed' ? 'failed' : 'warning',
+        text: stops ? `Blocking may have stopped. ${text}` : text,
+      };
+    });
 }
 
 /** @param {number | null} height @param {Health['current']} now */

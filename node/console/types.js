@@ -125,7 +125,7 @@
 
 // The answers below are reported by the node, without proof.
 
-/** @typedef {{check: string, state: 'ok'|'warning'|'failed', seen: string, remedy: string|null, command: string|null}} Check */
+/** @typedef {{check: string, state: 'ok'|'warning'|'failed', concern: string, seen: string, remedy: string|null, command: string|null}} Check */
 /**
  * @typedef {{events_per_s: number|null, finality_p50_ms: number|null, finality_p99_ms: number|null,
  *   waiting: number|null}} Load

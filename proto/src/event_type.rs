@@ -62,7 +62,7 @@ pub fn is_reserved(event_type: &str) -> bool {
     RESERVED.iter().any(|word| event_type.starts_with(word))
 }
 
-/// Returns whether policies and quotas never see events of this type, so that they cannot lock out operators or agents.
+/// Returns whether the clauses of policies never see events of this type, so that they cannot lock out operators or agents.
 #[must_use]
 pub fn is_exempt(event_type: &str) -> bool {
     is_reserved(event_type) || is_unnumbered(event_type)

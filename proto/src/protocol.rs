@@ -23,16 +23,18 @@ pub struct Protocol {
     pub version: u32,
     /// The size of an agent's event in a batch.
     pub agent_event_bytes_max: usize,
+    /// The size of a command in a batch. No quota limits the commands that succeed, so they must be small.
+    pub command_bytes_max: usize,
     /// The highest field number of an event in a batch.
     pub event_field_max: u64,
     /// The age at which a command expires at the latest, so that a higher `max_age_ms` revives none whose marker is gone.
     pub command_age_ms_max: u64,
     /// The lifetime of a marker. It outlasts every earlier command, even one that is dated ahead by the greatest `ahead_ms`.
     pub marker_ms: u64,
-    /// The longest validity of a governance transaction, in heights. The state keeps its id that long to detect replays.
-    pub valid_heights_max: u64,
-    /// The longest overlap of a key with its successor, in heights.
-    pub overlap_heights_max: u64,
+    /// The longest validity of a governance transaction. The state keeps its id that long to detect replays.
+    pub valid_ms_max: u64,
+    /// The longest overlap of a key with its successor.
+    pub overlap_ms_max: u64,
     /// The number of administrator sets within the heights that a batch may refer to.
     pub administrator_sets_max: usize,
     /// The number of a tenant's readers, counting removed ones, because each change reads them all.
@@ -52,11 +54,12 @@ pub struct Protocol {
 const VERSION_1: Protocol = Protocol {
     version: 1,
     agent_event_bytes_max: 16 * 1024,
+    command_bytes_max: 2 * 1024,
     event_field_max: 25,
     command_age_ms_max: 60 * 60_000,
     marker_ms: 121 * 60_000,
-    valid_heights_max: 1_000_000,
-    overlap_heights_max: 10_000_000,
+    valid_ms_max: 90 * 86_400_000,
+    overlap_ms_max: 365 * 86_400_000,
     administrator_sets_max: 16,
     reader_rows_max: 256,
     expiries_max: 4096,

@@ -130,8 +130,9 @@ fn record_flood(seed: u64, blocks: u64) -> (TestChain, Vec<RecordedBlock>) {
         let now_ms = scenario.now_ms;
         if number == 0 {
             let actions = [register(&flooder), parameters(&[("scores_max", 900)])];
-            let signed =
-                |(action, nonce)| governance(chain.chain.id, 9, nonce, action, &["admin-1", "admin-2"]);
+            let signed = |(action, nonce)| {
+                governance(chain.chain.id, chain.until_ms(), nonce, action, &["admin-1", "admin-2"])
+            };
             items.splice(..0, actions.into_iter().zip(1 << 40..).map(signed));
         }
         for _ in 0..rng.below(5) {
@@ -335,11 +336,11 @@ fn review_of_the_rules_of_several_tenants_is_the_same_on_disk_and_in_memory() {
         }
     }
     let action = set_policy(&compiled(TRUSTED), 0, Mode::Enabled);
-    let trust = governance(first.chain.id, 10, 2, action, &["admin-1", "admin-2"]);
+    let trust = governance(first.chain.id, first.until_ms(), 2, action, &["admin-1", "admin-2"]);
     // The policy spares all users but the second and the last.
     let never_block = [&users[..1], &users[2..1099]].concat();
     let action = set_policy(&Policy { never_block, ..Policy::defaults() }, 1, Mode::Enabled);
-    let change = governance(first.chain.id, 10, 1, action, &["admin-1", "admin-2"]);
+    let change = governance(first.chain.id, first.until_ms(), 1, action, &["admin-1", "admin-2"]);
     let dir = TestDir::new(&first);
     let mut chain = first.clone();
     let mut left = Vec::new();

@@ -15,12 +15,14 @@ validators:
   firstStart: false
   # Starts a new image without its check of the stored results. Set it only after a bad build on a quorum, for one start.
   skipReplayCheck: false
+  # The SHA-256 of ca.crt in the chain's config map. Set it only after you have replaced the CA.
+  caHash: ""
   # No two validators share a value of this label. topology.kubernetes.io/zone spreads them over zones.
   topologyKey: kubernetes.io/hostname
   disk: 100Gi
-  # Settings of docs/reference/settings.md. The stores should take at most three quarters of the disk.
-  settings: {storage.max_gib: 75}
-  resources: {requests: {cpu: "1", memory: 4Gi}, limits: {memory: 6Gi}}
+  # Settings of docs/reference/settings.md.
+  settings: {}
+  resources: {requests: {cpu: "1", memory: 4Gi}, limits: {memory: 7Gi}}
   nodeSelector: {}
   tolerations: []
 

@@ -143,6 +143,7 @@ pub fn producer_key(tenant: Text<64>, name: Text<64>, groups: Groups, standing_b
         subject: name,
         terms: List::from([terms]),
         end: None,
+        overlap_ends_ms: None,
         stolen: false,
     }
 }

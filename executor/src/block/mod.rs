@@ -4,6 +4,7 @@
 //! [`apply`] only reads the store. The caller persists the result, so a crash during execution changes
 //! nothing.
 
+pub mod continuation;
 pub mod genesis;
 mod transaction;
 

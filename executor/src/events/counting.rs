@@ -84,8 +84,10 @@ impl Counting<'_> {
             })?;
         }
         if let Some(offence) = offence {
-            if is_late || self.act(ctx, found, trigger, &offence, held)? {
-                counter.close(&offence, ctx.now_ms);
+            if is_late {
+                counter.skip(&offence);
+            } else if self.act(ctx, found, trigger, &offence, held)? {
+                counter.close(&offence);
             } else {
                 // The other keys keep their counts, so that a key without budget cannot shield an attacker.
                 counter.counts.retain(|kept| kept.kid != offence.main_key);

@@ -8,7 +8,7 @@ use cybermesh_model::history::{self, Person};
 use cybermesh_model::rows::{KeyListRow, RuleAction, Space, Stream, Terms, keys};
 use cybermesh_model::view::Result;
 use cybermesh_proto::event::{Demand, SignedEvent};
-use cybermesh_proto::event_type::{is_evidence, is_exempt, is_unnumbered};
+use cybermesh_proto::event_type::{is_evidence, is_exempt, is_reserved, is_unnumbered};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::planted::{Fault, planted};
@@ -110,7 +110,8 @@ pub(crate) fn apply(
 
     let Sender { producer, policies, .. } = sender;
     let (code, denial) = apply_effect(ctx, decoded, producer, policies)?;
-    if !is_exempt(&signed.event().r#type) {
+    // A command that succeeds is free, so that a quota never slows an operator or a list.
+    if !(is_reserved(&signed.event().r#type) && code.is_applied()) {
         let bytes = || charged_bytes(signed, code.is_applied());
         policy_effect::charge(ctx, policies, producer, decoded, bytes)?;
     }

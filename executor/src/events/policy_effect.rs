@@ -7,7 +7,7 @@ use cybermesh_model::in_force::InForce;
 use cybermesh_model::policy::{Action, Clause};
 use cybermesh_model::rows::{Activity, Conduct, Meter, ProducerId, Usage, keys};
 use cybermesh_model::view::Result;
-use cybermesh_proto::event_type::{PERSON_ERASE, is_evidence};
+use cybermesh_proto::event_type::{PERSON_ERASE, is_evidence, is_reserved};
 use smallvec::SmallVec;
 
 use super::counting::{Counting, Match};
@@ -82,7 +82,10 @@ pub(crate) fn charge(
     }
 
     let now_ms = ctx.now_ms;
-    for (account, quota) in policies.in_force.quotas(&producer.facts(signed, subject), producer.kid) {
+    let facts = producer.facts(signed, subject);
+    for (account, quota) in
+        policies.in_force.quotas(&facts, producer.kid, is_reserved(&signed.event().r#type))
+    {
         if quota.events.is_none() && quota.bytes.is_none() {
             continue;
         }

@@ -56,7 +56,10 @@ impl<'a> Replay<'a> {
         for (kid, row) in registered {
             registry::add_tenant(&mut state, &row.tenant)?;
             // A key that was revoked as stolen counted until then.
-            state.put(keys::by_kid(Space::Keys, &kid), KeyRow { stolen: false, ..row })?;
+            state.put(
+                keys::by_kid(Space::Keys, &kid),
+                KeyRow { stolen: false, overlap_ends_ms: None, ..row },
+            )?;
         }
         for (tenant, row) in policies {
             registry::add_tenant(&mut state, &tenant)?;

@@ -19,7 +19,7 @@ use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::wire::{Blob, List, Text, decode_canonical};
-use cybermesh_proto::{Code, Digest, Height, Kid};
+use cybermesh_proto::{Code, Digest, Kid};
 
 use crate::context::{BlockContext, Checked, ensure};
 use crate::registry;
@@ -29,17 +29,16 @@ use crate::rules::policy_change;
 /// Applies a transaction.
 pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> Checked<Code> {
     let transaction = signed.transaction();
-    let height = ctx.height.get();
-    let until = transaction.valid_until_height;
-    let seen = keys::seen(until, &signed.id());
-    ensure(until >= height, Code::GovernanceExpired)?;
+    let until_ms = transaction.valid_until_ms;
+    let seen = keys::seen(until_ms, &signed.id());
+    ensure(until_ms >= ctx.now_ms, Code::GovernanceExpired)?;
     ensure(!ctx.state.has::<SeenTransaction>(&seen)?, Code::GovernanceRepeated)?;
     ensure(has_quorum(ctx, signed)?, Code::GovernanceQuorumLost)?;
 
     // The outcome is final from here on: a refused transaction must not succeed when it is replayed on a
     // later state.
     ctx.state.put(seen, SeenTransaction { height: ctx.height })?;
-    ensure(until <= height.saturating_add(ctx.protocol.valid_heights_max), Code::GovernanceExpired)?;
+    ensure(until_ms <= ctx.now_ms.saturating_add(ctx.protocol.valid_ms_max), Code::GovernanceExpired)?;
     // The decoder refuses a transaction without an action.
     let action = transaction.action.as_ref().ok_or(Code::ExecutorFault)?;
     apply_action(ctx, signed, action)?;
@@ -67,7 +66,7 @@ fn has_quorum(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> Result<b
 
 /// Deletes the ids of expired transactions and the offenses of lapsed epochs.
 pub(crate) fn prune(ctx: &mut BlockContext<'_>) -> Result<()> {
-    let expired = keys::below(Space::Seen, Some(ctx.height.get()));
+    let expired = keys::below(Space::Seen, Some(ctx.now_ms));
     ctx.state.prune::<SeenTransaction>(expired, ctx.protocol.pruned_max)?;
     members::prune_offenses(ctx)
 }
@@ -77,7 +76,7 @@ fn apply_action(ctx: &mut BlockContext<'_>, signed: &SignedGovernance, action: &
         Action::RegisterKey(key) => registry::register(ctx, read_key(key).ok_or(Code::GovernanceKeyUnsound)?),
         Action::RenewKey(key) => renew(ctx, key),
         Action::RevokeKey(key) if key.stolen => revoke_stolen(ctx, &key.kid),
-        Action::RevokeKey(key) => end(ctx, &key.kid, 0),
+        Action::RevokeKey(key) => end_after(ctx, &key.kid, 0),
         Action::AmendKey(key) => amend(ctx, key),
         Action::ChangeValidators(change) => members::change_validators(ctx, change),
         Action::ChangeAdministrators(change) => members::change_administrators(ctx, change),
@@ -160,15 +159,21 @@ fn renew(ctx: &mut BlockContext<'_>, key: &pb::RenewKey) -> Checked {
     };
     registry::register(ctx, candidate)?;
     registry::inherit_conduct(ctx, ProducerId { tenant: old.tenant.as_str(), kid }, &new)?;
-    end(ctx, &key.kid, key.overlap_heights.min(ctx.protocol.overlap_heights_max))
+    end_after(ctx, &key.kid, key.overlap_ms.min(ctx.protocol.overlap_ms_max))
 }
 
-/// Ends a key `after` heights from now, unless the key already ends earlier.
-fn end(ctx: &mut BlockContext<'_>, key: &[u8], after: u64) -> Checked {
-    let (kid, row) = live_key(ctx, key)?;
-    let end = Height::new(ctx.height.get().saturating_add(after));
-    let end = row.end.map_or(end, |before| before.min(end));
-    ctx.state.put(keys::by_kid(Space::Keys, &kid), KeyRow { end: Some(end), ..row })?;
+/// Ends a key after `overlap_ms`, unless the key already ends earlier.
+fn end_after(ctx: &mut BlockContext<'_>, kid: &[u8], overlap_ms: u64) -> Checked {
+    let (kid, row) = live_key(ctx, kid)?;
+    let key = keys::by_kid(Space::Keys, &kid);
+    if overlap_ms == 0 {
+        return Ok(registry::end(ctx, key)?);
+    }
+
+    let ends_ms = ctx.now_ms.saturating_add(overlap_ms);
+    let ends_ms = Some(row.overlap_ends_ms.map_or(ends_ms, |before_ms| before_ms.min(ends_ms)));
+    ctx.move_due(&key, row.overlap_ends_ms, ends_ms)?;
+    ctx.state.put(key, KeyRow { overlap_ends_ms: ends_ms, ..row })?;
     Ok(())
 }
 
@@ -176,8 +181,8 @@ fn end(ctx: &mut BlockContext<'_>, key: &[u8], after: u64) -> Checked {
 fn revoke_stolen(ctx: &mut BlockContext<'_>, key: &[u8]) -> Checked {
     let key = keys::key_of(Space::Keys, &[key]);
     let row = ctx.state.get::<KeyRow>(&key)?.cloned().ok_or(Code::GovernanceKeyUnknown)?;
-    let end = row.end.map_or(ctx.height, |before| before.min(ctx.height));
-    ctx.state.put(key, KeyRow { end: Some(end), stolen: true, ..row })?;
+    ctx.state.put(key.clone(), KeyRow { stolen: true, ..row })?;
+    registry::end(ctx, key)?;
     policy_change::review_from(ctx, keys::whole_space(Space::Rules).0)?;
     Ok(())
 }

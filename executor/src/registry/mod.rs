@@ -4,7 +4,7 @@ pub mod agent;
 pub mod reachability;
 
 use cybermesh_model::rows::{
-    Conduct, KeyListRow, KeyPart, KeyRow, ProducerId, RuleCounts, Space, Tenant, Terms, keys, read,
+    Conduct, Key, KeyListRow, KeyPart, KeyRow, ProducerId, RuleCounts, Space, Tenant, Terms, keys, read,
 };
 use cybermesh_model::view::{Result, View, ViewError};
 use cybermesh_proto::consensus::Validator;
@@ -62,9 +62,16 @@ pub(crate) fn put(state: &mut State<'_>, height: Height, key: RegisteredKey) -> 
 
     let kid = key_list.kid();
     let terms = List::from([Terms { from: height, types, demand, standing_bp, reach, groups }]);
-    let row = KeyRow { role, tenant, subject, terms, end: None, stolen: false };
+    let row = KeyRow { role, tenant, subject, terms, end: None, overlap_ends_ms: None, stolen: false };
     state.put(keys::by_kid(Space::Keys, &kid), row)?;
     state.put(keys::by_kid(Space::KeyLists, &kid), KeyListRow(key_list))
+}
+
+/// Ends the key whose row stands under `key` at this height, unless it has ended before.
+pub(crate) fn end(ctx: &mut BlockContext<'_>, key: Key) -> Result<()> {
+    let row = ctx.state.get_required::<KeyRow>(&key)?.clone();
+    ctx.move_due(&key, row.overlap_ends_ms, None)?;
+    ctx.state.put(key, KeyRow { end: row.end.or(Some(ctx.height)), overlap_ends_ms: None, ..row })
 }
 
 /// Makes a tenant known, unless it is known already.
@@ -89,9 +96,7 @@ pub(crate) fn row<'c>(ctx: &'c mut BlockContext<'_>, kid: &Kid) -> Result<&'c Ke
 
 /// The row of a key that has not ended.
 pub(crate) fn live(ctx: &mut BlockContext<'_>, kid: &Kid) -> Result<Option<KeyRow>> {
-    let height = ctx.height;
-    let row = ctx.state.registered(kid)?;
-    Ok(row.filter(|row| row.end.is_none_or(|end| end > height)).cloned())
+    Ok(ctx.state.registered(kid)?.filter(|row| row.end.is_none()).cloned())
 }
 
 /// Copies a key's conduct to its successor.

@@ -13,8 +13,9 @@ use cybermesh_proto::wire::Text;
 use super::{pending, room, rule};
 use crate::context::BlockContext;
 
-/// A /48 gets 16 rules of a budget. Its owner has 65,536 /64s, so only a rule for the whole /48 would stop it.
-const SITE_RULES_MAX: u64 = 16;
+/// A /48 gets 256 rules of a budget, one for each /64 of a home connection's /56. The owner of a whole /48 has 65,536
+/// /64s, so only a rule for the /48 would stop it.
+const SITE_RULES_MAX: u32 = 256;
 
 /// The fate of the rule for an offence.
 #[derive(Clone, Copy)]
@@ -61,7 +62,8 @@ pub(crate) fn admit(
     let mut family = if row.subject.net().is_some() { "ipv4" } else { "other" };
     if let Some(site) = site_of(&row.subject) {
         let key = keys::budget(row.scope.as_str(), &policy.id, holders, site.value.as_str());
-        if ctx.spent(&key)? >= SITE_RULES_MAX {
+        // One /48 must leave most of the budget for other attackers.
+        if ctx.spent(&key)? >= SITE_RULES_MAX.min(policy.max_blocks / 4).max(1).into() {
             // The withdrawal of an offer would not find a pending rule for another subject.
             if row.origin == Origin::Policy && !ctx.in_force(row.scope.as_str())?.spares(&site) {
                 row.subject = site;

@@ -1,4 +1,5 @@
-//! Deletes the rules, pending rules, markers, budgets and offers whose time is over, and settles changed offers.
+//! Deletes the rules, pending rules, markers, budgets and offers whose time is over, settles changed offers, and ends
+//! the keys whose overlap is over.
 
 use cybermesh_model::history::{ChangeKind, ChangedRule};
 use cybermesh_model::rows::{Budget, Due, Offer, PendingRule, RuleRow, Space, keys};
@@ -8,6 +9,7 @@ use cybermesh_proto::planted;
 
 use super::{command, pending, rule, shared};
 use crate::context::BlockContext;
+use crate::registry;
 
 /// Handles the due entries after `ctx.settled_ms`, oldest first.
 pub(crate) fn run(ctx: &mut BlockContext<'_>) -> Result<()> {
@@ -31,6 +33,7 @@ pub(crate) fn run(ctx: &mut BlockContext<'_>) -> Result<()> {
 
 fn expire(ctx: &mut BlockContext<'_>, key: &[u8]) -> Result<()> {
     match Space::of(key) {
+        Some(Space::Keys) => registry::end(ctx, key.to_vec()),
         Some(Space::Markers) => command::expire(ctx, key),
         Some(Space::Budgets) => ctx.state.delete::<Budget>(key.to_vec()),
         Some(Space::Offers) => ctx.state.delete::<Offer>(key.to_vec()),

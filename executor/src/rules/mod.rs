@@ -3,7 +3,7 @@
 pub(crate) mod budget;
 mod command;
 pub(crate) mod due;
-mod offer;
+pub(crate) mod offer;
 pub(crate) mod pending;
 pub(crate) mod policy_change;
 pub(crate) mod request;

@@ -18,7 +18,7 @@ use cybermesh_proto::wire::List;
 use crate::context::BlockContext;
 
 /// An offer lasts for the longest `within` and the longest `for`, so that its withdrawal reaches every rule that needs it.
-const LIFETIME_MS: u64 = 2 * DAY_MS;
+pub(crate) const LIFETIME_MS: u64 = 2 * DAY_MS;
 /// A tenant makes 2,000 offers in an hour for each address family. The limit bounds its rows, and how fast it can probe a receiver.
 const HOURLY_MAX: u64 = 2000;
 /// One key gets 1,500 of them, so that a flood at one sensor does not stop the offers of the others.

@@ -7,7 +7,6 @@ use cybermesh_model::subject::{Kind, Subject};
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::Code;
 use cybermesh_proto::access::ALL_TENANTS;
-use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::control::v1::RuleEnding;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
@@ -238,8 +237,7 @@ fn validate(
     let scope = Scope::new(if request.scope.is_empty() { operator.tenant.as_str() } else { &request.scope });
     let scope = scope.ok_or(Code::RuleRequest)?;
     let tenant = tenant_of(scope.as_str());
-    ensure(tenant == operator.tenant.as_str() || operator.reach == Reach::AllTenants, Code::RuleScope)?;
-    ensure(registry::has_tenant(&mut ctx.state, tenant)?, Code::RuleTenant)?;
+    ensure(operator.reach.covers(operator.tenant.as_str(), tenant), Code::RuleScope)?;
 
     let fits = match (action, input.subject.kind()) {
         (_, subject) if is_entry => matches!(subject, Kind::Ip | Kind::Cidr | Kind::Host),

@@ -47,6 +47,7 @@ pub(crate) async fn run(bridge: &Bridge<'_>) -> Result<Infallible, Interruption>
             event = member.next() => match event? {
                 Event::Assigned(progress) => work = Assignment::new(bridge, &ends, progress.unwrap_or_default()),
                 Event::Record(tp, record) => work.on_record(tp, record),
+                Event::Skipped(tp, record, refusal) => work.on_skipped(tp, &record, &refusal),
                 Event::Reached(places) => places.into_iter().for_each(|place| work.on_reached(&place)),
             },
             Some(step) = work.running.next() => work.on_step(step?),
@@ -76,12 +77,14 @@ struct Letter {
     place: Place,
     code: Code,
     record: Record,
+    /// Whether the stored letter finishes its place. It does not if an honest record is open at the same offset.
+    owns_place: bool,
 }
 
 impl Letter {
     fn new(place: Place, record: &Record, refusal: &Refusal) -> Self {
         let record = dead_letter(&place.0.topic, place.0.partition, record, refusal);
-        Self { place, code: refusal.code, record }
+        Self { place, code: refusal.code, record, owns_place: true }
     }
 }
 
@@ -138,6 +141,18 @@ impl<'a> Assignment<'a> {
             }
         }
 
+        self.publish(&place.0);
+    }
+
+    fn on_skipped(&mut self, tp: TopicPartition, record: &Record, refusal: &Refusal) {
+        self.bridge.metrics.values.skipped.inc();
+        tracing::warn!(event = "record_skipped", partition = %tp, offset = record.offset, cause = %refusal.note);
+
+        let place = (tp, record.offset);
+        let letter = Letter::new(place.clone(), record, refusal);
+        // The letter is due even if another record has claimed the same offset, and is still open.
+        let owns_place = self.backlog.open(&place, letter.record.memory_size());
+        self.letters.push(Letter { owns_place, ..letter });
         self.publish(&place.0);
     }
 
@@ -211,7 +226,9 @@ impl<'a> Assignment<'a> {
                 failed.push(letter);
             } else {
                 self.bridge.metrics.values.dead_letters.with_label_values(&[topic, letter.code.name()]).inc();
-                self.finish(&letter.place);
+                if letter.owns_place {
+                    self.finish(&letter.place);
+                }
             }
         }
 

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cybermesh_kafka::source::Record;
-use cybermesh_kafka::{Committed, Group, KafkaError, Polled, Rebalance, TopicPartition};
+use cybermesh_kafka::{Committed, Group, Guard, Guarded, KafkaError, Polled, Rebalance, TopicPartition};
+use cybermesh_proto::Refusal;
 use cybermesh_service::Failure;
 use tokio::sync::{mpsc, watch};
 
@@ -37,6 +38,8 @@ pub(crate) enum Event {
     /// The partitions in this progress replace all earlier ones. With `None`, the member waits for the group.
     Assigned(Option<watch::Sender<Progress>>),
     Record(TopicPartition, Record),
+    /// A record is forged or unreadable, and needs a dead letter.
+    Skipped(TopicPartition, Record, Refusal),
     /// The partitions have no further record below these offsets. The markers of transactions take offsets too.
     Reached(BTreeMap<TopicPartition, u64>),
 }
@@ -56,9 +59,10 @@ impl Member {
     ) -> Result<Self, Interruption> {
         // Any writer could stop a reader of committed records with an open transaction.
         let group = Group::join(&bridge.settings.connection, &bridge.group(direction), topics, false)?;
+        let guard = Guard::new(&bridge.settings.connection, &bridge.group(direction), false);
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
         let metrics = Arc::clone(bridge.metrics);
-        let mut driver = Driver { group, direction, metrics, events, held: None, unopened: None };
+        let mut driver = Driver { group, guard, direction, metrics, events, held: None, unopened: None };
 
         let is_member = bridge.members.clone();
         tokio::task::spawn_blocking(move || {
@@ -100,6 +104,7 @@ struct Held {
 
 struct Driver {
     group: Group,
+    guard: Guard,
     direction: Direction,
     metrics: Arc<Metrics>,
     events: mpsc::Sender<Result<Event, Interruption>>,
@@ -113,25 +118,33 @@ impl Driver {
         let mut committed_at = Instant::now();
         while !self.events.is_closed() {
             let is_paused = self.follow_pauses()?;
-            let polled = self.group.poll(if is_paused { PAUSED_POLL_WAIT } else { POLL_WAIT })?;
-            match (self.group.take_rebalance(), polled) {
-                (_, Polled::TopicDeleted) => return Err(self.deleted()),
+            let guarded =
+                self.guard.poll(&self.group, if is_paused { PAUSED_POLL_WAIT } else { POLL_WAIT })?;
+            let rebalance = self.group.take_rebalance();
+            if rebalance.is_some() {
+                self.guard.clear();
+            }
+            match (rebalance, guarded) {
+                (_, Guarded::Polled(Polled::TopicDeleted)) => return Err(self.deleted()),
                 (Some(Rebalance::Assigned(partitions)), _) => self.on_assigned(partitions),
                 (Some(Rebalance::Revoked), _) => {
                     self.held = None;
                     self.unopened = None;
                     self.tell(Event::Assigned(None));
                 }
-                (None, Polled::Record(tp, record)) => self.tell(Event::Record(tp, record)),
-                (None, Polled::OutOfRange) => self.on_out_of_range()?,
-                (None, Polled::Empty) => {}
+                (None, Guarded::Skipped(tp, record, refusal)) => {
+                    self.tell(Event::Skipped(tp, record, refusal))
+                }
+                (None, Guarded::Polled(Polled::Record(tp, record))) => self.tell(Event::Record(tp, record)),
+                (None, Guarded::Polled(Polled::OutOfRange)) => self.on_out_of_range()?,
+                (None, Guarded::Polled(Polled::Empty)) => {}
             }
 
             if committed_at.elapsed() >= COMMIT_INTERVAL {
                 if let Some(partitions) = self.unopened.take() {
                     self.on_assigned(partitions);
                 }
-                self.tell(Event::Reached(self.group.positions()?));
+                self.tell(Event::Reached(self.guard.positions()));
                 match self.commit() {
                     // A rebalance or a new coordinator refuses commits for a moment.
                     Err(Interruption::Kafka(error)) => tracing::warn!(event = "bridge_commit", %error),
@@ -197,7 +210,8 @@ impl Driver {
 
     fn begin(&mut self, places: BTreeMap<TopicPartition, Committed>) -> Result<(), KafkaError> {
         if self.direction == Direction::In {
-            self.group.read_from(&places.iter().map(|(tp, place)| (tp.clone(), place.offset)).collect())?;
+            let offsets = places.iter().map(|(tp, place)| (tp.clone(), place.offset)).collect();
+            self.guard.read_from(&self.group, &offsets)?;
         }
 
         let (progress, wanted) = watch::channel(Progress { places, ..Progress::default() });
@@ -211,7 +225,7 @@ impl Driver {
         let Some(held) = &mut self.held else { return Ok(false) };
         let paused = held.wanted.borrow().paused.clone();
         for tp in paused.symmetric_difference(&held.paused) {
-            self.group.pause(tp, paused.contains(tp))?;
+            self.guard.pause(&self.group, tp, paused.contains(tp))?;
         }
         held.paused = paused;
         Ok(!held.paused.is_empty())

@@ -33,6 +33,7 @@ cybermesh_metrics::metrics! {
         events: IntCounter = "events_total", "Events that have provably used their numbers.";
         old_events: IntCounter = "old_events_total", "Events that are older than the marks.";
         dead_letters: IntCounterVec = "dead_letters_total" by ["topic", "code"], "Stored dead letters.";
+        skipped: IntCounter = "skipped_records_total", "Records that were forged or unreadable.";
         topic_problems: IntGaugeVec = "topic_problems" by ["direction"], "Missing or unsafe topics.";
         writer: IntGauge = "writer", "1 while this bridge writes `control.*`.";
     }

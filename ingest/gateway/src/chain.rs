@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use cybermesh_client::UnsignedEvent;
-use cybermesh_client::submitter::{Fate, Submitter};
+use cybermesh_client::submitter::{Fate, Finding, Submitter};
 use cybermesh_proto::{Kid, Refusal};
 use cybermesh_service::Failure;
 use futures::future::{BoxFuture, LocalBoxFuture};
@@ -12,7 +12,7 @@ use futures::future::{BoxFuture, LocalBoxFuture};
 use crate::encryption::{BatchKeys, Encryptor};
 
 type Check = Box<dyn Fn(&UnsignedEvent) -> Result<(), Refusal>>;
-type QuotaIfIgnored = Box<dyn Fn(&UnsignedEvent) -> Option<u64>>;
+type ReadFinding = Box<dyn Fn(&UnsignedEvent) -> Option<Finding>>;
 
 /// The proven facts by which a batch gets its numbers. The default serves a batch without events.
 pub struct Conditions {
@@ -22,8 +22,8 @@ pub struct Conditions {
     pub keys: BatchKeys,
     /// Refuses an event that the nodes would refuse.
     pub check: Check,
-    /// Returns the number of events in the quota of a finding that the policies only ignore.
-    pub quota_if_ignored: QuotaIfIgnored,
+    /// Returns what the policies make of an event, if it is a finding.
+    pub finding: ReadFinding,
     /// Whether a quota has just refused events of the stream.
     pub is_over_quota: bool,
     /// A word that changes with `check` and with the reader's keys.
@@ -36,7 +36,7 @@ impl Default for Conditions {
             highest_seq: 0,
             keys: BatchKeys::default(),
             check: Box::new(|_| Ok(())),
-            quota_if_ignored: Box::new(|_| None),
+            finding: Box::new(|_| None),
             is_over_quota: false,
             fingerprint: String::new(),
         }
@@ -92,7 +92,7 @@ impl Chain for Nodes {
                 fingerprint: state.fingerprint() + &keys.fingerprint(),
                 keys,
                 check: Box::new(move |event| state.check(event)),
-                quota_if_ignored: Box::new(move |event| shared.quota_if_ignored(event)),
+                finding: Box::new(move |event| shared.finding(event)),
                 is_over_quota: submitter.is_over_quota(),
             }
         })

@@ -156,7 +156,7 @@ impl Cursor {
         fields: &Fields,
         stream: u32,
         conditions: &Conditions,
-        drops: impl Fn(&UnsignedEvent, u64) -> bool,
+        drops: impl FnOnce(&UnsignedEvent, u64) -> bool,
     ) -> Result<Option<UnsignedEvent>, Refusal> {
         let producer = self.checkpoint.origin.producer;
         if let Some(reservation) = self.reserved.get(&slot) {

@@ -103,7 +103,8 @@ impl Delivery {
             }
             let Some(oldest_ms) = window.oldest_ms() else { return Ok(()) };
             feed.note_oldest(self.mapping.tally(), oldest_ms);
-            window.is_behind = now_ms().saturating_sub(oldest_ms) > DROP_AFTER_MS;
+            window.now_ms = now_ms();
+            window.is_behind = window.now_ms.saturating_sub(oldest_ms) > DROP_AFTER_MS;
 
             let mut ended = if self.send_batch(feed, window, &mut pipeline, progress).await? {
                 // The batches in flight share this thread.

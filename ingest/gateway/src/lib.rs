@@ -35,6 +35,7 @@ mod encryption;
 mod keys;
 mod mapping;
 mod person;
+mod repeats;
 mod reporter;
 mod rules;
 mod serve;

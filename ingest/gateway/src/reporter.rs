@@ -133,7 +133,7 @@ fn unapplied(refusal: Refusal) -> Failure {
 cybermesh_metrics::metrics! {
     pub(crate) struct Metrics("cybermesh_gateway_") {
         records: IntCounterVec = "records_total" by ["source", "kind"],
-            "Records read, filtered, refused and dropped.";
+            "Records read, filtered, refused, dropped, and skipped as forged.";
         age: GaugeVec = "unread_age_seconds" by ["source"], "The age of the oldest unread record.";
     }
 }
@@ -144,8 +144,14 @@ pub(crate) async fn update_metrics(sources: Vec<Reported>, Metrics { records, ag
     loop {
         ticks.tick().await;
         for Reported { tally, .. } in &sources {
-            let Counts { read, filtered, refused, dropped, .. } = tally.counts();
-            let counts = [("read", read), ("filtered", filtered), ("refused", refused), ("dropped", dropped)];
+            let Counts { read, filtered, refused, dropped, skipped, .. } = tally.counts();
+            let counts = [
+                ("read", read),
+                ("filtered", filtered),
+                ("refused", refused),
+                ("dropped", dropped),
+                ("skipped", skipped),
+            ];
             for (kind, count) in counts {
                 let counter = records.with_label_values(&[tally.source.as_str(), kind]);
                 counter.inc_by(count.saturating_sub(counter.get()));

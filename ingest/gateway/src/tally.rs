@@ -23,8 +23,10 @@ pub struct Counts {
     pub filtered: u64,
     /// The refused records and events.
     pub refused: u64,
-    /// The ignored findings that the source has dropped to catch up.
+    /// The ignored and repeated findings that the source has dropped to catch up.
     pub dropped: u64,
+    /// The Kafka records that were forged or unreadable. They also count as refused.
+    pub skipped: u64,
 }
 
 #[derive(Debug, Default)]
@@ -78,6 +80,12 @@ impl Tally {
         let counts = &mut self.state().counts;
         counts.events = counts.events.saturating_sub(1);
         counts.dropped = counts.dropped.saturating_add(1);
+    }
+
+    /// Counts a Kafka record that was forged or unreadable.
+    pub(crate) fn skip_record(&self) {
+        let counts = &mut self.state().counts;
+        counts.skipped = counts.skipped.saturating_add(1);
     }
 
     /// Notes that no record from before this time waits, and that the source reads its input. A future time announces

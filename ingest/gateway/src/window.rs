@@ -13,6 +13,7 @@ use cybermesh_proto::Refusal;
 use crate::chain::Conditions;
 use crate::cursor::{Cursor, Location, Slot};
 use crate::mapping::{Fields, Mapping};
+use crate::repeats::Repeats;
 
 /// A source stops reading at 8 MiB of unfinished records. Filtered records would otherwise pile up behind a slow batch.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -30,7 +31,7 @@ pub(crate) struct Item {
     pub(crate) refusal: Option<Refusal>,
     /// The indices of the events that are in a block.
     pub(crate) decided: Vec<usize>,
-    /// Whether the record is only a part of a line, which no retry may map.
+    /// Whether the record is forged or only a part of a line, which no retry may map.
     pub(crate) is_partial: bool,
 }
 
@@ -69,9 +70,12 @@ pub(crate) struct Window {
     pub(crate) cursor: Cursor,
     /// Whether other events have used reserved numbers, so that the next batches replace these.
     pub(crate) has_lost_numbers: bool,
-    /// Whether the source drops ignored findings while it is behind or over its quota.
+    /// Whether the source drops ignored and repeated findings while it is behind or over its quota.
     pub(crate) may_drop: bool,
     pub(crate) is_behind: bool,
+    /// The present time, in ms.
+    pub(crate) now_ms: u64,
+    repeats: Repeats,
     stream: u32,
     batches: VecDeque<Batch>,
     /// The records that follow the batches.
@@ -90,6 +94,8 @@ impl Window {
             has_lost_numbers: false,
             may_drop: false,
             is_behind: false,
+            now_ms: 0,
+            repeats: Repeats::default(),
             stream,
             batches: VecDeque::new(),
             waiting: VecDeque::new(),
@@ -155,11 +161,21 @@ impl Window {
     ) -> Option<(Slot, Vec<UnsignedEvent>)> {
         // An inherited finding without a number was dropped by the previous process.
         let is_pressed = self.is_behind || conditions.is_over_quota || self.inherited.is_some();
-        let may_drop = self.may_drop;
-        // A numbered event must be sent, so a burst counts as over its quota before the nodes refuse it.
-        let drops = |event: &UnsignedEvent, in_flight: u64| {
-            may_drop
-                && (conditions.quota_if_ignored)(event).is_some_and(|quota| is_pressed || in_flight >= quota)
+        let Self { may_drop, now_ms, repeats, .. } = self;
+        let mut drops = |event: &UnsignedEvent, in_flight: u64| {
+            let Some(finding) = may_drop.then(|| (conditions.finding)(event)).flatten() else { return false };
+            // A numbered event must be sent, so a burst counts as over its quota before the nodes refuse it.
+            let is_pressed = is_pressed || in_flight >= finding.quota;
+            if finding.is_ignored {
+                return is_pressed;
+            }
+
+            let Some(likeness) = finding.likeness else { return false };
+            if repeats.is_repeat(likeness, *now_ms) && is_pressed {
+                return true;
+            }
+            repeats.note_sent(likeness, *now_ms);
+            false
         };
 
         let mut items: Vec<_> = self.waiting.drain(..count).collect();
@@ -168,7 +184,8 @@ impl Window {
         for item in &mut items {
             let mut refusal = item.mapped.as_ref().and_then(|mapped| mapped.as_ref().err()).cloned();
             for (index, fields) in item.events().iter().enumerate() {
-                match self.cursor.number((item.position, index), fields, self.stream, conditions, drops) {
+                match self.cursor.number((item.position, index), fields, self.stream, conditions, &mut drops)
+                {
                     Ok(None) => mapping.tally().drop_event(),
                     Ok(Some(event)) => {
                         events.push(event);

@@ -1,9 +1,11 @@
 //! The client configuration shared by all consumers and producers, and a probe of the connection.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use cybermesh_service::certificates;
 use cybermesh_service::tls::{Kem, KeyExchange, PqcMode};
 use rdkafka::admin::{AdminClient, AdminOptions};
 use rdkafka::client::DefaultClientContext;
@@ -22,6 +24,9 @@ const PREFETCH_KIB: &str = "1024";
 const PARTITION_FETCH_BYTES: &str = "131072";
 /// The delay before the client rechecks a full prefetch queue. librdkafka's default is a full second.
 const QUEUE_BACKOFF_MS: &str = "5";
+
+/// The properties that name PEM files with certificates.
+const CERTIFICATE_FILES: [&str; 2] = ["ssl.ca.location", "ssl.certificate.location"];
 
 pub(crate) type Admin = AdminClient<DefaultClientContext>;
 
@@ -68,6 +73,9 @@ impl Connection {
         let mut config = ClientConfig::new();
         for (name, value) in &self.properties {
             config.set(name, value);
+            if CERTIFICATE_FILES.contains(&name.as_str()) {
+                certificates::note_file(Path::new(value));
+            }
         }
         config.set("bootstrap.servers", &self.bootstrap);
         config

@@ -95,6 +95,10 @@ impl Group {
         self.consumer.context().0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
+    pub(crate) fn has_rebalance(&self) -> bool {
+        self.consumer.context().0.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+    }
+
     /// Reads only these partitions from now on, each from its offset. The member keeps its other partitions.
     pub fn read_from(&self, offsets: &BTreeMap<TopicPartition, u64>) -> Result<(), KafkaError> {
         let list = list_at(offsets)?;

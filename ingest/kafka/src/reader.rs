@@ -193,7 +193,7 @@ pub(crate) fn kafka_partition(partition: u32) -> i32 {
 }
 
 /// Copies a polled message.
-fn record(message: &BorrowedMessage<'_>) -> Polled {
+pub(crate) fn record(message: &BorrowedMessage<'_>) -> Polled {
     let Some(topic) = text::topic_of(message) else { return Polled::Empty };
     let tp = TopicPartition { topic, partition: message.partition().try_into().unwrap_or(0) };
     let record = Record {

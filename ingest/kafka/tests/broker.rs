@@ -1,20 +1,22 @@
 //! Tests the Kafka clients against a real broker: `make test ONLY=broker::`.
 
+mod guard;
+
 use std::collections::BTreeMap;
 
 use cybermesh_kafka::source::Record;
 use cybermesh_kafka::{
     Committed, Connection, Reader, Sender, TopicPartition, TopicSpec, purge, read_at, review_topics, scan,
 };
-use cybermesh_support::{Need, TIMEOUT, needs, until};
+use cybermesh_support::{Need, TIMEOUT, needs, raw_kafka, until};
 use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::producer::Producer as _;
 
-use crate::common::{join, next_record, raw, transaction};
+use crate::common::{join, next_record, transaction};
 
-fn connection() -> Connection {
+pub fn connection() -> Connection {
     let bootstrap = std::env::var("SHARED_KAFKA").unwrap();
     Connection { bootstrap, ..Connection::default() }
 }
@@ -23,7 +25,7 @@ fn admin() -> AdminClient<DefaultClientContext> {
     ClientConfig::new().set("bootstrap.servers", connection().bootstrap).create().unwrap()
 }
 
-fn create(topics: &[(String, u32)]) {
+pub fn create(topics: &[(String, u32)]) {
     let new = |(name, partitions): &(String, u32)| {
         let partitions = i32::try_from(*partitions).unwrap();
         (name.clone(), partitions)
@@ -76,8 +78,8 @@ fn missing_topics_are_created_and_unsafe_settings_are_reported() {
 fn member_that_never_rejoins_does_not_hold_up_its_group() {
     needs(&[Need::Broker]);
     create(&[("stuck".to_owned(), 1)]);
-    let _stuck = join(&connection(), "stuck");
-    join(&connection(), "stuck");
+    let _stuck = join(&connection(), "stuck", false);
+    join(&connection(), "stuck", false);
 }
 
 /// A bridge notices a recreated topic in this way.
@@ -86,7 +88,7 @@ fn group_keeps_its_place_until_the_topic_is_deleted() {
     needs(&[Need::Broker]);
     let tp = TopicPartition { topic: "deleted".into(), partition: 0 };
     create(&[(tp.topic.clone(), 1)]);
-    let group = join(&connection(), &tp.topic);
+    let group = join(&connection(), &tp.topic, false);
     let places = BTreeMap::from([(tp.clone(), Committed { offset: 4, metadata: "height 9".into() })]);
     group.commit(&places).unwrap();
     assert_eq!(group.committed([&tp]).unwrap(), places);
@@ -131,9 +133,9 @@ fn scan_reads_all_records_and_purge_deletes_old_ones() {
 fn record_with_non_utf8_header_name_is_read_without_headers() {
     needs(&[Need::Broker]);
     create(&[("raw".into(), 1)]);
-    raw::write(&connection().bootstrap, "raw", b"event", b"\xff\xfe");
+    raw_kafka::write(&connection().bootstrap, "raw", 0, &raw_kafka::with_header(b"event", b"\xff\xfe"));
 
-    let record = next_record(&join(&connection(), "raw"));
+    let record = next_record(&join(&connection(), "raw", false));
     assert_eq!((record.value, record.headers), (Some(b"event".to_vec()), Vec::new()));
 }
 
@@ -141,7 +143,7 @@ fn record_with_non_utf8_header_name_is_read_without_headers() {
 fn records_of_open_and_aborted_transactions_are_read() {
     needs(&[Need::Broker]);
     create(&[("aborted".into(), 1)]);
-    let read_by_new_member = || next_record(&join(&connection(), "aborted")).value.unwrap();
+    let read_by_new_member = || next_record(&join(&connection(), "aborted", false)).value.unwrap();
 
     let producer = transaction::begin(&connection(), "aborted", b"event");
     assert_eq!(read_by_new_member(), b"event", "an open transaction must not hold back its events");

@@ -13,7 +13,7 @@ fn reading_from_an_earlier_offset_forgets_the_position_and_the_pause() {
     broker.create(&[spec]).unwrap();
     let connection = Connection { bootstrap: broker.address(), ..Connection::default() };
     Sender::new(&connection).unwrap().write_all(&vec![(tp.clone(), vec![7]); 10]).unwrap();
-    let group = join(&connection, &tp.topic);
+    let group = join(&connection, &tp.topic, false);
 
     for is_paused in [false, true] {
         while next_record(&group).offset < 7 {}

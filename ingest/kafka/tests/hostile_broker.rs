@@ -38,7 +38,7 @@ fn partition_that_ends_at_the_largest_offset_is_read_and_measured() {
 
     // An offset response contains the timestamp -1, followed by the offset.
     let end = |offset: i64| [(-1_i64).to_be_bytes(), offset.to_be_bytes()].concat();
-    let group = join(&altered(&broker, &end(7), &end(i64::MAX)), TOPIC);
+    let group = join(&altered(&broker, &end(7), &end(i64::MAX)), TOPIC, false);
     for offset in 0..7 {
         assert_eq!(next_record(&group).offset, offset);
     }

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh_model::rows::{RuleAction, RuleRow};
+use cybermesh_model::rows::{FrozenRule, Rule as _, RuleAction};
 use cybermesh_model::subject::{Kind, Net, Subject};
 use cybermesh_model::winner::ranked;
 
@@ -117,7 +117,7 @@ pub fn domains_above(name: &str) -> impl Iterator<Item = &str> {
 /// A statement about a prefix.
 #[derive(Clone, Copy)]
 enum Claim<'a> {
-    Rule(&'a RuleRow),
+    Rule(&'a FrozenRule),
     Never(&'static str),
     /// The rules of wider prefixes do not count here.
     Ipv4,
@@ -134,14 +134,14 @@ struct Flattener<'a> {
     path: &'a str,
     now_ms: u64,
     paused_until_ms: u64,
-    switches: Vec<&'a RuleRow>,
+    switches: Vec<&'a FrozenRule>,
     ranges: Vec<Range>,
     result: Flattened,
 }
 
 /// Returns what the agent with `path` must block at `now_ms` and later.
 pub fn flatten<'a>(
-    rules: impl IntoIterator<Item = &'a RuleRow>,
+    rules: impl IntoIterator<Item = &'a FrozenRule>,
     path: &str,
     paused_until_ms: u64,
     never: &NeverBlock,
@@ -172,8 +172,8 @@ impl<'a> Flattener<'a> {
     /// when it ends, or when a kill switch or an allow list's entry ends.
     fn next_block(
         &mut self,
-        rules: impl Iterator<Item = &'a RuleRow> + Clone,
-    ) -> Option<(Interval, &'a RuleRow)> {
+        rules: impl Iterator<Item = &'a FrozenRule> + Clone,
+    ) -> Option<(Interval, &'a FrozenRule)> {
         let mut at_ms = self.now_ms.max(self.paused_until_ms);
         let mut start = None;
         loop {
@@ -191,15 +191,15 @@ impl<'a> Flattener<'a> {
                 _ => {}
             }
 
-            let listed = rules.clone().filter(|rule| rule.is_listed_allow());
+            let listed = rules.clone().filter(|rule| rule.effect().is_listed_allow());
             let ends_ms = switches.chain(listed).chain(winner).map(|rule| rule.expires_ms);
             at_ms = ends_ms.filter(|end_ms| *end_ms > at_ms).min()?;
         }
     }
 
-    fn add_subjects(&mut self, rules: Vec<&'a RuleRow>, never: &NeverBlock) {
+    fn add_subjects(&mut self, rules: Vec<&'a FrozenRule>, never: &NeverBlock) {
         let mut by_subject: BTreeMap<_, Vec<_>> = never.hosts.iter().map(|host| (host, Vec::new())).collect();
-        let mut by_domain = BTreeMap::<&str, Vec<&'a RuleRow>>::new();
+        let mut by_domain = BTreeMap::<&str, Vec<&'a FrozenRule>>::new();
         for rule in rules {
             by_subject.entry(&rule.subject).or_default().push(rule);
             if rule.subject.is_wildcard() {

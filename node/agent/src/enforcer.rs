@@ -351,7 +351,7 @@ mod tests {
         let (stored, writer) = watch::channel(RuleSet::default());
         let parts = Parts {
             member: Member::join(&home, &ticket(1), Some("a"), &[]).unwrap(),
-            outputs: Outputs::start(&args.outputs, home.path(), &[], &registry).await.unwrap(),
+            outputs: Outputs::start(&args.outputs, home.path(), Default::default(), &registry).await.unwrap(),
             metrics: Metrics::new(&registry),
             status: watch::Sender::new(Status::default()),
             home,

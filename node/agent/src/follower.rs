@@ -18,7 +18,7 @@ use std::sync::Arc;
 use cybermesh_api::pb;
 use cybermesh_executor::tree::SubtreeHashes;
 use cybermesh_model::rows::keys::{self, Key};
-use cybermesh_model::rows::{PEER_BYTES_MAX, Peer, RULE_BYTES_MAX, RuleRow, Space};
+use cybermesh_model::rows::{FrozenRule, PEER_BYTES_MAX, Peer, RULE_BYTES_MAX, Rule as _, Space};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::limits::STATE_KEY_BYTES_MAX;
 use cybermesh_proto::scope::tenant_of;
@@ -41,7 +41,7 @@ pub struct RuleSet {
     /// The block time of `height`, in ms.
     pub time_ms: u64,
     /// The rules of all scopes that bind the agent.
-    pub rules: Arc<[Arc<RuleRow>]>,
+    pub rules: Arc<[Arc<FrozenRule>]>,
     /// The records of the ticket's agents, if the ticket has peers.
     pub peers: Arc<[Arc<Peer>]>,
     /// The id of the subtree of `peers`, or empty.
@@ -50,7 +50,7 @@ pub struct RuleSet {
 
 #[derive(Clone)]
 enum Row {
-    Rule(Arc<RuleRow>),
+    Rule(Arc<FrozenRule>),
     Peer(Arc<Peer>),
 }
 
@@ -233,7 +233,7 @@ impl Row {
     fn decode(id: &[u8], value: &[u8]) -> Result<Self, Refusal> {
         let row = match Space::of(id) {
             Some(Space::Peers) => decode_canonical::<Peer>(value).map(Arc::new).map(Self::Peer),
-            _ => decode_canonical::<RuleRow>(value).map(Arc::new).map(Self::Rule),
+            _ => decode_canonical::<FrozenRule>(value).map(Arc::new).map(Self::Rule),
         };
         row.map_err(|_| Refusal::new(Code::StateProofRoot, UNREADABLE))
     }
@@ -242,7 +242,7 @@ impl Row {
         if Space::of(id) == Some(Space::Peers) { PEER_BYTES_MAX } else { RULE_BYTES_MAX }
     }
 
-    fn rule(&self) -> Option<Arc<RuleRow>> {
+    fn rule(&self) -> Option<Arc<FrozenRule>> {
         if let Self::Rule(rule) = self { Some(Arc::clone(rule)) } else { None }
     }
 
@@ -270,7 +270,7 @@ impl Subtree {
 
         let scope = scope_of(&id).filter(|_| Space::of(&id) == Some(Space::Rules));
         for rule in set.rules.iter().filter(|rule| Some(rule.scope.as_str()) == scope) {
-            add(rule.key(), encode_canonical(&**rule), Row::Rule(Arc::clone(rule)));
+            add(rule.effect().key(), encode_canonical(&**rule), Row::Rule(Arc::clone(rule)));
         }
         let mut tree = SubtreeHashes::default();
         tree.update(leaves);

@@ -117,7 +117,7 @@ async fn apply_alone(home: &Home, membership: &Membership, until_ms: u64) -> Res
 
     let set = dropping_damage(stored::read(home, membership)).unwrap_or_default();
     let addresses = membership.ticket.addresses();
-    let outputs = Outputs::start(&outputs, home.path(), &addresses, &Registry::new()).await?;
+    let outputs = Outputs::start(&outputs, home.path(), addresses, &Registry::new()).await?;
     let applied = outputs.for_one_change().apply(&set.rules, &membership.path, until_ms, now_ms()).await;
     if skips_files {
         let what =

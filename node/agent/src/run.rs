@@ -55,7 +55,7 @@ async fn run_until(args: RunArgs, stop: impl Future<Output = ()>) -> Result<(), 
 
     let registry = Registry::new();
     let metrics = Metrics::new(&registry);
-    let outputs = Outputs::start(&args.outputs, home.path(), &ticket.addresses(), &registry).await?;
+    let outputs = Outputs::start(&args.outputs, home.path(), ticket.addresses(), &registry).await?;
     let mut tasks = JoinSet::new();
     if let Some(address) = args.metrics {
         tasks.spawn(serve_metrics(address, registry)?);

@@ -44,6 +44,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::secret::SecretKey;
 
+use crate::outputs::NodeAddresses;
+
 const PREFIX: &str = "cmt_";
 /// A ticket names at most 128 nodes, which is more than a chain has validators.
 const NODES_MAX: usize = 128;
@@ -151,7 +153,7 @@ impl TicketInfo {
     /// Returns the transport to the nodes, without a login.
     pub(crate) fn channels(&self) -> Result<Channels, Refusal> {
         match &self.authority {
-            Some(authority) => Channels::trusting_pem(authority.as_bytes()),
+            Some(authority) => Channels::trusting_pem(authority.as_bytes(), "ticket".as_ref()),
             None => Ok(Channels::default()),
         }
     }
@@ -163,8 +165,10 @@ impl TicketInfo {
     }
 
     /// Returns the gRPC and HTTP addresses of all nodes, which the outputs never block.
-    pub(crate) fn addresses(&self) -> Vec<String> {
-        self.nodes.iter().flat_map(|node| [node.grpc.clone(), node.http.clone()]).collect()
+    pub(crate) fn addresses(&self) -> NodeAddresses {
+        let addresses = self.nodes.iter().flat_map(|node| [node.grpc.clone(), node.http.clone()]).collect();
+        // A ticket with an invalid CA is refused when it is read.
+        NodeAddresses { addresses, channels: self.channels().unwrap_or_default() }
     }
 }
 

@@ -14,7 +14,7 @@ use cybermesh_proto::{ChainId, Code, Digest, Refusal};
 use cybermesh_service::{Failure, files};
 use cybermesh_verify::EpochMemory;
 
-use crate::folder::{CHECKPOINT, COSIGNED, PUBLIC, RETIRED_FORK, State, check_not_stopped};
+use crate::folder::{CHECKPOINT, COSIGNED, FORK, PUBLIC, REFUSED, RETIRED_FORK, State};
 use crate::note::{NOTE_BYTES_MAX, Note};
 use crate::policy::{Policy, Witnessed};
 use crate::records::{Extent, RESTORE, Totals};
@@ -37,9 +37,8 @@ pub struct Log {
 }
 
 impl Log {
-    /// Opens a folder that no evidence has stopped, and adds its epoch ends to `known`.
+    /// Opens a folder, and adds its epoch ends to `known`. After a fork, the folder still has the first history.
     pub fn open(path: &Path, known: &mut EpochMemory) -> Result<Self, Failure> {
-        check_not_stopped(path)?;
         let state = State::read(path, known)?;
         let mut trees = Vec::new();
         if let Some(state) = &state {
@@ -54,10 +53,9 @@ impl Log {
         self.state.as_ref().map(|state| &state.top.decision).ok_or_else(|| self.empty("decision"))
     }
 
-    /// Returns the file with the evidence, if the auditor has seen a second history on retired keys.
+    /// Returns the file with the evidence, if the auditor has seen a second history.
     pub fn fork(&self) -> Option<PathBuf> {
-        let path = self.path.join(RETIRED_FORK);
-        path.exists().then_some(path)
+        [FORK, REFUSED, RETIRED_FORK].map(|name| self.path.join(name)).into_iter().find(|path| path.exists())
     }
 
     /// Returns whether keys that are not retired have certified the whole log.

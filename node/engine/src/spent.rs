@@ -130,11 +130,13 @@ fn outcome(state: &StateReader, item: &CheckedItem) -> Result<Option<Code>, Stat
     Ok(match item.item() {
         Item::Governance(bytes) => {
             let Ok(signed) = SignedGovernance::decode(bytes.as_slice()) else { return Ok(None) };
-            let until = signed.transaction().valid_until_height;
-            if until <= state.newest().height.get() {
+            let until_ms = signed.transaction().valid_until_ms;
+            // The settled time is never later than the block's.
+            let newest = read::<RecentRoots>(state, &keys::recent(state.newest().height))?;
+            if newest.is_some_and(|roots| until_ms < roots.settled_ms) {
                 Some(Code::GovernanceExpired)
             } else {
-                let seen = read::<SeenTransaction>(state, &keys::seen(until, &signed.id()))?;
+                let seen = read::<SeenTransaction>(state, &keys::seen(until_ms, &signed.id()))?;
                 seen.map(|_| Code::GovernanceRepeated)
             }
         }

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use cybermesh_agent::{SecretKey, Ticket, TicketInfo, TicketNode};
-use cybermesh_client::motion::{Motion, VALID_HEIGHTS};
+use cybermesh_client::motion::{Motion, VALID_MS_MAX};
 use cybermesh_keys::{KeyRole, KeySet};
 use cybermesh_model::policy::Policy;
 use cybermesh_model::rows::{Mode, Policies};
@@ -124,8 +124,9 @@ pub fn write(
     let administrators = open_all(cluster.administrators.get(..threshold).unwrap_or_default(), protection)?;
     let folder = first.home.join(FIRST_CHANGES);
     home::make_folder(&folder)?;
+    let until_ms = cluster.genesis.genesis().time_us.ms().saturating_add(VALID_MS_MAX);
     for (number, action) in actions.into_iter().enumerate() {
-        let motion = Motion::new(cluster.genesis.chain(), VALID_HEIGHTS, reason, action)?;
+        let motion = Motion::new(cluster.genesis.chain(), until_ms, reason, action)?;
         let bytes = motion.signed_by(&administrators)?.bytes;
         files::create_private(&folder.join(format!("{number:02}.gov")), &bytes)?;
     }

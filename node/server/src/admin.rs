@@ -112,12 +112,12 @@ async fn health(State(Readiness { status, peers, monitor, .. }): State<Readiness
     ([(header::CONTENT_TYPE, "application/json")], format!("{answer}\n")).into_response()
 }
 
-async fn ready(State(Readiness { status, peers, join, .. }): State<Readiness>) -> Response {
+async fn ready(State(Readiness { status, peers, join, monitor }): State<Readiness>) -> Response {
     let status = status.borrow().clone();
     let missing = peers().into_iter().map(peer_reply).filter(|peer| peer.link.is_none());
     let missing: BTreeMap<_, _> = missing.map(|peer| (peer.name, peer.last_error)).collect();
 
-    let (code, word, reason) = match status.state {
+    let (code, word, reason) = match monitor.readiness(status.state) {
         NodeState::Ready => (StatusCode::OK, "ready", None),
         NodeState::Waiting(reason) => (StatusCode::SERVICE_UNAVAILABLE, "waiting", Some(reason)),
         NodeState::Halted(reason) => (StatusCode::SERVICE_UNAVAILABLE, "halted", Some(reason)),

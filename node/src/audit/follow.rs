@@ -1,14 +1,13 @@
-//! `cybermesh audit follow`: runs the auditor, once or in rounds.
+//! `cybermesh audit follow`: runs one round of the auditor. A timer repeats it, so each failed round fails its unit.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::Args;
 use cybermesh_auditor::{Options, Policy, follow, read_memory};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
-use cybermesh_service::time::{duration_ms, now_ms};
-use cybermesh_terminal::{Answer, Format, progress};
+use cybermesh_service::time::now_ms;
+use cybermesh_terminal::{Answer, progress};
 
 use crate::shared::nodes::{NodeArgs, as_of};
 
@@ -35,9 +34,6 @@ pub(super) struct Follow {
     /// The file is a C2SP tlog-policy.
     #[arg(long, value_name = "POLICY")]
     witnesses: Option<PathBuf>,
-    /// Stay, and pause this long between rounds, such as 1m.
-    #[arg(long, value_name = "DURATION", value_parser = duration_ms)]
-    every: Option<u64>,
     /// Begin at the newest height, if the first ones are pruned.
     ///
     /// The folder must be empty, and proves nothing older.
@@ -50,18 +46,7 @@ pub(super) struct Follow {
     nodes: NodeArgs,
 }
 
-pub(super) fn run(arguments: &Follow, format: Format) -> Result<Answer, Failure> {
-    let Some(pause_ms) = arguments.every else { return round(arguments, true) };
-    let mut is_first = true;
-    loop {
-        round(arguments, is_first)?.print(format)?;
-        is_first = false;
-        #[allow(clippy::disallowed_methods, reason = "the user has chosen the pause")]
-        std::thread::sleep(Duration::from_millis(pause_ms));
-    }
-}
-
-fn round(arguments: &Follow, is_first: bool) -> Result<Answer, Failure> {
+pub(super) fn run(arguments: &Follow) -> Result<Answer, Failure> {
     let cluster = arguments.nodes.find()?;
     let options = Options {
         records: arguments.records,
@@ -93,8 +78,8 @@ fn round(arguments: &Follow, is_first: bool) -> Result<Answer, Failure> {
         .optional("newest", top.map(as_of))
         .optional("records", report.records.map(|(kept, made)| describe_records(kept, made)))
         .optional("cosigned by", (!report.cosigned.is_empty()).then(|| report.cosigned.join(", ")))
-        .optional("origin", is_first.then_some(report.origin))
-        .optional("verifier key", is_first.then_some(report.verifier_key))
+        .field("origin", report.origin)
+        .field("verifier key", report.verifier_key)
         .table("problems", &["problem"], report.problems.into_iter().map(|problem| vec![problem]).collect()))
 }
 

@@ -16,8 +16,8 @@ use cybermesh_auditor::audit_log::{CHAIN, plain};
 use cybermesh_node_api::audit::Record;
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
+use cybermesh_terminal::Answer;
 use cybermesh_terminal::table::Table;
-use cybermesh_terminal::{Answer, Format};
 use serde_json::Value;
 
 use sources::{Selection, attach};
@@ -61,9 +61,9 @@ struct List {
     selection: Selection,
 }
 
-pub(crate) fn run(arguments: Arguments, format: Format) -> Result<Answer, Failure> {
+pub(crate) fn run(arguments: Arguments) -> Result<Answer, Failure> {
     match &arguments.command {
-        Command::Follow(arguments) => follow::run(arguments, format),
+        Command::Follow(arguments) => follow::run(arguments),
         Command::List(arguments) => list(arguments),
         Command::Export(arguments) => export::run(arguments),
         Command::Verify(arguments) => block_on(verify::run(arguments)),

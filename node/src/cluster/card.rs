@@ -4,11 +4,13 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use cybermesh_local::client_folder::{endpoint, write_endpoints};
+use cybermesh_proto::Digest;
 use cybermesh_server::home::{
     AUTHORITY, Authority, CONFIG, Card, CardPlan, InstallPlan, KeyProtection, PUBLIC, certify_card,
     install_chain, make_card, public_genesis,
 };
 use cybermesh_service::Failure;
+use cybermesh_service::time::{now_ms, utc_from_ms};
 use cybermesh_terminal::Answer;
 
 use crate::shared::node_home::pairs;
@@ -70,6 +72,11 @@ pub(super) struct Install {
     /// A new chain needs this option with --keys. Never use it later.
     #[arg(long)]
     first_start: bool,
+    /// The SHA-256 of ca.crt, after the CA was replaced.
+    ///
+    /// Get it from the administrators, as you got the genesis hash.
+    #[arg(long, value_name = "HASH", value_parser = parse_hash)]
+    ca_hash: Option<Digest>,
     #[command(flatten)]
     passphrase: PassphraseFile,
 }
@@ -77,7 +84,7 @@ pub(super) struct Install {
 #[derive(Args)]
 pub(super) struct Certify {
     /// The card of a new or present node, from `cluster card`.
-    #[arg(required_unless_present = "name", requires = "dir", conflicts_with_all = ["name", "host", "ca"])]
+    #[arg(required_unless_present_any = ["name", "new_ca"], requires = "dir", conflicts_with_all = ["name", "host", "ca"])]
     card: Option<PathBuf>,
     /// The folder of `cluster init`; with --name, a new folder.
     ///
@@ -97,6 +104,11 @@ pub(super) struct Certify {
     /// `cluster init` has created it. The CA certificate must be in the same folder.
     #[arg(long, value_name = "FILE", default_value = AUTHORITY)]
     ca: PathBuf,
+    /// Only create a new CA, with its key in this file.
+    ///
+    /// Its certificate is written beside the key. The key is encrypted with the passphrase.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["card", "dir", "name", "host", "ca"])]
+    new_ca: Option<PathBuf>,
     #[command(flatten)]
     passphrase: PassphraseFile,
 }
@@ -144,6 +156,7 @@ pub(super) fn install(arguments: &Install) -> Result<Answer, Failure> {
         keys: arguments.keys.as_deref(),
         is_first_start: arguments.first_start,
         joins_as: arguments.join.as_deref(),
+        authority_hash: arguments.ca_hash,
         settings: &pairs(&arguments.settings, "--set", "section.key=value")?,
     };
 
@@ -186,6 +199,9 @@ pub(super) fn start_command(home: &Path, protection: &KeyProtection) -> String {
 }
 
 pub(super) fn certify(arguments: &Certify) -> Result<Answer, Failure> {
+    if let Some(key_file) = &arguments.new_ca {
+        return new_authority(key_file, &arguments.passphrase);
+    }
     let Certify { card: Some(card), dir: Some(dir), passphrase, .. } = arguments else {
         return issue(arguments);
     };
@@ -202,6 +218,18 @@ pub(super) fn certify(arguments: &Certify) -> Result<Answer, Failure> {
     let answer = describe(format!("certified {}, and listed it in endpoints.json", card.node.name), &card);
     Ok(answer
         .field("next", format!("send {} to the machine, for `cybermesh cluster install`", public.display())))
+}
+
+fn new_authority(key_file: &Path, passphrase: &PassphraseFile) -> Result<Answer, Failure> {
+    // The date tells the two CAs apart while both are trusted.
+    let name = format!("cybermesh {:.10}", utc_from_ms(now_ms()));
+    Authority::make(key_file, &name, &passphrase.protection()?)?;
+    let headline = format!("wrote {} and {}", key_file.display(), key_file.with_extension("crt").display());
+    Ok(Answer::new(headline).field("next", "follow docs/operating/keys.md#replace-the-ca"))
+}
+
+fn parse_hash(text: &str) -> Result<Digest, &'static str> {
+    Digest::from_hex(text).ok_or("write the 64 hexadecimal digits that `sha256sum ca.crt` prints")
 }
 
 /// Issues a certificate with a new key, for `--name`.

@@ -10,6 +10,7 @@ use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::limits::GENESIS_BYTES_MAX;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_server::home::{continued_genesis, install_continued};
+use cybermesh_service::time::{format_duration, utc_from_ms};
 use cybermesh_service::{Failure, files};
 use cybermesh_terminal::Answer;
 
@@ -59,9 +60,15 @@ fn write_genesis(arguments: &Recover, old: ChainId) -> Result<Answer, Failure> {
     let names: Vec<_> = genesis.validators.iter().map(|member| member.name.as_str()).collect();
     let options = format!("--install {} --genesis {hash} --home HOME", out.display());
     let then = "repeat later governance, above all revocations; give the new hash to all clients and agents";
+    let set_back_ms =
+        genesis.continues.as_ref().map_or(0, |last| last.time_us.ms().saturating_sub(genesis.time_us.ms()));
+    let set_back =
+        format!("by {}; stop here if this computer's clock is wrong", format_duration(set_back_ms));
     Ok(Answer::new(format!("wrote the genesis of a new chain: {}", out.display()))
         .field("genesis", hash.to_string())
         .field("continues", genesis.continues.as_ref().map(as_of).unwrap_or_default())
+        .field("begins", utc_from_ms(genesis.time_us.ms()))
+        .optional("time goes back", (set_back_ms > 0).then_some(set_back))
         .field_as("validators", names.join(", "), names)
         .field("next", format!("cybermesh cluster recover {} {options}", file.display()))
         .field("then", then))

@@ -13,6 +13,7 @@ use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{AmendKey, RegisterKey, RenewKey, RevokeKey, Role};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_service::Failure;
+use cybermesh_service::time::duration_ms;
 use cybermesh_terminal::Answer;
 
 use super::reader;
@@ -38,10 +39,10 @@ pub(super) struct Register {
     /// Succeed this key (id or .pub file), with the same terms.
     #[arg(long, value_name = "KEY", conflicts_with_all = ["tenant", "owner", "KeyTerms", "amend", "reader"])]
     replaces: Option<PathBuf>,
-    /// Number of blocks during which the replaced key stays valid.
-    #[arg(long, value_name = "BLOCKS", default_value_t = 100_000, hide_short_help = true)]
+    /// Time for which the replaced key stays valid, at most 365d.
+    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = duration_ms, hide_short_help = true)]
     #[arg(conflicts_with_all = ["tenant", "amend"])]
-    overlap_blocks: u64,
+    overlap: u64,
     /// Replace all terms of a registered key.
     ///
     /// Omitted options are reset to their defaults, so repeat the types and groups that stay.
@@ -50,7 +51,7 @@ pub(super) struct Register {
     /// Set the keys of this reader of encrypted payloads.
     ///
     /// `key create --role reader` makes the keys.
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["owner", "KeyTerms", "offline", "overlap_blocks"])]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["owner", "KeyTerms", "offline", "overlap"])]
     reader: Option<String>,
     #[command(flatten)]
     signing: OfflineSigning,
@@ -75,7 +76,7 @@ struct KeyTerms {
     /// Weight of the key's findings, in basis points.
     #[arg(long, default_value_t = 10_000, hide_short_help = true)]
     standing_bp: u32,
-    /// Let the key request and lift the rules of other tenants, and rules for all tenants.
+    /// Let the key request and lift the rules of the scope `*`, which bind all tenants.
     #[arg(long, hide_short_help = true)]
     all_tenants: bool,
 }
@@ -124,7 +125,7 @@ impl Register {
             Some(old) => Action::RenewKey(RenewKey {
                 kid: kid(old, &self.signing).await?,
                 key_list: encode_canonical(&read_public_file(&self.file)?.key_list()?),
-                overlap_heights: self.overlap_blocks,
+                overlap_ms: self.overlap,
             }),
             None if self.amend => self.amendment(kid(&self.file, &self.signing).await?)?,
             None => self.registration()?,

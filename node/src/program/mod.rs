@@ -68,7 +68,9 @@ struct ManualArgs {
 enum Group {
     /// Run a development cluster on this machine until Ctrl-C.
     Dev(Box<crate::dev::Arguments>),
-    /// Show the nodes and the certified height, the validators, or the links between peers.
+    /// Show whether the cluster can block, and what needs attention.
+    ///
+    /// The exit code is 3 if the cluster as a whole cannot block. One missing node or one silent agent is only a warning.
     Status(Box<crate::status::Arguments>),
     /// See attacks and act on them in a browser on this machine, until Ctrl-C.
     ///
@@ -172,9 +174,6 @@ fn keeps_the_terminal(matches: &ArgMatches) -> bool {
     match matches.subcommand().map(|(group, below)| (group, below.subcommand_name())) {
         Some(("dev" | "start" | "console" | "bridge" | "gateway" | "agent" | "forward", None)) => true,
         Some(("event", Some("sign")) | ("login", None)) => true,
-        Some(("audit", Some("follow"))) => {
-            std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--every"))
-        }
         _ => io::stdout().is_terminal() && std::env::args_os().any(|word| word == "-"),
     }
 }
@@ -198,7 +197,7 @@ fn dispatch(group: Group, format: Format) -> Result<Answer, Failure> {
         Group::Authz(arguments) => crate::authz::run(*arguments, format),
         Group::Key(arguments) => crate::key::run(*arguments, format),
         Group::Gov(arguments) => crate::gov::run(*arguments, format),
-        Group::Audit(arguments) => crate::audit::run(*arguments, format),
+        Group::Audit(arguments) => crate::audit::run(*arguments),
         Group::Cluster(arguments) => crate::cluster::run(*arguments, format),
         Group::Start(arguments) => crate::start::run(*arguments, format),
         Group::Node(arguments) => crate::node::run(*arguments, format),

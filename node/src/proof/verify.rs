@@ -197,9 +197,13 @@ fn demand(
     }
 
     log.demand(decision)?;
-    Ok(answer
-        .optional("log", log.top().ok().map(as_of))
-        .optional("fork", log.fork().as_deref().map(Path::display)))
+    let warning = |evidence: PathBuf| {
+        format!(
+            "warning: the auditor has also seen another history; the evidence is in {}",
+            evidence.display()
+        )
+    };
+    Ok(answer.optional("log", log.top().ok().map(as_of)).optional("fork", log.fork().map(warning)))
 }
 
 fn check_records(arguments: &Verify, mut known: EpochMemory) -> Result<Answer, Failure> {

@@ -87,7 +87,7 @@ pub(super) struct Scoped {
 impl Scoped {
     pub(super) async fn connect(&self) -> Result<Session, Failure> {
         let mut session = self.operator.connect().await?;
-        session.scope = self.scope.clone().unwrap_or(session.scope);
+        session.set_scope(self.scope.as_deref())?;
         Ok(session)
     }
 

@@ -1,6 +1,7 @@
-//! `cybermesh status`: shows the nodes of a cluster, their links, or the validators.
+//! `cybermesh status`: says whether the cluster can block attackers, and shows its nodes, their links, or the validators.
 
 mod hello;
+mod verdict;
 
 use std::path::PathBuf;
 
@@ -11,11 +12,12 @@ use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::protocol::Supported;
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::{format_duration, now_ms};
-use cybermesh_service::{Exit, Failure};
+use cybermesh_service::{Exit, Failure, certificates};
 use cybermesh_terminal::{Answer, Format};
 use futures::future::join_all;
 use serde_json::{Value, json};
 
+use self::verdict::{Evidence, Trouble};
 use crate::shared::nodes::{NodeArgs, as_of, with_height};
 
 const COLUMNS: [&str; 11] = [
@@ -32,7 +34,6 @@ const COLUMNS: [&str; 11] = [
     "note",
 ];
 
-/// Show the state of each node and the certified height.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
     /// List the current validators.
@@ -90,36 +91,82 @@ fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
     let has_rival = |own: &Decision| decided().any(|other| other.height == own.height && other != own);
     let has_conflict = decided().any(has_rival);
     let counted = cluster.nodes.iter().zip(&replies).filter(|(node, _)| !removed.contains(&node.name));
-    let ready = counted
-        .flat_map(|(_, reply)| reply)
-        .filter(|node| node.status.state() == pb::NodeState::Ready)
-        .count();
     let has_begun = answered().any(|node| node.status.certified > 0);
     let newest = furthest.and_then(|node| node.newest.as_ref());
+    let evidence = Evidence {
+        replies: Vec::from_iter(counted.map(|(node, reply)| {
+            (node.name.as_str(), reply.as_ref().map(|found| &found.status).map_err(ToString::to_string))
+        })),
+        validators: furthest.map_or(cluster.nodes.len(), |node| node.validators.n()),
+        proven_ms: newest.map(|newest| newest.time_us.ms()),
+        certificate: certificates::first_to_expire(),
+        now_ms: now_ms(),
+    };
+    let troubles = evidence.troubles();
 
-    let all = lines.len() - removed.len();
-    let headline = match newest {
+    let ready = evidence
+        .replies
+        .iter()
+        .flat_map(|(_, reply)| reply)
+        .filter(|status| status.state() == pb::NodeState::Ready);
+    let count = format!("{} of {} nodes ready", ready.count(), lines.len() - removed.len());
+    let progress = match newest {
+        Some(newest) => format!("{count}; certified up to height {}", newest.height),
+        None if has_begun => format!("{count}; no node proves its certified height"),
+        None => format!("{count}; nothing is certified yet"),
+    };
+    let cause = troubles.first().filter(|trouble| trouble.stops_blocking);
+    let can_block = !has_conflict && cause.is_none();
+    // One lying node could refuse every client.
+    let denials = replies.iter().filter(|reply| reply.as_ref().is_err_and(ClientError::is_denial));
+    let is_refused = denials.count() >= evidence.witnesses().max(1);
+    let withholding = answered().filter(|node| node.status.troubles_withheld);
+    let is_partial = withholding.count() >= evidence.witnesses().max(1);
+    let headline = match cause {
         _ if has_conflict => {
             "SAFETY VIOLATION: two decisions are certified at one height; more validators are faulty than the cluster tolerates".into()
         }
-        Some(newest) => format!("{ready} of {all} nodes ready; certified up to height {}", newest.height),
-        None if has_begun => format!("{ready} of {all} nodes ready; no node proves its certified height"),
-        None => format!("{ready} of {all} nodes ready; nothing is certified yet"),
+        _ if is_refused => format!("the nodes refuse this client, so the cluster's state is unknown: {progress}"),
+        Some(cause) => format!("the cluster CANNOT BLOCK ({}): {progress}", cause.check),
+        None if is_partial => format!("the cluster can block, as far as this client may check: {progress}"),
+        None if troubles.is_empty() => format!("the cluster can block: {progress}"),
+        None => format!("the cluster can block, but needs attention: {progress}"),
     };
-    let mut answer = Answer::new(headline).field("chain", cluster.chain.0.to_string());
+
+    let mut answer = Answer::new(headline).json_field("can_block", can_block && !is_refused);
+    answer = with_troubles(answer, &troubles).field("chain", cluster.chain.0.to_string());
     if let Some(newest) = newest {
         let version = newest.next_protocol_version;
         answer = answer.field("proven", as_of(newest)).field_as("protocol", version.to_string(), version);
     }
     if !removed.is_empty() {
-        answer = answer.field_as("removed", format!("{} (not counted)", removed.join(", ")), removed);
+        answer = answer.field_as("removed", format!("{} (not counted)", removed.join(", ")), removed.clone());
     }
-    let answer = answer.entries("nodes", &COLUMNS, &lines, |line| line.cells.clone());
+    let unchecked =
+        "disks, sources, agents and budgets; these checks need the permission `node` for all tenants";
+    let answer = answer.optional("not checked", is_partial.then_some(unchecked)).entries(
+        "nodes",
+        &COLUMNS,
+        &lines,
+        |line| line.cells.clone(),
+    );
 
-    if !has_conflict && is_denied(&replies) {
+    if !has_conflict && is_refused {
         return Ok(answer.with_exit(Exit::Access));
     }
-    Ok(if has_conflict || ready < all { answer.with_exit(Exit::Unhealthy) } else { answer })
+    Ok(if can_block { answer } else { answer.with_exit(Exit::Unhealthy) })
+}
+
+/// Adds a line for each trouble. A table would cut the sentences.
+fn with_troubles(mut answer: Answer, troubles: &[Trouble]) -> Answer {
+    for trouble in troubles {
+        let label = if trouble.stops_blocking { "FAILED" } else { "warning" };
+        answer = answer.text_field(label, format!("{}: {}", trouble.check, trouble.said()));
+        // A lying node could suggest any command.
+        let source = if trouble.reported_by.is_empty() { "" } else { "as reported: " };
+        answer = answer.text_field("do", format!("{source}{}", trouble.next));
+    }
+    answer.json_field("troubles", json!(troubles))
 }
 
 fn is_denied<T>(replies: &[Result<T, ClientError>]) -> bool {

@@ -40,7 +40,8 @@ pub struct Answer {
 struct Field {
     name: &'static str,
     text: String,
-    value: Value,
+    /// The value in JSON, unless only the text has the field.
+    value: Option<Value>,
 }
 
 impl Answer {
@@ -63,7 +64,13 @@ impl Answer {
 
     /// Adds a field with separate values for text and JSON.
     pub fn field_as(mut self, name: &'static str, text: impl Into<String>, value: impl Into<Value>) -> Self {
-        self.fields.push(Field { name, text: text.into(), value: value.into() });
+        self.fields.push(Field { name, text: text.into(), value: Some(value.into()) });
+        self
+    }
+
+    /// Adds a field to the text only. Several fields may have its name.
+    pub fn text_field(mut self, name: &'static str, text: impl Into<String>) -> Self {
+        self.fields.push(Field { name, text: text.into(), value: None });
         self
     }
 
@@ -171,7 +178,7 @@ impl Answer {
                 Ok(())
             }
             (Format::Csv | Format::Jsonl, None) => {
-                let fields = self.fields.iter().map(|field| (field.name, field.value.clone()));
+                let fields = self.fields.iter().filter_map(|field| Some((field.name, field.value.clone()?)));
                 let (names, row): (Vec<_>, _) =
                     [("result", json!(self.headline))].into_iter().chain(fields).unzip();
                 write_out(&Table::new("", &names, &[], vec![row]).to_lines(format))
@@ -210,7 +217,7 @@ impl Answer {
             object.insert("result".into(), self.headline.clone().into());
         }
         for Field { name, value, .. } in self.fields.iter().skip(self.text_fields.unwrap_or(0)) {
-            object.insert(field_name(name), value.clone());
+            object.extend(value.clone().map(|value| (field_name(name), value)));
         }
         for table in self.tables.iter().filter(|table| self.text_fields.is_none() || table.entries.is_some())
         {

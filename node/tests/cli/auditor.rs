@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock};
 use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use cybermesh_client::{Endpoint, Endpoints};
-use cybermesh_harness::{Cli, cli, copy_directory, until};
+use cybermesh_harness::{Cli, cli, copy_directory};
 use cybermesh_keys::Fast;
 use cybermesh_proto::genesis::{Genesis, TrustedGenesis};
 use cybermesh_proto::hash::sha256;
@@ -86,17 +86,6 @@ impl Auditor {
         answer
     }
 
-    /// Demands that a staying auditor reports this text in two rounds.
-    fn expect_to_stay(&self, part: &str) {
-        let mut process = self.cli("audit follow log --every 1s").as_json().spawn();
-        until("the auditor reports twice", || {
-            process.exit_status().is_some() || process.records().len() >= 2
-        });
-        let rounds = Vec::from_iter(process.records().iter().map(Value::to_string));
-        assert!(rounds.len() >= 2 && rounds[1].contains(part), "{}", process.log());
-        assert!(rounds[0].contains("verifier_key") && !rounds[1].contains("verifier_key"));
-    }
-
     /// Ends a run exactly at the write of a file, without any cleanup, by a folder in place of the temporary file.
     fn interrupt(&self, command: &str, write: &str) {
         let obstacle = self.path(&format!("{write}.new"));
@@ -113,7 +102,7 @@ impl Auditor {
             .unwrap();
     }
 
-    fn save_receipt(&self, node: &mut Node, seq: u64) {
+    pub fn save_receipt(&self, node: &mut Node, seq: u64) {
         let event = node.event(seq);
         let id = event.identity().unwrap();
         node.decide(vec![event]);
@@ -133,11 +122,26 @@ async fn shorter_equal_and_longer_forks_stop_the_folder_with_evidence() {
         auditor.interrupt("audit follow log", "log/fork.cmf");
         auditor.expect("audit follow log", 6, "log.fork");
         auditor.expect("proof verify --fork log/fork.cmf", 0, "verified: a fork");
-        auditor.expect("proof verify --records log --print", 6, "log.fork");
         auditor.connect(Vec::new(), &[&node]).await;
-        auditor.expect("audit follow log --every 1s", 6, "log.fork");
+        auditor.expect("audit follow log", 6, "log.fork");
         assert_eq!(fs::read(auditor.path("log/public/checkpoint")).unwrap(), checkpoint);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn after_a_fork_the_first_history_still_verifies_with_a_warning() {
+    let (mut node, mut fork) = (node_at(2), node_at(2));
+    let auditor = Auditor::of(&[&fork]).await;
+    auditor.save_receipt(&mut fork, 9);
+    auditor.connect(Vec::new(), &[&node]).await;
+    auditor.save_receipt(&mut node, 1);
+    auditor.expect("audit follow log --records", 0, "");
+
+    auditor.connect(Vec::new(), &[&fork]).await;
+    auditor.expect("audit follow log", 6, "log.fork");
+    auditor.expect("proof verify 1.cmr --log log", 0, "warning: the auditor has also seen another history");
+    auditor.expect("proof verify --records log", 0, "log/fork.cmf");
+    auditor.expect("proof verify 9.cmr --log log", 6, "belongs to another history");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -147,7 +151,7 @@ async fn node_behind_is_no_fork_and_a_frozen_chain_is_no_success() {
     auditor.expect("audit follow log", 0, "0 to 5");
     auditor.connect(Vec::new(), &[&behind]).await;
     auditor.expect("audit follow log", 3, "restored from a backup");
-    auditor.expect_to_stay("behind");
+    auditor.expect("audit follow log", 3, "behind");
     assert!(!auditor.path("log/fork.cmf").exists());
 
     let mut frozen = Node::new();
@@ -168,7 +172,7 @@ async fn retired_keys_raise_an_alarm_but_neither_capture_nor_stop_the_folder() {
     let auditor = Auditor::of(&[&thief, &node]).await;
     assert_eq!(auditor.expect("audit follow log", 6, "retired keys")["height"], 5);
     auditor.expect("proof verify --fork log/retired-fork.cmf", 0, "rests on retired keys");
-    auditor.expect_to_stay("log.fork");
+    auditor.expect("audit follow log", 6, "log.fork");
 
     thief.decide(vec![thief.fifth_validator()]);
     grow(&mut thief, 1);
@@ -216,7 +220,6 @@ async fn gap_is_named_and_a_late_folder_proves_only_newer_heights() {
     grow(&mut node, 298);
     node.prune(280, 280);
     auditor.expect("audit follow log --late", 6, "log.gap");
-    auditor.expect_to_stay("log.gap");
     auditor.expect("audit follow late --records", 6, "log.gap");
     auditor.interrupt("audit follow late --records --late", "late/state");
     auditor.expect("audit follow late --records --late", 0, "300 to 300");
@@ -272,7 +275,7 @@ async fn empty_folder_lost_files_and_a_recovered_chain_are_named() {
     auditor.connect(Vec::new(), &[&node]).await;
     auditor.expect("audit follow log", 6, "height 3 that the log lacks");
     auditor.expect("audit follow newer", 6, "from height 3; dropped heights: 2");
-    auditor.expect_to_stay("log.other_chain");
+    auditor.expect("audit follow newer", 6, "log.other_chain");
     auditor.expect(
         &format!("audit follow log --genesis {}", node.engine.genesis.chain()),
         6,

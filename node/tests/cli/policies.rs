@@ -112,7 +112,7 @@ fn signer_of_a_forged_policy_gets_a_warning_and_no_text() {
     for policy in [b"no policy".to_vec(), encode_canonical(&escaping)] {
         let transaction = GovernanceTransaction {
             chain: vec![7; 32],
-            valid_until_height: 100,
+            valid_until_ms: 100,
             nonce: vec![7; 16],
             reason: "test".into(),
             action: Some(Action::SetPolicy(SetPolicy { policy, revision: 0, mode: 1 })),

@@ -200,7 +200,9 @@ async fn status_does_not_wait_for_a_frozen_node() {
     let status = status.masked();
     let build = status.split_whitespace().find(|word| word.starts_with(env!("CARGO_PKG_VERSION"))).unwrap();
     assert_snapshot!(status.replace(build, "[BUILD]"), @"
-    1 of 4 nodes ready; nothing is certified yet
+    the cluster CANNOT BLOCK (quorum): 1 of 4 nodes ready; nothing is certified yet
+      FAILED  quorum: node-2 is not ready
+      do  read the node's note below, or run `cybermesh node doctor` there; see docs/operating/runbooks.md#nodedown
       chain  [ID]
 
       node  state  certified  applied  epoch  view  waiting  links  build  supports  note

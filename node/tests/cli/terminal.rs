@@ -125,8 +125,7 @@ fn missing_passphrase_key_or_genesis_is_answered_with_its_remedy() {
     --- exit code 5
     ");
 
-    let change =
-        workspace.cli("gov set rules_max=9000 --offline --until-height 9 --key admin-1.key --genesis");
+    let change = workspace.cli("gov set rules_max=9000 --offline --key admin-1.key --genesis");
     assert_snapshot!(change.arg(workspace.genesis()).run(), @"
     --- stderr
     error: admin-1.key: No such file or directory (os error 2)

@@ -188,3 +188,20 @@ async fn idle_connections_do_not_block_new_clients() {
     );
     served.abort();
 }
+
+#[test]
+fn node_with_an_expired_certificate_is_not_ready() {
+    let monitor = Monitor::new("node-1", Path::new("/srv/node-1"));
+    let state_with = |expires_ms| {
+        let (file, name) = ("tls/tls.crt".into(), "node-1".into());
+        monitor.watch_certificate(Some(cybermesh_service::certificates::Loaded {
+            file,
+            name,
+            hosts: Vec::new(),
+            expires_ms,
+        }));
+        monitor.readiness(NodeState::Ready)
+    };
+    assert_eq!(state_with(u64::MAX), NodeState::Ready);
+    assert_eq!(state_with(1), NodeState::Waiting("a certificate in tls/tls.crt has expired".into()));
+}

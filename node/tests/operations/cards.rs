@@ -237,7 +237,7 @@ fn machine_refuses_a_folder_that_the_hash_or_its_keys_do_not_cover() {
     error: chain/public/ca.crt is not the CA of this genesis
       code     genesis.other (340)
       meaning  The genesis does not match the trusted hash, so it belongs to a different chain.
-      because  the file was altered or exchanged
+      because  the file was altered or exchanged; if the administrators have replaced the CA, ask them for --ca-hash
       do       Get the genesis and its hash from a source that you trust.
     --- exit code 1
     ");
@@ -341,7 +341,8 @@ fn later_card_gets_a_certificate_but_not_the_name_of_a_validator() {
     owners.cli("cluster card node-5 --host moved.example.org --port 7440 --home node-5 --open-keys").ok();
     owners.cli("cluster certify node-5.card --dir chain").ok();
     owners.cli(format!("{} --join node-5", install(&hash, "node-5"))).ok();
-    assert_eq!(home.tls().unwrap().unwrap().check().unwrap().names[0], "moved.example.org");
+    let issued = home.tls().unwrap().unwrap().first_to_expire().unwrap().unwrap();
+    assert_eq!(issued.hosts[0], "moved.example.org");
     let nodes = &owners.card("chain/endpoints.json")["nodes"];
     assert_eq!((&nodes[4]["grpc"], &nodes[5]), (&"moved.example.org:7441".into(), &Value::Null));
 
@@ -379,4 +380,31 @@ fn later_card_gets_a_certificate_but_not_the_name_of_a_validator() {
       do       Pass each card once. Each machine needs its own name, address and keys.
     --- exit code 1
     ");
+}
+
+#[test]
+fn replaced_authority_needs_its_hash_and_the_old_one_never_returns() {
+    let owners = Owners::new(7400);
+    let hash = owners.combine(CARDS, "chain");
+    let install = |options: &str| owners.cli(format!("{} {options}", install(&hash, "node-1")));
+    install("").ok();
+    cybermesh_harness::copy_directory(&owners.path("chain/public"), &owners.path("stolen"));
+
+    owners.cli("cluster certify --new-ca new/ca.key --open-keys").ok();
+    for (file, folder) in [("ca.key", "administrators"), ("ca.crt", "administrators"), ("ca.crt", "public")] {
+        fs::copy(owners.path("new").join(file), owners.path("chain").join(folder).join(file)).unwrap();
+    }
+    owners.cli("cluster certify node-1.card --dir chain").ok();
+    let authority = fs::read(owners.path("new/ca.crt")).unwrap();
+    let with_hash = format!("--ca-hash {}", cybermesh_proto::hash::sha256(&[&authority]));
+    assert_eq!(install("").json_exits(1)["code"], "genesis.other");
+    install(&with_hash).ok();
+    install("").ok();
+
+    fs::remove_dir_all(owners.path("chain/public")).unwrap();
+    fs::rename(owners.path("stolen"), owners.path("chain/public")).unwrap();
+    for options in ["", with_hash.as_str()] {
+        assert_eq!(install(options).json_exits(1)["code"], "genesis.other");
+    }
+    assert_eq!(fs::read(owners.path("node-1/tls/ca.crt")).unwrap(), authority);
 }

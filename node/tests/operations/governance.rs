@@ -17,7 +17,7 @@ const GENESIS: &str = "--genesis-file cluster/genesis.cbor";
 
 /// Prepares the command that writes a change to the motion `file`.
 fn propose(workspace: &Workspace, change: &str, file: &str) -> Cli {
-    let options = format!("--offline --until-height 1000 --genesis {} --motion {file}", workspace.genesis());
+    let options = format!("--offline --genesis {} --motion {file}", workspace.genesis());
     workspace.cli(format!("{change} {options}")).args(["--reason", "a test"])
 }
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use axum::body::Body;
 use cybermesh_proto::{Code, Refusal};
-use cybermesh_service::tls;
 use cybermesh_service::tls::{KeyExchange, TlsSettings};
+use cybermesh_service::{certificates, tls};
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
@@ -59,15 +59,17 @@ impl Channels {
     /// Uses TLS without a client certificate, and trusts the CA certificates in this PEM file.
     pub fn trusting(authority: &Path) -> Result<Self, Refusal> {
         let pem = std::fs::read(authority).map_err(|cause| tls::invalid_file(authority, &cause))?;
-        Self::trusting_pem(&pem).map_err(|refusal| tls::invalid_file(authority, &refusal.note))
+        Self::trusting_pem(&pem, authority).map_err(|refusal| tls::invalid_file(authority, &refusal.note))
     }
 
-    /// Works like [`Self::trusting`] with the content of the file.
-    pub fn trusting_pem(authority: &[u8]) -> Result<Self, Refusal> {
+    /// Works like [`Self::trusting`] with the content of the file. The metric of certificates names `origin`.
+    pub fn trusting_pem(authority: &[u8], origin: &Path) -> Result<Self, Refusal> {
         let invalid = |cause: &dyn std::fmt::Display| Refusal::new(Code::ConfigField, cause.to_string());
         let mut roots = RootCertStore::empty();
-        for certificate in CertificateDer::pem_slice_iter(authority) {
-            let certificate = certificate.map_err(|cause| invalid(&cause))?;
+        let list = CertificateDer::pem_slice_iter(authority).collect::<Result<Vec<_>, _>>();
+        let list = list.map_err(|cause| invalid(&cause))?;
+        certificates::note(origin, &list);
+        for certificate in list {
             roots.add(certificate).map_err(|cause| invalid(&cause))?;
         }
         if roots.is_empty() {
@@ -125,6 +127,14 @@ impl Channels {
         let connected = connected.map_err(|_| unreachable("the connection timed out".into()))?;
         let mut sender = connected.map_err(|error| unreachable(root_cause(&error)))?;
         sender.send_request(request).await.map_err(|error| unreachable(root_cause(&error)))
+    }
+
+    /// Returns the IP address at which the node with this `host:port` completes a TLS handshake. Without TLS, it has none.
+    pub async fn proven_address(&self, address: &str) -> Option<IpAddr> {
+        let tls = TlsConnector::from(Arc::clone(self.tls.as_ref()?));
+        let (host, tcp) = connect_tcp(&format!("http://{address}").parse().ok()?).await.ok()?;
+        let peer = tcp.peer_addr().ok()?.ip();
+        tls.connect(ServerName::try_from(host).ok()?, tcp).await.ok().map(|_| peer)
     }
 
     async fn connect_http(&self, address: &str) -> io::Result<SendRequest<Body>> {

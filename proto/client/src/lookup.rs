@@ -41,8 +41,8 @@ pub fn key_state(key: &KeyRow, height: Height) -> &'static str {
     match key.end {
         _ if key.stolen => "revoked as stolen",
         Some(end) if end <= height => "revoked or replaced",
-        Some(_) => "being replaced",
-        None => "active",
+        _ if key.overlap_ends_ms.is_some() => "being replaced",
+        _ => "active",
     }
 }
 
@@ -87,7 +87,8 @@ pub struct QuotaUsage {
 
 /// Reads the usage of a tenant's quotas in force. An unused quota gets one entry.
 pub fn quota_usage(state: &mut State<'_>, tenant: &str) -> Result<Vec<QuotaUsage>, Error> {
-    let usages: Vec<Usage> = state.rows(tenant)?;
+    let mut usages: Vec<Usage> = state.rows(tenant)?;
+    usages.retain(|usage| !usage.account.is_for_commands);
     let mut all = Vec::new();
     for (policy, position, quota) in state.in_force(tenant)?.all_quotas() {
         let entry = |owner, events, bytes| QuotaUsage {

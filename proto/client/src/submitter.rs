@@ -17,7 +17,7 @@ use cybermesh_service::{Failure, traces};
 use futures::future::join_all;
 
 use self::state::StateReader;
-pub use self::state::{StreamState, first_recent_state};
+pub use self::state::{Finding, StreamState, first_recent_state};
 use crate::nodes::{Delivery, Number};
 use crate::{Backoff, BundleSize, KeySigner, Place, UnsignedEvent};
 

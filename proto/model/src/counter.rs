@@ -4,6 +4,7 @@
 //! a newer one of its `distinct` value. Such an event can be missed, but a counter never fires without `count` events inside one window.
 
 use std::cmp::Reverse;
+use std::ops::Range;
 
 use cybermesh_proto::{Digest, Kid};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
@@ -65,6 +66,8 @@ pub struct Offence {
     pub keys: Vec<Kid>,
     /// The key with the most counted events.
     pub main_key: Kid,
+    /// The positions of the counted events among the counter's counts.
+    run: Range<usize>,
 }
 
 impl Counter {
@@ -86,7 +89,8 @@ impl Counter {
             && self.counts.first().is_some_and(|kept| kept.at_ms > at_ms)
     }
 
-    /// Counts an event. After an offence, the caller [closes](Self::close) it or drops some of its counts.
+    /// Counts an event. After an offence, the caller [closes](Self::close) it, [skips](Self::skip) it, or drops some
+    /// of its counts.
     pub fn add(&mut self, trigger: &Trigger, new: Count) -> Option<Offence> {
         let is_same = |kept: &Count| trigger.distinct.is_some() && kept.value == new.value;
         if new.at_ms < self.until_ms
@@ -98,7 +102,8 @@ impl Counter {
         self.counts.insert(self.counts.partition_point(|kept| *kept <= new), new);
 
         let count = usize::from(trigger.count.max(1));
-        let offence = self.counts.windows(count).rev().find_map(|run| self.offence(trigger, run));
+        let mut runs = self.counts.windows(count).enumerate().rev();
+        let offence = runs.find_map(|(first, run)| self.offence(trigger, first, run));
         if offence.is_none() {
             self.counts.drain(..self.counts.len().saturating_sub(count.saturating_mul(2)));
         }
@@ -106,14 +111,19 @@ impl Counter {
     }
 
     /// Records an offence. The counter then skips the events before its end.
-    pub fn close(&mut self, offence: &Offence, now_ms: u64) {
-        // An offence that is already over does not escalate, or backdated events could prepare long blocks unseen.
-        self.offences = offence.number.saturating_sub((offence.until_ms <= now_ms).into());
+    pub fn close(&mut self, offence: &Offence) {
+        self.offences = offence.number;
         self.until_ms = offence.until_ms;
         self.counts.retain(|count| count.at_ms >= offence.until_ms);
     }
 
-    fn offence(&self, trigger: &Trigger, run: &[Count]) -> Option<Offence> {
+    /// Drops the counts of an offence that is already over, and changes nothing else. Backdated events could otherwise
+    /// prepare long blocks unseen, or erase the newer counts of other keys.
+    pub fn skip(&mut self, offence: &Offence) {
+        self.counts.drain(offence.run.clone());
+    }
+
+    fn offence(&self, trigger: &Trigger, first: usize, run: &[Count]) -> Option<Offence> {
         let last_ms = run.last()?.at_ms;
         let span_ms = last_ms.saturating_sub(run.first()?.at_ms);
         if span_ms > trigger.within_ms {
@@ -126,7 +136,8 @@ impl Counter {
         let mut keys = Vec::from_iter(run.iter().map(|count| count.kid));
         keys.sort_unstable();
         let main_key = *keys.chunk_by(Kid::eq).min_by_key(|same| Reverse(same.len()))?.first()?;
-        Some(Offence { number: earlier.saturating_add(1), span_ms, until_ms, keys, main_key })
+        let run = first..first.saturating_add(run.len());
+        Some(Offence { number: earlier.saturating_add(1), span_ms, until_ms, keys, main_key, run })
     }
 }
 

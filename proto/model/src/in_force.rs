@@ -174,13 +174,21 @@ impl InForce {
     }
 
     /// Returns the first matching quota for the producer and the first for the tenant, each with its account. The
-    /// caller leaves out the events that policies [never see](cybermesh_proto::event_type::is_exempt).
-    pub fn quotas(&self, facts: &Facts<'_>, kid: Kid) -> impl Iterator<Item = (Account, &Quota)> {
+    /// caller leaves out the events of agents and sources.
+    pub fn quotas(
+        &self,
+        facts: &Facts<'_>,
+        kid: Kid,
+        is_command: bool,
+    ) -> impl Iterator<Item = (Account, &Quota)> {
         let first = |per| {
             let (policy, position, quota) =
                 self.all_quotas().find(|(.., quota)| quota.per == per && quota.condition.holds(facts))?;
-            let kid = (per == Per::Producer).then_some(kid);
-            Some((Account { policy: policy.clone(), quota: position, kid }, quota))
+            let kid = (per == Per::Producer || is_command).then_some(kid);
+            Some((
+                Account { policy: policy.clone(), quota: position, kid, is_for_commands: is_command },
+                quota,
+            ))
         };
         [Per::Producer, Per::Tenant].map(first).into_iter().flatten()
     }

@@ -21,7 +21,8 @@ pub const POLICIES_MAX: usize = 20;
 /// The events that one clause can wait for.
 pub const COUNT_MAX: u8 = 100;
 /// The new automatic rules of a policy in an hour, for each key and family, unless the policy sets `max_blocks`.
-pub const MAX_BLOCKS_DEFAULT: u32 = 1000;
+/// A /48 gets a quarter of them, which covers the 256 subnets of a /56.
+pub const MAX_BLOCKS_DEFAULT: u32 = 1024;
 
 /// A tenant offers its blocks to at most 16 tenants, and a clause takes those of as many.
 pub const PARTNERS_MAX: usize = 16;

@@ -62,7 +62,10 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
     let pem = read_file(path)?;
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
     match parsed {
-        Ok(list) if !list.is_empty() => Ok(list),
+        Ok(list) if !list.is_empty() => {
+            crate::certificates::note(path, &list);
+            Ok(list)
+        }
         _ => Err(format!("{} contains no certificate in PEM format", path.display())),
     }
 }

@@ -18,6 +18,7 @@
 #[cfg(not(target_os = "linux"))]
 compile_error!("CyberMesh runs only on Linux. On another system, use its containers: `docker compose up`.");
 
+pub mod certificates;
 pub mod credentials;
 pub mod dead_file;
 mod failure;

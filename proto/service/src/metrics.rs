@@ -14,9 +14,9 @@ use prometheus::{Registry, TEXT_FORMAT, TextEncoder};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
-use crate::Failure;
 use crate::host::check_host;
 use crate::http::{self, Limits, WhenFull};
+use crate::{Failure, certificates};
 
 /// The limit of 32 connections covers two scrapers, a supervisor and operators. A probe takes milliseconds, so idle
 /// connections cannot lock it out.
@@ -53,9 +53,12 @@ pub fn start_alone(address: SocketAddr, runtime: &Runtime, registry: Registry) -
     Ok(bound.to_string())
 }
 
-/// Returns the route `/metrics`, which answers with the result of `gather`.
+/// Returns the route `/metrics`, which answers with the result of `gather`, and with the certificates of the process.
 pub fn routes(gather: impl Fn() -> Vec<MetricFamily> + Clone + Send + Sync + 'static) -> Router {
-    Router::new().route("/metrics", get(move || std::future::ready(encode(&gather()))))
+    Router::new().route(
+        "/metrics",
+        get(move || std::future::ready(encode(&[gather(), certificates::gather()].concat()))),
+    )
 }
 
 async fn refuse_foreign_host(request: Request, next: Next) -> Response {

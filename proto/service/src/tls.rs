@@ -3,7 +3,6 @@
 //! A node applies the section to its API. A gateway or forwarder installs it for the whole process, because the Redis
 //! client takes only the provider of the process.
 
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
@@ -16,10 +15,9 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
 use serde::Deserialize;
-use x509_parser::extensions::GeneralName;
-use x509_parser::parse_x509_certificate;
 
 use crate::Failure;
+use crate::certificates::{Loaded, note};
 
 /// The PEM files with the identity and the trusted CA of a server or client.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -54,10 +52,18 @@ impl TlsSettings {
         Self { certificate: file("tls.crt"), key: file("tls.key"), authority: file("ca.crt") }
     }
 
-    /// Checks that a server can use these files, and returns the details of its certificate.
-    pub fn check(&self) -> Result<Certificate, Refusal> {
-        self.server(&[], true, KeyExchange::default())?;
-        Certificate::read(&self.read()?.chain).map_err(|cause| invalid_file(&self.certificate, &cause))
+    /// Checks that a server can use these files.
+    pub fn check(&self) -> Result<(), Refusal> {
+        self.server(&[], true, KeyExchange::default()).map(drop)
+    }
+
+    /// Returns the certificate of the two files that expires first.
+    pub fn first_to_expire(&self) -> Result<Option<Loaded>, Refusal> {
+        let mut all = Vec::new();
+        for file in [&self.certificate, &self.authority] {
+            all.extend(note(file, &certificates(file)?));
+        }
+        Ok(all.into_iter().min_by_key(|certificate| certificate.expires_ms))
     }
 
     /// Reads all three files.
@@ -108,9 +114,12 @@ pub(crate) fn server_config(
     Ok(config)
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Refusal> {
+/// Reads the certificates of a PEM file.
+pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Refusal> {
     let list = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
-    list.map_err(|cause| unreadable(path, &cause))
+    let list: Vec<_> = list.map_err(|cause| unreadable(path, &cause))?;
+    note(path, &list);
+    Ok(list)
 }
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, Refusal> {
@@ -129,37 +138,6 @@ fn unreadable(path: &Path, cause: &pem::Error) -> Refusal {
 /// Returns the refusal for a PEM file that cannot be used.
 pub fn invalid_file(path: &Path, cause: &dyn std::fmt::Display) -> Refusal {
     Refusal::new(Code::ConfigField, format!("{}: {cause}", path.display()))
-}
-
-/// The names and expiry time of a certificate, parsed for display without verification.
-pub struct Certificate {
-    /// The host names and IP addresses among the subject alternative names.
-    pub names: Vec<String>,
-    /// The expiry time in ms since the Unix epoch.
-    pub expires_ms: u64,
-}
-
-impl Certificate {
-    /// Parses the first (leaf) certificate of a chain.
-    fn read(chain: &[CertificateDer<'_>]) -> Result<Self, String> {
-        let der = chain.first().ok_or("the file contains no certificate")?;
-        let (_, certificate) = parse_x509_certificate(der).map_err(|cause| cause.to_string())?;
-        let names = certificate.subject_alternative_name().map_err(|cause| cause.to_string())?;
-        let names = names.iter().flat_map(|names| &names.value.general_names).filter_map(host).collect();
-        let end_s = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or_default();
-        Ok(Self { names, expires_ms: end_s.saturating_mul(1000) })
-    }
-}
-
-fn host(name: &GeneralName<'_>) -> Option<String> {
-    match name {
-        GeneralName::DNSName(name) => Some((*name).to_owned()),
-        GeneralName::IPAddress(bytes) => {
-            let four = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
-            four.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok().map(|ip| ip.to_string())
-        }
-        _ => None,
-    }
 }
 
 const CLASSICAL: [&dyn SupportedKxGroup; 3] = [SECP384R1, X25519, SECP256R1];

@@ -35,7 +35,7 @@ numbered! {
     /// The tenants whose rules a key may request and lift.
     Reach {
         OwnTenant = 0 "for its own tenant",
-        AllTenants = 1 "for any tenant, and for all tenants",
+        AllTenants = 1 "for its own tenant, and for all tenants",
     }
 }
 
@@ -98,6 +98,13 @@ impl RegisteredKey {
 }
 
 impl Reach {
+    /// Returns whether a key of the tenant `own` may command the rules of `tenant`. No key reaches another single
+    /// tenant, because a command is an event of the key's tenant, whose viewers would read it.
+    #[must_use]
+    pub fn covers(self, own: &str, tenant: &str) -> bool {
+        tenant == own || (tenant == crate::access::ALL_TENANTS && self == Self::AllTenants)
+    }
+
     /// Converts the field `all_tenants` of a transaction.
     #[must_use]
     pub const fn of(all_tenants: bool) -> Self {

@@ -54,7 +54,7 @@ impl Genesis {
         };
         let possible = self.protected.iter().all(is_subject);
         ensure(possible, Code::GenesisField, "a protected subject has an invalid kind or an empty value")?;
-        self.continues.as_ref().map_or(Ok(()), |decision| self.check_continuation(decision))
+        self.continues.as_ref().map_or(Ok(()), Decision::check_shape)
     }
 
     fn check_administrators(&self, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
@@ -107,12 +107,6 @@ impl Genesis {
         let mut seen = BTreeSet::new();
         let distinct = self.validators.all_keys().chain(others).all(|key| seen.insert(key));
         ensure(distinct, Code::KeyDuplicate, "the genesis contains a key twice")
-    }
-
-    fn check_continuation(&self, decision: &Decision) -> Result<(), Refusal> {
-        decision.check_shape()?;
-        let later = decision.time_us < self.time_us;
-        ensure(later, Code::GenesisField, "the genesis is not newer than the decision that it continues")
     }
 }
 

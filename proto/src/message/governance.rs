@@ -156,7 +156,7 @@ fn field(valid: bool, name: &'static str) -> Result<(), Refusal> {
 
 fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
     field(Digest::from_slice(&transaction.chain).is_some(), "chain")?;
-    field(number_is_valid(transaction.valid_until_height), "valid_until_height")?;
+    field(number_is_valid(transaction.valid_until_ms), "valid_until_ms")?;
     field(transaction.nonce.len() == 16, "nonce")?;
     field(text_is_clean(&transaction.reason, 1, VALUE_BYTES_MAX), "reason")?;
 
@@ -175,7 +175,7 @@ fn check_shape(transaction: &pb::GovernanceTransaction) -> Result<(), Refusal> {
         }
         Some(Action::RenewKey(key)) => {
             field(is_kid(&key.kid), "kid")?;
-            field(number_is_valid(key.overlap_heights), "overlap_heights")?;
+            field(number_is_valid(key.overlap_ms), "overlap_ms")?;
             field(is_key_list(&key.key_list), "key_list")
         }
         Some(Action::RevokeKey(key)) => field(is_kid(&key.kid), "kid"),

@@ -84,6 +84,10 @@ export const tests = {
     await target.tab.shows('process on this machine');
     await target.tab.visit('/');
     await target.tab.shows('1 check has failed.', 'Top attackers');
+
+    const low = { state: 'failed', concern: 'protection', seen: 'no space', remedy: 'run `rm -r /`' };
+    await target.rewrite('/v1/health', ({ json }) => Object.assign(json.checks.at(-1), low));
+    await target.tab.shows(/Blocking may have stopped\. The node says: “No space\. Run \[command left out\]/);
   },
 
   async 'no page is calm after a failed read'() {

@@ -29,7 +29,7 @@ new_machine() { # new_machine <machine> <number>
     boot "$1"
 }
 
-await_ready() { eventually follow 'cybermesh status'; }
+await_ready() { eventually follow 'cybermesh status | grep -E " ([0-9]+) of \1 nodes ready"'; }
 
 # Prints the commands of the first receipt, for the event with another number.
 later_event() { sed "s/\"seq\": 1/\"seq\": $1/; s/ event\./ event-$1./g" "$(block 'event sign')"; }
@@ -133,7 +133,7 @@ start_services() {
     carry ann web-1 edge.ticket
     follow 'enable --now cybermesh-agent'
     set_up chat cybermesh@forward
-    set_up carol cybermesh@audit
+    set_up carol cybermesh-audit.timer
     set_up drop cybermesh-list@drop.timer
     eventually is_dropped 198.51.100.1
     on web-1 'rm edge.ticket /etc/cybermesh/agent.ticket'
@@ -238,10 +238,10 @@ restore_timers_backup() {
 check_auditor() {
     local history=/var/lib/cybermesh-audit/history
     carry ann web-1 event-5.cmr
+    fire cybermesh-audit
     eventually on web-1 "CYBERMESH_HOME=carol cybermesh proof verify event-5.cmr --log $history"
-    on web-1 "touch $history/fork.cmf; systemctl restart cybermesh@audit"
-    eventually on web-1 'systemctl is-failed cybermesh@audit'
-    on web-1 'systemctl reset-failed cybermesh@audit'
+    ! on web-1 "touch $history/fork.cmf; systemctl start cybermesh-audit" || fail 'a fork has not failed the unit'
+    on web-1 'systemctl stop cybermesh-audit.timer; systemctl reset-failed cybermesh-audit'
 }
 
 # The journal also shows the crashes that a restart has hidden.

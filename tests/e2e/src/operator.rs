@@ -3,9 +3,10 @@
 use std::ffi::OsStr;
 use std::io;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use cybermesh_harness::{Request, Response, metric_in};
+use cybermesh_harness::{Cli, Request, Response, metric_in};
 use cybermesh_proto::Code;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -114,4 +115,31 @@ pub(crate) async fn administer(cluster: &TestCluster, words: &[&str]) -> Result<
 
 pub(crate) fn path(cluster: &TestCluster, name: &str) -> String {
     cluster.local.folder.join(name).display().to_string()
+}
+
+/// Runs `cybermesh status`, and returns its exit code with its text, which begins with the verdict.
+pub(crate) async fn verdict(cluster: &TestCluster) -> (Option<i32>, String) {
+    let output = cluster.cli("status").run_async().await;
+    (output.code, output.stdout + &output.stderr)
+}
+
+/// Issues a certificate as `docs/operating/keys.md` says, and copies it with its key into a directory. `certify` is the
+/// command `cluster certify` with the CA and the name.
+pub(crate) async fn install_certificate(certify: Cli, target: &Path) -> Result<(), TestError> {
+    let scratch = tempfile::tempdir()?;
+    let issued = scratch.path().join("tls");
+    let output = certify.arg("--dir").arg(&issued).run_async().await;
+    ensure(output.is_ok(), || format!("{output:?}"))?;
+    for file in ["tls.crt", "tls.key"] {
+        std::fs::copy(issued.join(file), target.join(file))?;
+    }
+    Ok(())
+}
+
+/// Returns the command that certifies a node with this key of a CA, and the directory of the node's certificate.
+pub(crate) fn certify_node(cluster: &TestCluster, index: usize, authority: &str) -> (Cli, PathBuf) {
+    let node = &cluster.local.nodes[index];
+    let line =
+        format!("cluster certify --ca {authority} --name {} --host {}", node.plan.name, node.plan.grpc.ip());
+    (cluster.cli(line), node.home.join("tls"))
 }

@@ -89,7 +89,7 @@ impl<'a> Past<'a> {
         let change = pb::ChangeValidators { remove, add: next.iter().map(encode_canonical).collect() };
         let transaction = pb::GovernanceTransaction {
             chain: self.chain.id.0.as_bytes().to_vec(),
-            valid_until_height: self.stores.state.reader().newest().height.next().get(),
+            valid_until_ms: cybermesh_service::time::now_ms() + 86_400_000,
             nonce: vec![7; 16],
             reason: "end-to-end test".into(),
             action: Some(pb::governance_transaction::Action::ChangeValidators(change)),

@@ -31,8 +31,8 @@ pub const PRODUCERS: usize = 4;
 pub const AGENTS: usize = 6;
 /// The scope of the ticket.
 const FLEET: &str = "acme/edge";
-/// The expiry height of transactions, which no run reaches.
-const VALID_HEIGHTS: u64 = 1_000_000;
+/// The last valid time of transactions, which no run reaches.
+const VALID_UNTIL_MS: u64 = crate::setup::START_US / 1000 + 80 * 86_400_000;
 
 /// An account with its key list.
 pub struct Account {
@@ -233,7 +233,7 @@ impl Accounts {
     pub fn governance(&self, chain: ChainId, nonce: u64, action: Action) -> Item {
         let transaction = control::GovernanceTransaction {
             chain: chain.0.as_bytes().to_vec(),
-            valid_until_height: VALID_HEIGHTS,
+            valid_until_ms: VALID_UNTIL_MS,
             nonce: [[0; 8], nonce.to_be_bytes()].concat(),
             reason: "simulated".into(),
             action: Some(action),

@@ -2,6 +2,7 @@
 #![allow(clippy::expect_used, reason = "only tests call this crate")]
 
 mod needs;
+pub mod raw_kafka;
 
 use std::env;
 use std::fmt::Display;

@@ -42,7 +42,7 @@ spec:
         - name: install
           {{- include "program" . | nindent 10 }}
           args: [cluster, install, /chain, --genesis, {{ include "genesis" . }}, --join, $(POD), --keys, /secret, --passphrase-file, /secret/passphrase
-            {{- if $own.firstStart }}, --first-start{{ end }}]
+            {{- if $own.firstStart }}, --first-start{{ end }}{{ with $own.caHash }}, --ca-hash, {{ quote . }}{{ end }}]
           env: &env
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: CYBERMESH_NODE_HOME, value: /data/node}

@@ -145,6 +145,7 @@ impl Reading {
             Event::Record(tp, record) => {
                 assert_eq!(self.next.insert(tp, record.offset + 1), Some(record.offset))
             }
+            Event::Skipped(tp, record, _) => panic!("the member skips {} of {tp:?}", record.offset),
             Event::Reached(places) => {
                 assert!(self.next.iter().all(|(tp, next)| places.get(tp) <= Some(next)), "{places:?}");
                 return true;

@@ -209,8 +209,8 @@ fn score_has_the_key_of_its_row_and_its_published_record() {
 #[test]
 fn agent_has_its_exact_row_until_it_is_removed_and_its_silence_adds_none() {
     let (mut chain, path) = (new_chain(), "acme/edge/fra");
-    let id = chain.chain.id;
-    let govern = |action| governance(id, 99, 0, action, &["admin-1", "admin-2"]);
+    let (id, until_ms) = (chain.chain.id, NOW_MS + 60_000);
+    let govern = |action| governance(id, until_ms, 0, action, &["admin-1", "admin-2"]);
     let items = vec![
         govern(parameters(&[("agent_ack_min_ms", 1000), ("agent_ack_quiet_ms", 1000)])),
         govern(issue_ticket(&key_list("ticket"), "acme", 1, NOW_MS + 1, false)),

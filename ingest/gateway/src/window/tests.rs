@@ -1,5 +1,6 @@
 //! Tests of the window and its cursor.
 
+use cybermesh_client::submitter::Finding;
 use cybermesh_proto::{Code, Digest, Kid};
 use serde_json::json;
 
@@ -9,6 +10,7 @@ use crate::cursor::Origin;
 
 const DECIDED: Fate = Fate::Decided { outcome: cybermesh_proto::Outcome::of(Code::EventApplied), height: 1 };
 /// The policies only ignore this type, whose quota has 100 events.
+const REPEATED: &str = "Request.Repeat.v1";
 const FORGED: &str = "Udp.Alert.v1";
 const SETTINGS: &str = "network = 'n'\ntenant = 't'\n[[source]]\nfile = 'log'\nnumber = 1\neach = 'record.types'
     [source.event]\ntype = '${item}'\nentity_kind = 'host'\nconfidence_bp = 1\nseverity_id = 1\nentity_value = 'a'";
@@ -70,7 +72,10 @@ impl Process {
         });
         let conditions = Conditions {
             check,
-            quota_if_ignored: Box::new(|event| (event.event_type == FORGED).then_some(100)),
+            finding: Box::new(|event| {
+                let likeness = (event.event_type == REPEATED).then_some(Digest::ZERO);
+                Some(Finding { quota: 100, is_ignored: event.event_type == FORGED, likeness })
+            }),
             is_over_quota: self.is_over_quota,
             ..Conditions::default()
         };
@@ -112,7 +117,7 @@ fn filtered_and_refused_records_use_no_number() {
     assert_eq!((process.window.cursor.after.0, next_seq), (4, 3));
     assert_eq!(
         process.mapping.tally().counts(),
-        crate::Counts { read: 4, events: 2, filtered: 1, refused: 2, dropped: 0 }
+        crate::Counts { read: 4, events: 2, filtered: 1, refused: 2, dropped: 0, skipped: 0 }
     );
 }
 
@@ -189,6 +194,21 @@ fn real_alert_waits_behind_at_most_one_quota_of_a_forged_flood() {
     assert!((0..30).flat_map(|_| process.send(256)).eq(1..=101));
     assert_eq!(process.window.cursor.open_until(), Some(Location(7002, 0)));
     assert_eq!(process.mapping.tally().counts().dropped, 6901);
+}
+
+#[test]
+fn real_alert_waits_behind_at_most_100_repeats_and_a_lasting_attack_is_sent_again() {
+    let flood = (1..7001).map(|number| record(number, &[REPEATED]));
+    let mut process = Process::start(flood.chain(records([7001])).collect());
+    process.window.may_drop = true;
+    assert!((0..30).flat_map(|_| process.send(256)).eq(1..=101));
+    assert_eq!(process.window.cursor.open_until(), Some(Location(7001, 0)));
+
+    for (now_ms, sent) in [(599_999, 0), (600_000, 1)] {
+        process.window.now_ms = now_ms;
+        process.window.push(vec![record(now_ms, &[REPEATED])]);
+        assert_eq!(process.send(256).len(), sent);
+    }
 }
 
 #[test]

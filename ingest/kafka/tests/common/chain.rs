@@ -45,7 +45,8 @@ impl Chain {
         let topics = Topics::new(&test_chain.trusted);
         // The first block has a record, too.
         let change = parameters(&[("ahead_ms", 360_000)]);
-        let change = governance(test_chain.chain.id, 50, 1, change, &["admin-1", "admin-2"]);
+        let change =
+            governance(test_chain.chain.id, test_chain.until_ms(), 1, change, &["admin-1", "admin-2"]);
         let mut chain = Self {
             test_chain,
             topics,
@@ -65,14 +66,10 @@ impl Chain {
         let ended = self.epoch_changes.len();
         let (old, new) = (format!("node-{}", 4 + ended), format!("node-{}", 5 + ended));
         let action = validators(&[&old], &[validator(&new)]);
-        let (until, nonce) = (self.height().get() + 50, 2 + ended as u64);
+        let (until, nonce) = (self.test_chain.until_ms(), 2 + ended as u64);
         let change = governance(self.test_chain.chain.id, until, nonce, action, &["admin-1", "admin-2"]);
         self.block(1, vec![change]);
         assert_eq!(self.epoch_changes.len(), ended + 1);
-    }
-
-    pub fn height(&self) -> Height {
-        self.test_chain.parent.height
     }
 
     /// Creates the next signed event, about the subject with this number.

@@ -2,8 +2,6 @@
 
 pub mod chain;
 #[cfg(feature = "gate")]
-pub mod raw;
-#[cfg(feature = "gate")]
 pub mod transaction;
 
 use std::time::Duration;
@@ -15,8 +13,8 @@ use cybermesh_support::{Wait, until};
 const POLL_WAIT: Duration = Duration::from_millis(100);
 
 /// Joins the group that has the name of the topic, and reads all partitions from offset 0.
-pub fn join(connection: &Connection, topic: &str) -> Group {
-    let group = Group::join(connection, topic, &[topic], false).unwrap();
+pub fn join(connection: &Connection, topic: &str, committed_only: bool) -> Group {
+    let group = Group::join(connection, topic, &[topic], committed_only).unwrap();
     until("the member has partitions", || {
         assert_eq!(group.poll(POLL_WAIT).unwrap(), Polled::Empty);
         let Some(Rebalance::Assigned(partitions)) = group.take_rebalance() else { return false };

@@ -2,7 +2,6 @@
 
 use cybermesh_model::rows::Origin;
 use cybermesh_model::winner::matches;
-use cybermesh_proto::Height;
 use cybermesh_proto::scope::Scope;
 use proptest::prelude::*;
 
@@ -21,31 +20,25 @@ pub fn net(text: &str) -> Net {
     subject(text).net().unwrap()
 }
 
-pub fn deny(text: &str, expires_ms: u64) -> RuleRow {
-    RuleRow {
+pub fn deny(text: &str, expires_ms: u64) -> FrozenRule {
+    FrozenRule {
         subject: subject(text),
         origin: Origin::Requested,
         action: RuleAction::Deny,
         scope: Scope::new("acme").unwrap(),
         priority: 100,
-        made_ms: 0,
         expires_ms,
-        reason: Default::default(),
-        rests_on: Default::default(),
-        by: None,
-        height: Height::new(1),
-        cause: None,
         list: None,
-        is_shareable: false,
+        explanation: Default::default(),
     }
 }
 
-pub fn allow(text: &str, expires_ms: u64) -> RuleRow {
-    RuleRow { action: RuleAction::Allow, priority: 200, ..deny(text, expires_ms) }
+pub fn allow(text: &str, expires_ms: u64) -> FrozenRule {
+    FrozenRule { action: RuleAction::Allow, priority: 200, ..deny(text, expires_ms) }
 }
 
 /// Returns the effective set at the time 1.
-pub fn effective(rules: &[RuleRow]) -> Effective {
+pub fn effective(rules: &[FrozenRule]) -> Effective {
     flatten(rules, PATH, 0, &NeverBlock::default(), 1).effective
 }
 
@@ -103,8 +96,8 @@ fn node_and_allowed_name_are_exceptions_of_a_wildcard() {
 
 #[test]
 fn stronger_block_begins_when_the_allow_list_behind_the_winner_ends() {
-    let listed = RuleRow { origin: Origin::List, ..allow("10.0.0.1", 5) };
-    let automatic = RuleRow { origin: Origin::Policy, priority: 300, ..deny("10.0.0.1", 9) };
+    let listed = FrozenRule { origin: Origin::List, ..allow("10.0.0.1", 5) };
+    let automatic = FrozenRule { origin: Origin::Policy, priority: 300, ..deny("10.0.0.1", 9) };
     assert_eq!(shown(&effective(&[allow("10.0.0.1", 20), listed, automatic]).blocks), ["10.0.0.1 5..9"]);
 }
 
@@ -157,7 +150,7 @@ fn any_net() -> impl Strategy<Value = Net> {
         .prop_map(|(corner, offset, length)| Net::new(corner + offset, length))
 }
 
-fn any_rule() -> impl Strategy<Value = RuleRow> {
+fn any_rule() -> impl Strategy<Value = FrozenRule> {
     use RuleAction::{Allow, Deny, Quarantine, Suspend};
     let subjects = prop_oneof![
         5 => any_net().prop_map(|net| Subject::of(net).unwrap()),
@@ -168,7 +161,7 @@ fn any_rule() -> impl Strategy<Value = RuleRow> {
     let scope = prop::sample::select(&["*", "acme", "acme/edge", PATH, "acme/core"][..]);
     let origin = prop::sample::select(&[Origin::Policy, Origin::Requested, Origin::List, Origin::Shared][..]);
     (subjects, action, scope, origin, 0..3_u16, 0..=END_MS).prop_map(
-        |(subject, action, scope, origin, priority, expires_ms)| RuleRow {
+        |(subject, action, scope, origin, priority, expires_ms)| FrozenRule {
             subject: if action == Suspend { Subject::automatic_rules() } else { subject },
             action,
             scope: Scope::new(scope).unwrap(),
@@ -180,7 +173,7 @@ fn any_rule() -> impl Strategy<Value = RuleRow> {
 }
 
 /// Asks [`ranked`] about every millisecond.
-fn expected_block(rules: &[RuleRow], subject: &Subject, paused_ms: u64, now_ms: u64) -> Option<Interval> {
+fn expected_block(rules: &[FrozenRule], subject: &Subject, paused_ms: u64, now_ms: u64) -> Option<Interval> {
     let matching: Vec<_> = rules.iter().filter(|rule| matches(rule, subject)).collect();
     let is_blocked = |at_ms: &u64| {
         let order = ranked(matching.iter().copied(), Some(PATH), *at_ms);

@@ -20,23 +20,25 @@ const ACME: usize = 1;
 type Rows = BTreeMap<Key, Vec<u8>>;
 
 /// Returns a rule that has long expired, and that the chain has not lifted.
-pub(crate) fn rule(scope: &str, number: u32) -> RuleRow {
-    RuleRow {
+pub(crate) fn rule(scope: &str, number: u32) -> FrozenRule {
+    FrozenRule {
         subject: Subject::parse("ip", &std::net::Ipv4Addr::from(0xcb00_0000 + number).to_string()).unwrap(),
         origin: Origin::Requested,
         action: RuleAction::Deny,
         scope: Scope::new(scope).unwrap(),
         priority: 500,
-        made_ms: 1,
         expires_ms: 2,
-        reason: Blob::new(b"a test".to_vec()).unwrap(),
-        rests_on: List::default(),
-        by: None,
-        height: Height::new(1),
-        cause: None,
         list: None,
-        is_shareable: false,
+        explanation: Blob::new(b"a test".to_vec()).unwrap(),
     }
+}
+
+#[test]
+fn rule_with_an_explanation_of_a_later_version_is_decoded_and_kept_byte_for_byte() {
+    let later = FrozenRule { explanation: Blob::new(vec![0xff; 12 * 1024]).unwrap(), ..rule("acme", 1) };
+    let (id, value) = (keys::subtree(Space::Rules, "acme"), encode_canonical(&later));
+    assert!(value.len() <= Row::bytes_max(&id));
+    assert_eq!(encode_canonical(&*Row::decode(&id, &value).unwrap().rule().unwrap()), value);
 }
 
 pub(crate) fn peer(path: &str) -> Peer {
@@ -44,8 +46,8 @@ pub(crate) fn peer(path: &str) -> Peer {
     Peer { path: Scope::new(path).unwrap(), kid: TICKET, public_key: Fixed([3; 32]), attributes }
 }
 
-fn row(rule: &RuleRow) -> pb::StateRow {
-    pb::StateRow { key: rule.key(), value: encode_canonical(rule) }
+fn row(rule: &FrozenRule) -> pb::StateRow {
+    pb::StateRow { key: rule.effect().key(), value: encode_canonical(rule) }
 }
 
 /// The rows of a chain after each height, beginning with an empty height 0.
@@ -67,10 +69,10 @@ impl Chain {
         chain
     }
 
-    fn decide(&mut self, made: &[RuleRow], lifted: &[RuleRow]) {
+    fn decide(&mut self, made: &[FrozenRule], lifted: &[FrozenRule]) {
         let mut rows = self.heights.last().unwrap().clone();
-        rows.extend(made.iter().map(|rule| (rule.key(), encode_canonical(rule))));
-        rows.retain(|key, _| !lifted.iter().any(|rule| rule.key() == *key));
+        rows.extend(made.iter().map(|rule| (rule.effect().key(), encode_canonical(rule))));
+        rows.retain(|key, _| !lifted.iter().any(|rule| rule.effect().key() == *key));
         self.heights.push(rows);
     }
 
@@ -168,9 +170,9 @@ fn node_that_omits_a_rule_or_a_lift_is_refused() {
 
 #[test]
 fn node_that_alters_a_rule_is_refused() {
-    let weaker = RuleRow { priority: 0, ..rule("acme", 6) };
+    let weaker = FrozenRule { priority: 0, ..rule("acme", 6) };
     expect_refusal(Code::StateProofRoot, |_, pages| {
-        *pages[ACME].rows.iter_mut().find(|row| row.key == weaker.key()).unwrap() = row(&weaker);
+        *pages[ACME].rows.iter_mut().find(|row| row.key == weaker.effect().key()).unwrap() = row(&weaker);
     });
     expect_refusal(Code::StateProofRoot, |_, pages| pages[ACME].rows[0].value = vec![1, 2, 3]);
 }
@@ -313,7 +315,7 @@ fn certified_rule_passes_no_check_of_admission() {
     let (mut follower, mut chain) = at_first_height();
     let rules = [("cidr", "0.0.0.0/0"), ("host", "*.example"), ("asn", "64496")].map(|(kind, value)| {
         let subject = Subject { kind: Text::new(kind).unwrap(), value: Text::new(value).unwrap() };
-        RuleRow { subject, origin: Origin::Policy, priority: u16::MAX, ..rule("acme", 7) }
+        FrozenRule { subject, origin: Origin::Policy, priority: u16::MAX, ..rule("acme", 7) }
     });
     chain.decide(&rules, &[]);
 

@@ -10,11 +10,11 @@ use cybermesh_service::Failure;
 use cybermesh_service::credentials::read_text;
 use cybermesh_service::http::{self, Accepted, Limits, WhenFull};
 use cybermesh_service::limiter::{ConnectionTasks, LoggedIn};
-use cybermesh_service::tls::{KeyExchange, TlsSettings, provider};
+use cybermesh_service::tls::{KeyExchange, TlsSettings, certificates, provider};
 use futures::{StreamExt as _, stream};
 use rustls::ServerConfig;
+use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -84,7 +84,7 @@ impl Port {
 /// Unlike a node, the port accepts TLS 1.2 and asks for no certificate, because firewall appliances need both.
 fn acceptor(folder: &Path) -> Result<TlsAcceptor, Failure> {
     let configure = |files: TlsSettings| -> Result<ServerConfig, Box<dyn std::error::Error>> {
-        let chain = CertificateDer::pem_file_iter(&files.certificate)?.collect::<Result<_, _>>()?;
+        let chain = certificates(&files.certificate).map_err(|refusal| refusal.note)?;
         // The parser's error is left out, because it may quote the key.
         let key = PrivateKeyDer::from_pem_file(&files.key).map_err(|_| "cannot read a private key")?;
         let builder = ServerConfig::builder_with_provider(provider(KeyExchange::default().server_groups()));

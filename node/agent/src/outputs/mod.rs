@@ -22,7 +22,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh_model::rows::RuleRow;
+use cybermesh_model::rows::FrozenRule;
 use cybermesh_model::subject::Subject;
 use cybermesh_service::{Failure, process};
 use futures::future::join_all;
@@ -35,6 +35,7 @@ pub use self::args::OutputArgs;
 use self::file::{FileWriter, Status};
 use self::listen::Port;
 use self::nftables::{Nft, Table};
+pub use self::protected::NodeAddresses;
 use self::protected::Protector;
 use self::render::Format;
 pub use self::report::Applied;
@@ -69,11 +70,11 @@ pub struct Outputs {
 }
 
 impl Outputs {
-    /// Checks the options, and finds the protected addresses. `node_addresses` are URLs or have the form `HOST:PORT`.
+    /// Checks the options, and finds the protected addresses.
     pub async fn start(
         args: &OutputArgs,
         home: &Path,
-        node_addresses: &[String],
+        node_addresses: NodeAddresses,
         registry: &Registry,
     ) -> Result<Self, Failure> {
         args.check()?;
@@ -130,7 +131,7 @@ impl Outputs {
     /// result has the outcome of their last update.
     pub async fn apply(
         &mut self,
-        rules: &[Arc<RuleRow>],
+        rules: &[Arc<FrozenRule>],
         path: &str,
         paused_until_ms: u64,
         now_ms: u64,

@@ -1,14 +1,16 @@
 //! Finds the addresses that the agent never blocks: those of its nodes, and of the host, its gateways and resolvers.
 //!
-//! The home keeps the last answer for each node's name, so a node stays reachable after a restart without DNS.
+//! A node's name protects only the one address at which that node has last completed TLS. The owner of the name could
+//! otherwise unblock any address. The home keeps these addresses, so a node stays reachable after a restart without DNS.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cybermesh_client::Channels;
 use cybermesh_model::subject::{Net, Subject};
 use cybermesh_service::{Failure, files, process};
 use futures::future::join_all;
@@ -20,7 +22,7 @@ use crate::effective::{MAPPED, NeverBlock};
 
 /// The agent looks for new addresses every 10 s.
 const REFRESH_PERIOD: Duration = Duration::from_secs(10);
-/// A name has 2 s to resolve, because the first enforcement waits for it.
+/// A node has 2 s to resolve and to answer, because the first enforcement waits for it.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The file of the last answers has at most 1 MiB.
 const ANSWERS_BYTES_MAX: usize = 1 << 20;
@@ -32,43 +34,57 @@ const RESOLVER_FILES: [&str; 4] = [
     "run/dnsmasq/resolv.conf",
 ];
 
+/// The nodes of an agent.
+#[derive(Default)]
+pub struct NodeAddresses {
+    /// URLs, or hosts with a port.
+    pub addresses: Vec<String>,
+    /// The settings by which the agent recognizes a node.
+    pub channels: Channels,
+}
+
 /// The sources of the protected addresses.
 pub(super) struct Protector {
     /// The part that never changes.
     fixed: NeverBlock,
-    answers: BTreeMap<String, BTreeSet<IpAddr>>,
+    /// The first `host:port` of each name.
+    ports: BTreeMap<String, String>,
+    channels: Channels,
+    answers: BTreeMap<String, IpAddr>,
     answers_file: PathBuf,
 }
 
 impl Protector {
-    /// `nodes` are URLs, or hosts with an optional port.
-    pub fn new(never_block: &[Subject], nodes: &[String], home: &Path) -> Self {
+    pub fn new(never_block: &[Subject], nodes: NodeAddresses, home: &Path) -> Self {
         let mut fixed = NeverBlock::default();
         let loopback = [Net::new(MAPPED.bits | 127 << 24, 104), net(Ipv6Addr::LOCALHOST.into())];
         fixed.nets.extend(loopback.map(|net| (net, "loopback")));
         fixed.nets.extend(never_block.iter().filter_map(Subject::net).map(|net| (net, "in --never-block")));
-        for node in nodes.iter().filter_map(|node| Subject::parse("host", host_of(node))) {
-            match node.net() {
-                Some(net) => fixed.nets.extend([(net, "a node")]),
-                None => fixed.hosts.extend([node]),
+        let mut ports = BTreeMap::new();
+        for address in nodes.addresses {
+            let Some(node) = Subject::parse("host", host_of(&address)) else { continue };
+            if let Some(net) = node.net() {
+                fixed.nets.insert(net, "a node");
+            } else {
+                ports.entry(node.value.to_string()).or_insert(address);
+                fixed.hosts.insert(node);
             }
         }
 
         let answers_file = home.join("node-addresses.json");
-        // Without the file, the names are only resolved again.
+        // Without the file, the nodes are only asked again.
         let stored = files::read(&answers_file, ANSWERS_BYTES_MAX).unwrap_or_default();
         let mut answers: BTreeMap<String, _> = serde_json::from_slice(&stored).unwrap_or_default();
-        answers.retain(|name, _| fixed.hosts.iter().any(|host| host.value.as_str() == name));
-        Self { fixed, answers, answers_file }
+        answers.retain(|name, _| ports.contains_key(name));
+        Self { fixed, ports, channels: nodes.channels, answers, answers_file }
     }
 
     /// Returns the protected subjects of this moment.
     pub async fn find(&mut self) -> Result<NeverBlock, Failure> {
-        let mut is_changed = false;
-        let names = self.fixed.hosts.iter().map(|host| host.value.as_str());
-        for (name, addresses) in join_all(names.map(resolve)).await.into_iter().flatten() {
-            is_changed |= self.answers.insert(name, addresses.clone()) != Some(addresses);
-        }
+        let asked = self.ports.keys().map(|name| timeout(LOOKUP_TIMEOUT, self.new_address(name)));
+        let moved = Vec::from_iter(join_all(asked).await.into_iter().flatten().flatten());
+        let is_changed = !moved.is_empty();
+        self.answers.extend(moved);
 
         let file = self.answers_file.clone();
         let answers = serde_json::json!(self.answers).to_string();
@@ -80,11 +96,21 @@ impl Protector {
             local_addresses(Path::new("/"))
         });
 
-        let nodes = self.answers.values().flatten().map(|address| (net(*address), "a node"));
+        let nodes = self.answers.values().map(|address| (net(*address), "a node"));
         for (net, what) in nodes.chain(local.await?) {
             never.nets.entry(net).or_insert(what);
         }
         Ok(never)
+    }
+
+    /// Returns a name with the address at which its node answers, unless the name still leads to the known one. A large
+    /// fleet thus makes no handshakes while the nodes stay.
+    async fn new_address(&self, name: &str) -> Option<(String, IpAddr)> {
+        let mut resolved = tokio::net::lookup_host((name, 0)).await.ok()?;
+        if resolved.any(|address| self.answers.get(name) == Some(&address.ip())) {
+            return None;
+        }
+        Some((name.to_owned(), self.channels.proven_address(self.ports.get(name)?).await?))
     }
 
     /// Publishes each change, until the future is dropped.
@@ -100,11 +126,6 @@ impl Protector {
             }
         }
     }
-}
-
-async fn resolve(name: &str) -> Option<(String, BTreeSet<IpAddr>)> {
-    let answer = timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name, 0))).await.ok()?.ok()?;
-    Some((name.to_owned(), answer.map(|address| address.ip()).collect()))
 }
 
 fn host_of(node: &str) -> &str {
@@ -207,15 +228,17 @@ mod tests {
     #[tokio::test]
     async fn node_whose_name_does_not_resolve_keeps_its_last_address() {
         let home = tempfile::tempdir().unwrap();
-        let stored = r#"{"node.invalid": ["198.18.0.1"], "former.invalid": ["198.18.0.2"]}"#;
+        let stored = r#"{"node.invalid": "198.18.0.1", "former.invalid": "198.18.0.2"}"#;
         std::fs::write(home.path().join("node-addresses.json"), stored).unwrap();
         let nodes = ["https://Node.invalid:7000/", "[2001:db8::9]:7000", "198.18.0.3:7000", "localhost:1"];
-        let never = Protector::new(&[], &nodes.map(String::from), home.path()).find().await.unwrap();
+        let nodes =
+            || NodeAddresses { addresses: nodes.map(String::from).into(), ..NodeAddresses::default() };
+        let never = Protector::new(&[], nodes(), home.path()).find().await.unwrap();
         let what = |address| never.nets.get(&parse_net(address).unwrap()).copied();
         assert_eq!(["198.18.0.1", "2001:db8::9", "198.18.0.3"].map(what), [Some("a node"); 3]);
         assert_eq!(what("198.18.0.2"), None);
         assert!(never.hosts.contains(&subject("node.invalid")));
-        let restarted = Protector::new(&[], &nodes.map(String::from), home.path());
-        assert!(restarted.answers.keys().eq(["localhost", "node.invalid"]));
+        let restarted = Protector::new(&[], nodes(), home.path());
+        assert!(restarted.answers.keys().eq(["node.invalid"]), "no node has answered at localhost");
     }
 }

@@ -31,7 +31,8 @@ struct Answer {
 
 async fn start(home: &Path, options: &str) -> Result<Outputs, Failure> {
     let args = parse(&options.replace("HOME", home.to_str().unwrap())).unwrap();
-    Outputs::start(&args, home, &["198.18.0.1:7000".into()], &Registry::new()).await
+    let nodes = NodeAddresses { addresses: vec!["198.18.0.1:7000".into()], ..NodeAddresses::default() };
+    Outputs::start(&args, home, nodes, &Registry::new()).await
 }
 
 async fn exchange(mut socket: impl AsyncRead + AsyncWrite + Unpin, request: &str, headers: &str) -> Answer {

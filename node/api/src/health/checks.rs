@@ -3,8 +3,11 @@
 use std::fmt::Display;
 use std::path::Path;
 
+use cybermesh_api::pb;
 use cybermesh_engine::{NodeState, Status};
 use cybermesh_net::PeerState;
+use cybermesh_service::certificates::{Loaded, RENEWAL_MS};
+use cybermesh_service::time::utc_from_ms;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -28,7 +31,7 @@ pub const FILE_LIMIT: &str = "ulimit -Hn";
 /// This command shows the memory of the machine.
 pub const MEMORY: &str = "free -h";
 /// This command explains how to issue a certificate.
-pub const CERTIFICATE_HELP: &str = "cybermesh cluster certify --help";
+const CERTIFICATE_HELP: &str = "cybermesh cluster certify --help";
 
 /// The severity of a check's result.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, ToSchema)]
@@ -42,6 +45,19 @@ pub enum Severity {
     Failed,
 }
 
+/// The matter of a check, which decides who sees it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Concern {
+    /// A warning is only advice about the set-up, for `cybermesh node doctor`.
+    Setup,
+    /// `cybermesh status` and the console show a warning or a failure.
+    #[default]
+    Operation,
+    /// They show it too, and a failure on more than f nodes means that the cluster cannot block.
+    Protection,
+}
+
 /// The result of one check.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct Check {
@@ -50,6 +66,9 @@ pub struct Check {
     pub name: String,
     /// The result.
     pub state: Severity,
+    /// The matter of the check.
+    #[serde(default)]
+    pub concern: Concern,
     /// The observation.
     pub seen: String,
     /// The next step, if the check does not pass.
@@ -63,7 +82,14 @@ impl Check {
     pub fn passed(name: &str, seen: impl Display) -> Self {
         let name = name.to_owned();
         let seen = seen.to_string();
-        Self { name, state: Severity::Ok, seen, remedy: String::new(), command: None }
+        Self {
+            name,
+            state: Severity::Ok,
+            concern: Concern::Operation,
+            seen,
+            remedy: String::new(),
+            command: None,
+        }
     }
 
     /// Creates a check that warns.
@@ -76,6 +102,26 @@ impl Check {
     /// Creates a check that fails.
     pub fn failed(name: &str, seen: impl Display, remedy: &str, command: &str) -> Self {
         Self { state: Severity::Failed, ..Self::warning(name, seen, remedy, command) }
+    }
+
+    /// Sets the matter of the check.
+    #[must_use]
+    pub fn concerning(self, concern: Concern) -> Self {
+        Self { concern, ..self }
+    }
+
+    /// Returns the check as `cybermesh status` shows it, unless it has passed or is only advice.
+    pub(crate) fn into_trouble(self) -> Option<pb::Trouble> {
+        let is_failed = self.state == Severity::Failed;
+        let needs_attention =
+            is_failed || (self.state == Severity::Warning && self.concern != Concern::Setup);
+        let stops_blocking = is_failed && self.concern == Concern::Protection;
+        needs_attention.then_some(pb::Trouble {
+            check: self.name,
+            seen: self.seen,
+            remedy: self.remedy,
+            stops_blocking,
+        })
     }
 
     /// Writes the path of the home into the command.
@@ -112,6 +158,28 @@ pub(crate) fn node(status: &Status) -> Check {
             let remedy = "see docs/operating/node.md for the causes of a halt";
             Check::failed("node", format!("halted: {reason}"), remedy, DEBUG_REPORT)
         }
+    }
+}
+
+/// Checks the certificate that expires first.
+pub fn certificate(Loaded { file, name, hosts, expires_ms }: &Loaded, now_ms: u64) -> Check {
+    let end = utc_from_ms(*expires_ms);
+    let remedy = "renew it, and restart the node; see docs/operating/runbooks.md#certificateexpires";
+    match expires_ms.saturating_sub(now_ms) {
+        0 => Check::failed(
+            "certificate",
+            format!("{name} in {file} expired at {end}"),
+            remedy,
+            CERTIFICATE_HELP,
+        ),
+        1..RENEWAL_MS => Check::warning(
+            "certificate",
+            format!("{name} in {file} expires at {end}"),
+            remedy,
+            CERTIFICATE_HELP,
+        ),
+        _ if hosts.is_empty() => Check::passed("certificate", format!("{name}, until {end}")),
+        _ => Check::passed("certificate", format!("for {}, until {end}", hosts.join(", "))),
     }
 }
 

@@ -4,8 +4,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use cybermesh_engine::Status;
+use cybermesh_api::pb;
+use cybermesh_engine::{NodeState, Status};
 use cybermesh_net::{PeerRole, PeerState};
+use cybermesh_service::certificates::Loaded;
 use cybermesh_service::time::now_ms;
 use prometheus::proto::MetricFamily;
 use serde::Serialize;
@@ -47,6 +49,8 @@ struct Measured {
     sampled: Instant,
     tracker: Tracker,
     home: Vec<Check>,
+    /// The certificate of the API that expires first.
+    certificate: Option<Loaded>,
 }
 
 impl Monitor {
@@ -61,6 +65,7 @@ impl Monitor {
             sampled: Instant::now(),
             tracker: Tracker::default(),
             home: Vec::new(),
+            certificate: None,
         })))
     }
 
@@ -78,10 +83,32 @@ impl Monitor {
         lock(&self.0).home = results;
     }
 
+    /// Makes the readiness depend on the API's certificate that expires first.
+    pub fn watch_certificate(&self, certificate: Option<Loaded>) {
+        lock(&self.0).certificate = certificate;
+    }
+
+    /// Returns the state that the node reports. A node with an expired certificate still votes, but no client can connect.
+    #[must_use]
+    pub fn readiness(&self, of_engine: NodeState) -> NodeState {
+        match (of_engine, &lock(&self.0).certificate) {
+            (NodeState::Ready, Some(Loaded { file, expires_ms, .. })) if *expires_ms <= now_ms() => {
+                NodeState::Waiting(format!("a certificate in {file} has expired"))
+            }
+            (state, _) => state,
+        }
+    }
+
+    /// Returns the checks that need attention.
+    pub(crate) fn troubles(&self, status: &Status, peers: Vec<PeerState>) -> Vec<pb::Trouble> {
+        self.health(status, peers).checks.into_iter().filter_map(Check::into_trouble).collect()
+    }
+
     /// Returns the answer to `/v1/health`.
     pub fn health(&self, status: &Status, peers: Vec<PeerState>) -> Health {
+        let status = Status { state: self.readiness(status.state.clone()), ..status.clone() };
         let measured = lock(&self.0);
-        let mut results = vec![checks::node(status)];
+        let mut results = vec![checks::node(&status)];
 
         // A peer without an address, such as an observer, has to dial this node. A removed validator is not missed.
         let mut links: Vec<_> = peers

@@ -9,6 +9,17 @@ pub(crate) const EVENTS: &str = "cybermesh_engine_events_total";
 pub(crate) const FINALITY: &str = "cybermesh_engine_finality_seconds";
 pub(crate) const OLDEST_WAITING: &str = "cybermesh_engine_oldest_waiting_seconds";
 pub(crate) const DISK_FREE: &str = "cybermesh_disk_free_bytes";
+pub(crate) const STORED: &str = "cybermesh_storage_bytes";
+/// The metric of the time by which the chain is ahead of the node's clock.
+pub const CHAIN_AHEAD: &str = "cybermesh_chain_ahead_seconds";
+/// The gauge of the agents that block anything.
+pub const ENFORCING_AGENTS: &str = "cybermesh_agents_enforcing";
+/// The gauge of the agents that report a pause or a failure.
+pub const FAILING_AGENTS: &str = "cybermesh_agents_failing";
+/// The gauge of the kill switches in force.
+pub(crate) const KILL_SWITCHES: &str = "cybermesh_kill_switches";
+/// The gauge of those among them that cover all tenants.
+pub(crate) const GLOBAL_KILL_SWITCHES: &str = "cybermesh_kill_switches_global";
 pub(crate) const EVENTS_KEPT: &str = r#"cybermesh_storage_kept_seconds{window="events"}"#;
 /// The metric of agents that have stopped reporting.
 pub const SILENT_AGENTS: &str = "cybermesh_agents_silent";
@@ -118,6 +129,7 @@ pub(crate) struct Samples {
     pub(crate) newest: Sample,
     earlier: VecDeque<Sample>,
     free: VecDeque<(u64, f64)>,
+    stored: VecDeque<(u64, f64)>,
     events_kept: VecDeque<(u64, f64)>,
 }
 
@@ -125,6 +137,7 @@ impl Samples {
     pub(crate) fn push(&mut self, sample: Sample) {
         let now_ms = sample.at_ms;
         thin(&mut self.free, now_ms, sample.value(DISK_FREE), MINUTE_MS, TREND_MS);
+        thin(&mut self.stored, now_ms, sample.value(STORED), MINUTE_MS, TREND_MS);
         thin(&mut self.events_kept, now_ms, sample.value(EVENTS_KEPT), HOUR_MS, PEAK_MS);
         // The first entry is the empty sample of the start, at which all counters were zero.
         self.earlier.push_back(std::mem::replace(&mut self.newest, sample));
@@ -139,21 +152,29 @@ impl Samples {
         found.or(self.earlier.front()).unwrap_or(&self.newest)
     }
 
-    /// Predicts the free space by linear regression, as `predict_linear` does.
     pub(crate) fn predict_free(&self, ahead_ms: u64) -> Option<f64> {
-        if self.free.len() < 2 {
+        self.predict(&self.free, ahead_ms)
+    }
+
+    pub(crate) fn predict_stored(&self, ahead_ms: u64) -> Option<f64> {
+        self.predict(&self.stored, ahead_ms)
+    }
+
+    /// Predicts a series by linear regression, as `predict_linear` does.
+    fn predict(&self, series: &VecDeque<(u64, f64)>, ahead_ms: u64) -> Option<f64> {
+        if series.len() < 2 {
             return None;
         }
 
-        let count = self.free.len() as f64;
-        let mean_ms = self.free.iter().map(|(at_ms, _)| *at_ms as f64).sum::<f64>() / count;
-        let mean = self.free.iter().map(|(_, free)| *free).sum::<f64>() / count;
+        let count = series.len() as f64;
+        let mean_ms = series.iter().map(|(at_ms, _)| *at_ms as f64).sum::<f64>() / count;
+        let mean = series.iter().map(|(_, value)| *value).sum::<f64>() / count;
 
         let mut covariance = 0.0;
         let mut variance = 0.0;
-        for (at_ms, free) in &self.free {
+        for (at_ms, value) in series {
             let offset = *at_ms as f64 - mean_ms;
-            covariance += offset * (free - mean);
+            covariance += offset * (value - mean);
             variance += offset * offset;
         }
         Some(mean + covariance / variance * ((self.newest.at_ms + ahead_ms) as f64 - mean_ms))

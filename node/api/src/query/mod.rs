@@ -10,6 +10,7 @@ pub(crate) mod watch;
 use std::sync::Arc;
 
 use cybermesh_answers::{Block, Question, State, optional, parse_scope, pb};
+use cybermesh_engine::NodeState;
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_net::PeerState;
 use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
@@ -215,7 +216,20 @@ impl Queries {
         if request.proof && status.certified > 0 && self.reads.engine.status.borrow().refusal().is_none() {
             status = self.reads.run(rights, Cost::Rows, |view| view.status()).await?;
         }
-        Ok(pb::Status { node: self.node.name.clone(), ..status })
+
+        let AnsweringNode { name, peers, monitor, .. } = &self.node;
+        let of_engine = self.reads.engine.status.borrow().clone();
+        if let NodeState::Waiting(reason) = monitor.readiness(of_engine.state.clone()) {
+            status.set_state(pb::NodeState::Waiting);
+            status.reason = reason;
+        }
+        // The checks cover the events, quotas and agents of all tenants.
+        if rights.check().await.is_ok_and(|checked| checked.grants.allow(Permission::Node, Label::Mixed)) {
+            status.troubles = monitor.troubles(&of_engine, peers());
+        } else {
+            status.troubles_withheld = true;
+        }
+        Ok(pb::Status { node: name.clone(), ..status })
     }
 
     pub(crate) async fn list_validators(

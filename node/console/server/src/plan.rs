@@ -95,10 +95,10 @@ pub(crate) struct Plan {
 impl Plan {
     /// Builds the events of a request, and sets the session's scope.
     pub(crate) async fn read(session: &mut Session, request: &Request) -> Result<Self, Failure> {
-        session.scope = request.scope.clone().unwrap_or_else(|| session.tenant.clone());
-        if !is_scope(&session.scope) {
+        if request.scope.as_deref().is_some_and(|scope| !is_scope(scope)) {
             return Err(Failure::usage("the scope is invalid", "write `*`, a tenant, or a path below one"));
         }
+        session.set_scope(request.scope.as_deref())?;
 
         let subject = match (request.action, request.value.as_deref().unwrap_or_default()) {
             (Verb::Approve | Verb::Suspend | Verb::Resume, _) => Subject::automatic_rules(),

@@ -376,7 +376,7 @@ impl Cluster {
     pub async fn govern(&self, action: Action) -> cybermesh_proto::ItemId {
         let transaction = GovernanceTransaction {
             chain: self.genesis.chain().0.as_bytes().to_vec(),
-            valid_until_height: 1000,
+            valid_until_ms: self.genesis.genesis().time_us.ms() + 86_400_000,
             nonce: vec![1; 16],
             reason: "a test".into(),
             action: Some(action),

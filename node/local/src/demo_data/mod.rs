@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cybermesh_client::motion::apply_early;
+use cybermesh_client::motion::apply_now;
 use cybermesh_client::{Cluster, Draft};
 use cybermesh_keys::KeyRole;
 use cybermesh_model::rows::Mode;
@@ -75,7 +75,7 @@ async fn govern(local: &LocalCluster, cluster: &Cluster) -> Result<(), Failure> 
     ];
 
     let administrators = open_all(&local.administrators, &KeyProtection::Unencrypted)?;
-    let apply = |action| apply_early(cluster, &administrators, "cybermesh dev", action);
+    let apply = |action| apply_now(cluster, &administrators, "cybermesh dev", action);
     try_join_all(actions.into_iter().map(apply)).await.map(drop)
 }
 

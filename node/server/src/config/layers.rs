@@ -256,6 +256,18 @@ mod tests {
     }
 
     #[test]
+    fn default_size_limit_is_three_quarters_of_the_disk_unless_a_window_is_forever() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let limit = |settings: &str| {
+            std::fs::write(&file, format!("[storage]\n{settings}")).unwrap();
+            Config::load(file.path(), &[]).unwrap().storage.retention(Some(100 << 30)).bytes_max
+        };
+        assert_eq!(limit(""), Some(75 << 30));
+        assert_eq!(limit("max_gib = 90"), Some(90 << 30));
+        assert_eq!(limit("keep_events = 'forever'"), None);
+    }
+
+    #[test]
     fn command_from_a_file_that_others_can_write_is_not_trusted() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "[keys]\npassphrase_command = 'true'\n").unwrap();

@@ -176,13 +176,14 @@ settings! {
         buffer_mib: Bounded<2, 4_096> = "32";
         /// The time for which the node keeps blocks and certificates. A peer that
         /// is further behind needs a snapshot.
-        keep_blocks: Window = "1h";
+        keep_blocks: Window = "1d";
         /// The time for which the node keeps events, outcomes, decisions, audit leaves and outbound records.
         /// Events stay at least as long as blocks. A full-history node sets both windows to `forever`.
         /// With `forever`, the node takes no snapshot that would delete its events.
         keep_events: Window = "30d";
-        /// The size limit of the stores, in GiB. Above 7/8 of it, the oldest blocks and events are pruned early.
-        /// Compaction can briefly use a fifth more.
+        /// The size limit of the stores, in GiB. Above 7/8 of it, blocks older than an hour are pruned early, and then
+        /// the oldest events. Compaction can briefly use a fifth more. The default is three quarters of the file system,
+        /// unless a window is `forever`.
         max_gib: Option<Bounded<1, 1_048_576>> = "";
         /// The time between two passes of the scrub, which checks every stored row. `forever` turns it off.
         scrub_every: Window = "30d";
@@ -261,13 +262,14 @@ impl Access {
 }
 
 impl Storage {
-    /// Converts the settings for pruning.
+    /// Converts the settings for pruning. `disk_bytes` is the size of the file system, if it is known.
     #[must_use]
-    pub fn retention(&self) -> Retention {
+    pub fn retention(&self, disk_bytes: Option<u64>) -> Retention {
+        let default_max = disk_bytes.filter(|_| self.events_expire()).map(|bytes| bytes / 4 * 3);
         Retention {
             blocks: self.keep_blocks.0,
             events: self.keep_events.0,
-            bytes_max: self.max_gib.map(|gib| gib.get() << 30),
+            bytes_max: self.max_gib.map(|gib| gib.get() << 30).or(default_max),
             heights_min: HEIGHTS_MIN,
         }
     }

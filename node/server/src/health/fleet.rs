@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use cybermesh_model::rows::{AgentRow, Row, SourceRow};
-use cybermesh_node_api::health::sample::{SILENT_AGENTS, SILENT_SOURCES};
+use cybermesh_node_api::health::sample::{ENFORCING_AGENTS, FAILING_AGENTS, SILENT_AGENTS, SILENT_SOURCES};
+use cybermesh_proto::audit::Reachability;
+use cybermesh_proto::message::Enforcement;
+use cybermesh_proto::wire::Text;
 use cybermesh_state::store::Version;
 use prometheus::IntGaugeVec;
 
@@ -15,6 +18,8 @@ cybermesh_metrics::metrics! {
     pub(super) struct Gauges("") {
         agents: IntGaugeVec = "cybermesh_agents" by ["reachability"], "Enrolled agents";
         silent_agents: IntGauge = SILENT_AGENTS, "Agents that are stale or unreachable";
+        failing_agents: IntGauge = FAILING_AGENTS, "Healthy agents that are paused, or report a failure";
+        enforcing_agents: IntGauge = ENFORCING_AGENTS, "Healthy agents that are not paused, and have an output that works";
         sources: IntGaugeVec = "cybermesh_sources" by ["state"], "Sources of gateways";
         silent_sources: IntGauge = SILENT_SOURCES, "Sources that are stale or unreachable";
     }
@@ -22,9 +27,20 @@ cybermesh_metrics::metrics! {
 
 impl Gauges {
     pub(super) fn update(&self, version: &Version) {
-        let reachability = |agent: &AgentRow| Some(agent.reachability.name());
+        let (mut failing, mut enforcing) = (0, 0);
+        let reachability = |agent: &AgentRow| {
+            if agent.reachability == Reachability::Healthy {
+                let report = agent.last.as_ref().map(|last| &last.enforcement);
+                failing +=
+                    i64::from(report.is_some_and(|report| report.failed > 0 || report.paused_until_ms > 0));
+                enforcing += i64::from(report.is_none_or(enforces));
+            }
+            Some(agent.reachability.name())
+        };
         if let Some(silent) = count(version, &self.agents, &["healthy"], reachability) {
             self.silent_agents.set(silent);
+            self.failing_agents.set(failing);
+            self.enforcing_agents.set(enforcing);
         }
         if let Some(silent) = count(version, &self.sources, &["healthy", "behind"], SourceRow::state) {
             self.silent_sources.set(silent);
@@ -32,12 +48,21 @@ impl Gauges {
     }
 }
 
+/// Returns whether an agent blocks anything. A failure without a subject is that of a whole output.
+fn enforces(report: &Enforcement) -> bool {
+    let has_failed = |output: &Text<32>| {
+        report.failures.iter().any(|one| one.output == *output && one.value.as_str().is_empty())
+    };
+    let is_broken = report.failed > 0 && report.outputs.iter().all(has_failed);
+    report.paused_until_ms == 0 && !is_broken
+}
+
 /// Sets the gauges of the `alive` and of the silent states, and returns the number of silent rows.
 fn count<R: Row>(
     version: &Version,
     by_state: &IntGaugeVec,
     alive: &[&'static str],
-    state_of: impl Fn(&R) -> Option<&'static str>,
+    mut state_of: impl FnMut(&R) -> Option<&'static str>,
 ) -> Option<i64> {
     let mut counts = BTreeMap::<_, i64>::new();
     for_each_row(version, |_, row: R| *counts.entry(state_of(&row)).or_default() += 1).ok()?;

@@ -1,11 +1,9 @@
 //! The checks of a home and its machine. A running node and `cybermesh node doctor` both use them.
 
-use std::time::Duration;
-
 use cybermesh_engine::{DiskProbe, DiskReading, DiskSpace};
-use cybermesh_node_api::health::checks::{CERTIFICATE_HELP, Check, FILE_LIMIT, FREE_SPACE, SETTINGS};
-use cybermesh_service::time::{now_ms, utc_from_ms};
-use cybermesh_service::tls::Certificate;
+use cybermesh_node_api::health::checks::{self, Check, Concern, FILE_LIMIT, FREE_SPACE, SETTINGS};
+use cybermesh_service::certificates::Loaded;
+use cybermesh_service::time::now_ms;
 use cybermesh_state::StateReader;
 use rustix::process::{Resource, getrlimit};
 
@@ -14,20 +12,12 @@ use crate::home::{Home, check_encryption};
 
 /// A node should be allowed 8,192 open files: 512 for each of the two stores, and the rest for connections.
 pub(crate) const OPEN_FILES_MIN: u64 = 8192;
-/// Free space that lasts less than three days at 100 events per second causes a warning.
-const HOURS_WARN: u64 = 72;
-/// Disk growth per hour at 100 events per second. A single event needs 3.5 KB with hybrid signatures, plus 0.5 KB
-/// of state.
-const HOURLY_GROWTH: u64 = 4000 * 100 * 3600;
-/// A certificate that expires within 30 days causes a warning. Renewal takes time, because the CA key is
-/// offline.
-const RENEWAL_PERIOD: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// The checks of a home that has opened.
 pub struct HomeChecks {
     disk: DiskProbe,
     /// The certificate is read once, because a node also uses the same certificate until it restarts.
-    certificate: Option<Certificate>,
+    pub(crate) certificate: Option<Loaded>,
     access: Check,
     encryption: Check,
     /// The state of a running node. Without it, the limits of the genesis count.
@@ -43,8 +33,8 @@ impl HomeChecks {
         let storage = &home.config.storage;
         Self {
             disk: home.disk_probe(),
-            certificate: home.certificate().ok().flatten(),
-            access: check_access(home),
+            certificate: home.tls().ok().flatten().and_then(|files| files.first_to_expire().ok()?),
+            access: check_access(home).concerning(Concern::Setup),
             encryption: rate_encryption(home),
             state: None,
             first_limits: TreeLimits::of_genesis(home.genesis.genesis()),
@@ -67,28 +57,27 @@ impl HomeChecks {
 
         let limits = self.state.as_ref().and_then(TreeLimits::read);
         let limits = limits.as_ref().unwrap_or(&self.first_limits);
-        results.extend(available_bytes().map(|available| limits.check(self.cache_bytes, available)));
+        let memory = available_bytes().map(|available| limits.check(self.cache_bytes, available));
+        results.extend(
+            memory.into_iter().chain(check_open_files()).map(|check| check.concerning(Concern::Setup)),
+        );
 
-        results.extend(check_open_files());
-        results.extend(self.certificate.as_ref().map(check_certificate));
+        results
+            .extend(self.certificate.as_ref().map(|certificate| checks::certificate(certificate, now_ms())));
         results.extend([self.access.clone(), self.encryption.clone()]);
         results
     }
 }
 
+/// The stores keep below their limit, so only the trend of the free space can warn.
 fn rate_free_space(DiskReading { free, reserve }: DiskReading) -> Check {
-    let remedy = "free disk space, lower storage.max_gib, or move the home to a larger disk";
-    if let Some(restriction) = DiskSpace::Ample.after(free, reserve).restriction() {
-        let seen = format!("{} are free, and the reserve is {}: {restriction}", size(free), size(reserve));
-        return Check::failed("disk", seen, remedy, FREE_SPACE);
-    }
-    let hours = free.saturating_sub(reserve) / HOURLY_GROWTH;
-    let seen = format!("{} are free, enough for {hours} h at 100 events/s", size(free));
-    if hours < HOURS_WARN {
-        Check::warning("disk", seen, remedy, FREE_SPACE)
-    } else {
-        Check::passed("disk", seen)
-    }
+    let seen = format!("{} are free, and the reserve is {}", size(free), size(reserve));
+    let Some(restriction) = DiskSpace::Ample.after(free, reserve).restriction() else {
+        return Check::passed("disk", seen);
+    };
+    let remedy = "delete other files, or enlarge the disk; see docs/operating/runbooks.md#disklow";
+    Check::failed("disk", format!("{seen}: {restriction}"), remedy, FREE_SPACE)
+        .concerning(Concern::Protection)
 }
 
 /// Checks the hard limit of open files. The node raises the soft limit itself.
@@ -122,32 +111,17 @@ fn rate_encryption(home: &Home) -> Check {
     }
 }
 
-fn check_certificate(certificate: &Certificate) -> Check {
-    let end = Duration::from_millis(certificate.expires_ms);
-    let now = Duration::from_millis(now_ms());
-    let seen = format!("for {}, until {}", certificate.names.join(", "), utc_from_ms(certificate.expires_ms));
-    let remedy = "replace the certificate, and restart the node";
-    let command = CERTIFICATE_HELP;
-    match end.checked_sub(now) {
-        None => Check::failed("certificate", seen, remedy, command),
-        Some(left) if left < RENEWAL_PERIOD => Check::warning("certificate", seen, remedy, command),
-        Some(_) => Check::passed("certificate", seen),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use cybermesh_node_api::health::checks::Severity;
 
     #[test]
-    fn disk_below_the_reserve_fails_and_space_for_less_than_three_days_warns() {
+    fn disk_below_the_reserve_fails() {
         let reserve = 10_240 * MIB;
         let rate = |free| rate_free_space(DiskReading { free, reserve });
         assert_eq!(rate(reserve - 1).state, Severity::Failed);
         assert!(rate(1024 * MIB).seen.starts_with("1024 MiB are free, and the reserve is 10 GiB: "));
-        assert_eq!(rate(2 * reserve).seen, "20 GiB are free, enough for 7 h at 100 events/s");
-        assert_eq!(rate(reserve + 71 * HOURLY_GROWTH).state, Severity::Warning);
-        assert_eq!(rate(reserve + 72 * HOURLY_GROWTH).state, Severity::Ok);
+        assert_eq!(rate(2 * reserve).state, Severity::Ok);
     }
 }

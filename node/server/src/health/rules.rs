@@ -9,6 +9,7 @@ use cybermesh_executor::tree::TreeView as _;
 use cybermesh_model::rows::{Origin, RuleAction, RuleRow, Space, decode};
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::Digest;
+use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::scope_of;
 use cybermesh_state::store::Version;
@@ -21,6 +22,8 @@ const PAUSE_FACTOR: u32 = 100;
 cybermesh_metrics::metrics! {
     pub(super) struct Gauges("cybermesh_") {
         rules: IntGaugeVec = "rules" by ["tenant", "action", "origin"], "Rules in force";
+        switches: IntGauge = "kill_switches", "Scopes in which a kill switch suspends the automatic rules";
+        global_switches: IntGauge = "kill_switches_global", "1 while a kill switch covers all tenants";
     }
 }
 
@@ -29,6 +32,15 @@ impl Gauges {
     pub(super) fn update(&self, version: &Version) -> Instant {
         let begin = Instant::now();
         if let Ok(counts) = count(version, &TenantLabels::of(version)) {
+            let switches = |of_tenant: &dyn Fn(&str) -> bool| {
+                let found = counts
+                    .iter()
+                    .filter(|((tenant, action, _), _)| *action == RuleAction::Suspend && of_tenant(tenant));
+                found.map(|(_, count)| count).sum()
+            };
+            self.switches.set(switches(&|_| true));
+            self.global_switches.set(switches(&|tenant| tenant == ALL_TENANTS));
+
             self.rules.reset();
             for ((tenant, action, origin), count) in counts {
                 self.rules.with_label_values(&[tenant, action.name(), origin.name()]).set(count);

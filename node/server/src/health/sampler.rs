@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use cybermesh_node_api::health::monitor::Monitor;
+use cybermesh_node_api::health::sample::CHAIN_AHEAD;
 use cybermesh_service::time::now_ms;
 use cybermesh_state::StateReader;
 use prometheus::Registry;
@@ -19,6 +20,12 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const HOME_INTERVAL: Duration = Duration::from_secs(5);
 /// The metrics of agents and quotas read a row for each, so they are updated only every 5 s.
 const ROWS_INTERVAL: Duration = Duration::from_secs(5);
+
+cybermesh_metrics::metrics! {
+    struct ChainTime("") {
+        ahead: IntGauge = CHAIN_AHEAD, "Time by which the newest block is dated ahead of this node's clock, or 0";
+    }
+}
 
 /// Samples the metrics.
 pub(crate) async fn sample_metrics(
@@ -39,7 +46,7 @@ pub(crate) fn check_home(
     repeat(HOME_INTERVAL, stopped, move || monitor.on_home_checked(checks.run()))
 }
 
-/// Registers the metrics of agents, rules, readers, policies and quotas, and returns the task that updates them.
+/// Registers the metrics of the chain's time, agents, rules, readers, policies and quotas, and returns the task that updates them.
 pub(crate) fn count_rows(
     state: &StateReader,
     registry: &Registry,
@@ -49,12 +56,16 @@ pub(crate) fn count_rows(
     let readers = readers::Gauges::new(registry);
     let fleet = fleet::Gauges::new(registry);
     let policies = Gauges::new(registry);
+    let ChainTime { ahead } = ChainTime::new(registry);
 
     let state = state.clone();
     let mut rules_due = Instant::now();
     let mut held_back_before = None;
     // After a failed read the gauges keep their values. The engine handles failed stores.
     repeat(ROWS_INTERVAL, stopped, move || {
+        if let Ok(time) = state.time_of(state.newest().height) {
+            ahead.set((time.ms().saturating_sub(now_ms()) / 1000).cast_signed());
+        }
         fleet.update(&state.current());
         if Instant::now() >= rules_due {
             rules_due = rules.update(&state.current());

@@ -50,7 +50,7 @@ pub struct Authority {
 
 impl Authority {
     /// Creates a CA, and writes its certificate next to its key.
-    pub(super) fn make(key_file: &Path, network: &str, protection: &KeyProtection) -> Result<Self, Failure> {
+    pub fn make(key_file: &Path, network: &str, protection: &KeyProtection) -> Result<Self, Failure> {
         let key = KeyPair::generate().map_err(failed)?;
         let mut params =
             certificate_params(ago(DAY), AUTHORITY_DAYS, &format!("{network} authority"), Vec::new())?;

@@ -6,7 +6,7 @@ use cybermesh_proto::Code;
 use cybermesh_proto::wire::Fixed;
 use cybermesh_service::Failure;
 use cybermesh_service::listen::ApiSettings;
-use cybermesh_service::tls::{Certificate, PqcMode, TlsSettings};
+use cybermesh_service::tls::{PqcMode, TlsSettings};
 
 use super::Home;
 use super::layout::{ADDRESSES, bad_home};
@@ -76,9 +76,9 @@ impl Home {
         Ok(())
     }
 
-    /// Validates the TLS files and returns the certificate of the API.
-    pub(crate) fn certificate(&self) -> Result<Option<Certificate>, Failure> {
+    /// Validates the TLS files of the API.
+    pub(crate) fn check_certificate(&self) -> Result<(), Failure> {
         let refused = |refusal| Failure::caused("the API cannot use its certificate", refusal);
-        self.tls()?.as_ref().map(TlsSettings::check).transpose().map_err(refused)
+        self.tls()?.as_ref().map_or(Ok(()), TlsSettings::check).map_err(refused)
     }
 }

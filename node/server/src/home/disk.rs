@@ -1,5 +1,6 @@
 //! Measures the disk of a home's data folder.
 
+use cybermesh_consensus::retention::Retention;
 use cybermesh_engine::{DiskProbe, DiskReading};
 use rustix::fs::statvfs;
 
@@ -11,6 +12,15 @@ const MIB: u64 = 1024 * 1024;
 const DEFAULT_RESERVE_MAX: u64 = 10_240 * MIB;
 
 impl Home {
+    /// Returns the history that the node keeps. The default limit follows the size of the disk and not its free space,
+    /// so the files of other programs never cost the node its history.
+    #[must_use]
+    pub fn retention(&self) -> Retention {
+        let disk = statvfs(Data::of(&self.folder).folder).or_else(|_| statvfs(&self.folder));
+        let bytes = disk.ok().map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize));
+        self.config.storage.retention(bytes.filter(|bytes| *bytes > 0))
+    }
+
     /// Returns a function that measures the free space and the reserve. The default reserve follows a disk
     /// that is enlarged while the node runs.
     #[must_use]

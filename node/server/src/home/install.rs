@@ -12,9 +12,10 @@ use std::path::{Path, PathBuf};
 
 use cybermesh_keys::Fast;
 use cybermesh_proto::genesis::TrustedGenesis;
+use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::GENESIS_BYTES_MAX;
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_proto::{ChainId, Code, Refusal};
+use cybermesh_proto::{ChainId, Code, Digest, Refusal};
 use cybermesh_service::Failure;
 use cybermesh_service::files::PRIVATE;
 use cybermesh_service::tls::TlsSettings;
@@ -40,6 +41,8 @@ pub struct InstallPlan<'a> {
     pub is_first_start: bool,
     /// The name of a node that is not in the genesis.
     pub joins_as: Option<&'a str>,
+    /// The SHA-256 of the public folder's CA file, if the administrators have replaced the CA of the genesis.
+    pub authority_hash: Option<Digest>,
     /// Further settings of a new `config.toml`.
     pub settings: &'a [(String, String)],
 }
@@ -159,15 +162,22 @@ fn founders(plan: &InstallPlan<'_>) -> Result<Vec<Card>, Failure> {
     Ok(cards)
 }
 
-/// Copies the node's certificate and the CA, if they fit the TLS key and the genesis.
+/// Copies the node's certificate and the CA, if they fit the TLS key and the owner trusts the CA.
 fn install_certificate(home: &Path, plan: &InstallPlan<'_>, certificate: PathBuf) -> Result<(), Failure> {
     let own = TlsSettings::in_directory(&home.join(TLS));
     let sent = TlsSettings { certificate, key: own.key, ..TlsSettings::in_directory(plan.public) };
     let authority = layout::read(&sent.authority, PEM_BYTES_MAX)?;
     let nonce = plan.genesis.genesis().nonce;
-    if bind_authority(nonce.0, &authority) != nonce {
+    // The CA of the genesis may have been stolen and replaced, so it counts only in a home that has none.
+    let is_trusted = match plan.authority_hash {
+        Some(hash) => hash == sha256(&[&authority]),
+        None if own.authority.exists() => layout::read(&own.authority, PEM_BYTES_MAX)? == authority,
+        None => bind_authority(nonce.0, &authority) == nonce,
+    };
+    if !is_trusted {
         let what = format!("{} is not the CA of this genesis", sent.authority.display());
-        return Err(Failure::setup(Code::GenesisOther, what, "the file was altered or exchanged"));
+        let note = "the file was altered or exchanged; if the administrators have replaced the CA, ask them for --ca-hash";
+        return Err(Failure::setup(Code::GenesisOther, what, note));
     }
     sent.check().map_err(|refusal| Failure::caused("the certificate does not fit this machine", refusal))?;
     layout::replace_public(&own.authority, &authority)?;

@@ -54,7 +54,7 @@ impl Home {
 
         home.check_member()?;
         home.peers()?;
-        home.certificate()?;
+        home.check_certificate()?;
         home.check_listeners()?;
         Ok(home)
     }

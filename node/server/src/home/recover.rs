@@ -7,7 +7,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use cybermesh_executor::block::genesis::{carry_over, first_rows};
+use cybermesh_executor::block::continuation::Continuation;
+use cybermesh_executor::block::genesis::first_rows;
 use cybermesh_executor::registry::parts_of_validator;
 use cybermesh_keys::Fast;
 use cybermesh_model::rows::{Administrators, Space, decode};
@@ -72,7 +73,8 @@ pub fn continued_genesis(
     let genesis = Genesis {
         protocol_version,
         nonce: Fixed(new_nonce()?),
-        time_us: TimeUs::new(now_ms().saturating_mul(1000).max(decision.time_us.get().saturating_add(1))),
+        // The old chain may be ahead of the present, after a leap of its clocks.
+        time_us: TimeUs::new(now_ms().saturating_mul(1000)),
         validators,
         administrators: AdministratorSet { threshold, keys },
         limits: Limits { batch_bytes: old.limits.batch_bytes.min(share), ..old.limits },
@@ -119,10 +121,13 @@ pub fn install_continued(
     let first = first_rows(genesis.genesis()).map_err(invalid_row)?;
     let first: Vec<_> = first.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
     loader.add(&first).map_err(not_written)?;
-    let height = file.head().decision().height;
+    let continuation = Continuation::new(file.head().decision(), genesis.genesis().time_us);
     file.for_each_part("loading", progress, |part| {
-        let carried = rows_of(part).filter_map(|row| carry_over(height, row).transpose());
-        loader.add(&carried.collect::<Result<Vec<_>, _>>().map_err(invalid_row)?).map_err(not_written)
+        let mut carried = Vec::new();
+        for row in rows_of(part) {
+            carried.extend(continuation.carry_over(row).map_err(invalid_row)?);
+        }
+        loader.add(&carried).map_err(not_written)
     })?;
     let block = genesis.genesis().first_header().id();
     let state_root =

@@ -206,7 +206,7 @@ fn check_can_wait<T>(home: &Home, opened: &Result<T, Unusable>) -> Result<(), Fa
     let Err(unusable) = opened else { return Ok(()) };
     let can_wait = match unusable.remedy {
         None => unusable.lacks_space(),
-        Some(Rebuild::Empty) => !home.config.storage.retention().is_full_history(),
+        Some(Rebuild::Empty) => !home.retention().is_full_history(),
         Some(_) => home.config.storage.events_expire(),
     };
     if can_wait { Ok(()) } else { Err(unusable.error.clone()) }
@@ -226,7 +226,7 @@ fn start_engine(
         genesis: Arc::clone(&home.genesis),
         signer: home.keys.clone(),
         core: home.core_settings(),
-        retention: home.config.storage.retention(),
+        retention: home.retention(),
         record: (record, found),
         lost_store: lost.is_set(),
         on_recovered: Box::new(move || lost.clear().map_err(|error| error.to_string())),
@@ -271,6 +271,7 @@ impl RunningNode {
         self.tasks.spawn(sampler::sample_metrics(monitor.clone(), registry, self.stop.subscribe()));
         let state = self.engine.as_ref().map(|engine| engine.handle().state.clone());
         let checks = HomeChecks::new(home).with_state(state);
+        monitor.watch_certificate(checks.certificate.clone());
         self.tasks.spawn(sampler::check_home(monitor.clone(), checks, self.stop.subscribe()));
         monitor
     }
@@ -346,7 +347,7 @@ impl RunningNode {
             stopped: self.stop.subscribe(),
         };
 
-        if home.config.storage.retention().is_full_history() {
+        if home.retention().is_full_history() {
             // The replayed history must survive a later change of the settings.
             self.data.forget_empty()?;
         } else {

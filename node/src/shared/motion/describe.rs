@@ -13,7 +13,7 @@ use cybermesh_proto::message::pb::control::v1::{
 };
 use cybermesh_proto::reader::Period;
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_service::time::utc_from_ms;
+use cybermesh_service::time::{format_duration, utc_from_ms};
 use cybermesh_terminal::Answer;
 
 use crate::shared::grant::describe;
@@ -25,8 +25,8 @@ pub(crate) fn review(status: &str, motion: &SignedGovernance) -> Answer {
     let answer = match &transaction.action {
         Some(Action::RegisterKey(key)) => register(answer, key),
         Some(Action::RenewKey(key)) => {
-            let overlap = format!("{} heights", key.overlap_heights);
-            answer.field("new key", kid_of(&key.key_list)).field_as("overlap", overlap, key.overlap_heights)
+            let overlap = format_duration(key.overlap_ms);
+            answer.field("new key", kid_of(&key.key_list)).field_as("overlap", overlap, key.overlap_ms)
         }
         Some(Action::AmendKey(key)) => amend(answer, key),
         Some(Action::ChangeValidators(change)) => validators(answer, change),
@@ -55,12 +55,11 @@ pub(crate) fn review(status: &str, motion: &SignedGovernance) -> Answer {
         Some(Action::RevokeKey(_) | Action::RevokePrincipal(_) | Action::WithdrawTicket(_)) | None => answer,
     };
 
-    let until = transaction.valid_until_height;
     let signers = Vec::from_iter(motion.signers().iter().map(ToString::to_string));
     let text = if signers.is_empty() { "no administrator yet".to_owned() } else { signers.join(", ") };
     answer
         .field("reason", transaction.reason.clone())
-        .field_as("submit by", format!("height {until}"), until)
+        .field("submit by", utc_from_ms(transaction.valid_until_ms))
         .field("chain", hex::encode(&transaction.chain))
         .field("id", motion.id().to_string())
         .field_as("signed by", text, signers)

@@ -6,11 +6,12 @@ pub(crate) mod describe;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use cybermesh_client::motion::{Motion, Stage, VALID_HEIGHTS, WITHIN_S};
+use cybermesh_client::motion::{Motion, Stage, VALID_MS_MAX, WITHIN_S};
 use cybermesh_client::{Client, Cluster};
 use cybermesh_keys::{KeyRole, KeySet};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::{ChainId, Code};
+use cybermesh_service::time::{duration_ms, now_ms};
 use cybermesh_service::{Exit, Failure, files};
 use cybermesh_terminal::{Answer, progress};
 use describe::review;
@@ -23,7 +24,7 @@ pub(crate) const WAITING: &str = "waiting for the outcome; Ctrl-C does not withd
 
 /// The options of a command that changes the chain.
 #[derive(Args)]
-#[group(args = ["key", "reason", "motion", "until_height", "within"])]
+#[group(args = ["key", "reason", "motion", "valid_for", "within"])]
 pub(crate) struct Signing {
     /// Key file of an administrator (repeatable).
     ///
@@ -39,11 +40,9 @@ pub(crate) struct Signing {
     /// The default is the start of the motion's id, with `.gov` added.
     #[arg(long, value_name = "FILE")]
     motion: Option<PathBuf>,
-    /// Last height at which the motion is valid.
-    ///
-    /// The default is 500,000 above the height that `cybermesh status` shows, and the limit is 1,000,000 above it.
-    #[arg(long, value_name = "HEIGHT", hide_short_help = true)]
-    until_height: Option<u64>,
+    /// Time in which the motion can be submitted, at most 89d.
+    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = parse_validity, hide_short_help = true)]
+    valid_for: u64,
     /// Seconds to wait for the outcome.
     #[arg(long, value_name = "SECONDS", default_value_t = WITHIN_S, hide_short_help = true)]
     within: u32,
@@ -58,10 +57,10 @@ pub(crate) struct Signing {
 pub(crate) struct OfflineSigning {
     #[command(flatten)]
     pub(crate) online: Signing,
-    /// Only write the motion; needs --until-height.
+    /// Only write the motion.
     ///
     /// The command asks no node. It takes the chain from --genesis, or from endpoints.json in CYBERMESH_HOME.
-    #[arg(long, requires = "until_height", conflicts_with = "within")]
+    #[arg(long, conflicts_with = "within")]
     pub(crate) offline: bool,
 }
 
@@ -75,8 +74,8 @@ impl Signing {
         action: Action,
     ) -> Result<Answer, Failure> {
         let (decision, _) = client.administrators().await?;
-        let until_height = self.until_height.unwrap_or(decision.height.get().saturating_add(VALID_HEIGHTS));
-        let motion = self.sign(cluster.chain, until_height, action)?;
+        // Administrators must be able to govern a chain whose time is ahead.
+        let motion = self.sign(cluster.chain, now_ms().max(decision.time_us.ms()), action)?;
 
         progress::say(WAITING);
         let stage = motion.advance(cluster, self.within).await?;
@@ -89,8 +88,8 @@ impl Signing {
         }
     }
 
-    fn sign(&self, chain: ChainId, until_height: u64, action: Action) -> Result<Motion, Failure> {
-        let motion = Motion::new(chain, until_height, &self.reason, action)?;
+    fn sign(&self, chain: ChainId, from_ms: u64, action: Action) -> Result<Motion, Failure> {
+        let motion = Motion::new(chain, from_ms.saturating_add(self.valid_for), &self.reason, action)?;
         motion.signed_by(&open_administrators(&self.key, &self.passphrase)?)
     }
 
@@ -114,14 +113,19 @@ impl OfflineSigning {
     /// Works like [`Signing::approve`], or with `--offline` only writes the motion.
     pub(crate) async fn approve(&self, action: Action) -> Result<Answer, Failure> {
         let signing = &self.online;
-        if let (true, Some(until_height)) = (self.offline, signing.until_height) {
-            let motion = signing.sign(signing.nodes.trusted()?, until_height, action)?;
+        if self.offline {
+            let motion = signing.sign(signing.nodes.trusted()?, now_ms(), action)?;
             return signing.write(&motion, review("not in force yet", &motion.signed));
         }
 
         let cluster = signing.nodes.find()?;
         signing.approve(&cluster, &mut cluster.client().await?, action).await
     }
+}
+
+fn parse_validity(text: &str) -> Result<u64, &'static str> {
+    let ms = duration_ms(text)?;
+    if ms > VALID_MS_MAX { Err("a motion is valid for at most 89d") } else { Ok(ms) }
 }
 
 /// Opens key files, and refuses keys of another role.

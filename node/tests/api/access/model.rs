@@ -378,9 +378,19 @@ pub fn rule(node: &Node, seq: u64, action: &str, scope: &str, value: &str) -> It
         reason: "a test".into(),
         ..RuleRequest::default()
     };
-    node.event_with(seq, |event| {
+    let shape = |event: &mut Event| {
         *event = items::with_rule_request(event.clone(), &format!("Rule.{action}.v1"), &request);
         event.entity_kind = if value.contains('/') { "cidr" } else { "ip" }.into();
         event.entity_value = value.into();
-    })
+    };
+    if !scope.starts_with("globex") {
+        return node.event_with(seq, shape);
+    }
+
+    // Only a key of its own commands a tenant.
+    let own = account("globex");
+    let mut event =
+        Event { network: "vectors".into(), ..items::event(&own, 0, seq, node.began_us / 1000, "ip", value) };
+    shape(&mut event);
+    items::signed_with(&own, &event, &[Algorithm::Ed25519])
 }

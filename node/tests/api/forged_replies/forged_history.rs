@@ -71,9 +71,10 @@ async fn liar_that_is_one_height_ahead_does_not_fail_a_round_that_grows() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn longer_fork_that_withholds_the_evidence_still_stops_the_folder() {
-    let (node, fork) = (node_at(3), fork_at(5));
+    let (mut node, fork) = (node_at(2), fork_at(5));
     let auditor = Auditor::new();
     auditor.connect(Vec::new(), &[&node]).await;
+    auditor.save_receipt(&mut node, 1);
     auditor.expect("audit follow log", 0, "");
     let proxied = ProxiedClient::new(&fork).await;
     // The genesis, the newest decision and a page with its proof pass. The comparison comes fifth.
@@ -82,7 +83,7 @@ async fn longer_fork_that_withholds_the_evidence_still_stops_the_folder() {
     auditor.expect("audit follow log", 6, "log.broken");
     auditor.connect(Vec::new(), &[&node]).await;
     auditor.expect("audit follow log", 6, "log.broken");
-    auditor.expect("proof verify --records log", 6, "log.broken");
+    auditor.expect("proof verify 1.cmr --log log", 0, "has also seen another history");
 }
 
 #[tokio::test(flavor = "multi_thread")]

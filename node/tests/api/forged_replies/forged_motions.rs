@@ -22,7 +22,8 @@ fn handover(node: &Node, signers: &[&str]) -> Motion {
     let key_lists = new.iter().map(|signer| encode_canonical(signer.key_list())).collect();
     let action = Action::ChangeAdministrators(ChangeAdministrators { threshold: 2, key_lists });
 
-    let mut motion = Motion::new(node.chain_id(), 1000, "handover", action).unwrap();
+    let mut motion =
+        Motion::new(node.chain_id(), node.began_us / 1000 + 86_400_000, "handover", action).unwrap();
     for name in signers {
         let signer = NamedSigner::validator(name);
         let signatures = signer.sign(&motion.signed.signing_bytes()).unwrap();

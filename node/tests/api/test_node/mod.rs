@@ -215,7 +215,7 @@ impl Node {
     pub fn governance_item(&self, action: Action) -> Item {
         let transaction = control::GovernanceTransaction {
             chain: self.chain_id().0.as_bytes().to_vec(),
-            valid_until_height: 1000,
+            valid_until_ms: self.began_us / 1000 + 80 * 86_400_000,
             nonce: vec![7; 16],
             reason: "a larger cluster".into(),
             action: Some(action),

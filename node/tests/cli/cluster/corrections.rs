@@ -75,10 +75,14 @@ fn score_in_percent_is_refused(dev: &Dev) {
     ");
 }
 
-/// Each family gets one rule. The budget holds back 55 addresses and 15 networks, and the 17th network crowds the /48.
+/// Each family gets one rule. The budget holds back 55 addresses and 15 networks. A second network in the first /48 crowds it.
 fn approval_of_a_policy_covers_two_bundles_and_never_the_48(dev: &Dev) {
     let addresses = (1..=56).map(|host| format!("203.0.113.{host}"));
-    let networks = (1..=17).map(|network| format!("2001:db8:7:{network}::/64"));
+    let networks = [7]
+        .into_iter()
+        .chain(101..=115)
+        .map(|site| format!("2001:db8:{site}:1::/64"))
+        .chain(["2001:db8:7:2::/64".into()]);
     accuse(dev, &mut dev.producer("producers/edge-2.key"), &Vec::from_iter(addresses.chain(networks)));
 
     let shown = dev.cli("rule approve --policy flood --dry-run").json();

@@ -231,8 +231,8 @@ fn key_of_a_feed_changes_only_deny_lists_of_its_tenant(dev: &Dev) {
     assert_eq!(entries_of(dev, "large").split(' ').count(), 600);
     sync(dev, 0, &format!("large --yes {feed}"), "");
 
-    let foreign = sync(dev, 1, "c --key feed.key --scope globex", "192.0.2.1");
-    assert!(foreign.to_string().contains("lacks 1 change; one ended with rule.scope"), "{foreign}");
+    let foreign = sync(dev, 2, "c --key feed.key --scope globex", "192.0.2.1");
+    assert!(foreign.to_string().contains("cannot act for globex"), "{foreign}");
     let allow = dev.cli(format!("rule sync c list.txt --allow {feed}"));
     assert_eq!(allow.json_exits(4)["code"], "authz.deny.type");
 }

@@ -68,7 +68,7 @@ fn last_signature_submits_the_motion(dev: &Dev) {
 }
 
 fn motion_of_another_chain_is_neither_signed_nor_submitted(dev: &Dev) {
-    let terms = format!("--offline --until-height 9000 --genesis {}", "ab".repeat(32));
+    let terms = format!("--offline --genesis {}", "ab".repeat(32));
     dev.cli(format!("gov set rules_max=8000 {terms} {FIRST} --motion other.gov")).ok();
     let before = fs::read(dev.path("other.gov")).unwrap();
 

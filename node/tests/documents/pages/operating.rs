@@ -34,7 +34,7 @@ KEYS="--key $PWD/administrators/admin-1.key --key $PWD/administrators/admin-2.ke
 mkdir /var/lib/cybermesh; mv node-1 /var/lib/cybermesh/node
 for home in node-{2..4} /var/lib/cybermesh/node; do cybermesh start --home $home 2>>nodes.log & done
 node_1=$!
-until cybermesh status; do sleep 0.2; done
+until cybermesh status | grep '4 of 4 nodes ready'; do sleep 0.2; done
 "#;
 
 /// These pages start their own background jobs, which a signal must reach without a shell function in between.
@@ -80,7 +80,10 @@ fn governance_leads_from_init_to_a_fifth_validator_and_back() {
     assert!(at_once.starts_with("5 validators"), "{at_once}");
     reader.follow(start);
     let five = answer(&mut reader, 0, "status");
-    assert!(five["result"].as_str().unwrap().starts_with("5 of 5 nodes ready"), "{five}");
+    assert!(
+        five["result"].as_str().unwrap().starts_with("the cluster can block: 5 of 5 nodes ready"),
+        "{five}"
+    );
 
     // The third motion expires last, so the order in the state differs from the order of decision.
     let list = answer(&mut reader, 0, "gov list");
@@ -90,8 +93,8 @@ fn governance_leads_from_init_to_a_fifth_validator_and_back() {
     assert_eq!(Vec::from_iter(reasons.filter(|reason| given.contains(reason))), given, "{list}");
 
     reader.run("CYBERMESH_HOME=four; cybermesh status --node node-1");
-    let four = answer(&mut reader, 3, "status");
-    assert!(four["result"].as_str().unwrap().starts_with("4 of 5 nodes ready"), "{four}");
+    let four = answer(&mut reader, 0, "status");
+    assert!(four["result"].as_str().unwrap().contains("needs attention: 4 of 5 nodes ready"), "{four}");
     assert_eq!(four["nodes"][4]["node"], "node-5");
     reader.run("rm four/client.token");
     reader.run("code=0; cybermesh status --validators --node node-1 || code=$?; [ $code = 4 ]");

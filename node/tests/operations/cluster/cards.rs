@@ -28,8 +28,8 @@ fn nodes_of_four_cards_start_and_serve_the_client_certificate() {
         start_node(std::env::temp_dir(), owners.path(home)).arg("--set=core.idle_block_ms=500").spawn()
     });
     owners.cli("status").env("CYBERMESH_HOME", "chain").until_json(|status| {
-        status["result"]
-            .as_str()
-            .is_some_and(|line| line.starts_with("4 of 4 nodes ready; certified up to height "))
+        status["result"].as_str().is_some_and(|line| {
+            line.starts_with("the cluster can block: 4 of 4 nodes ready; certified up to height ")
+        })
     });
 }

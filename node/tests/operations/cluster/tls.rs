@@ -136,6 +136,13 @@ async fn client_without_valid_certificate_is_refused_and_audited() {
     let foreign = trusting(TlsSettings::in_directory(&theirs.path().join("net/client")));
     let of_node = TlsSettings::in_directory(&net.join("node-2/tls"));
     let expired = trusting(expired_certificate(&net, ours.path()));
+    // An agent spares an address only if a node of its own cluster answers there.
+    let proven = async |net: &Path| {
+        Channels::trusting(&net.join("client/ca.crt")).unwrap().proven_address(&first.grpc).await
+    };
+    assert_eq!(proven(&net).await, Some([127, 0, 0, 1].into()));
+    assert_eq!(proven(&theirs.path().join("net")).await, None);
+
     let http = first.http.as_ref().unwrap();
     let (paths, calls) = all_endpoints();
     assert!(paths.len() > 10 && calls.len() > 10, "{paths:?} {calls:?}");

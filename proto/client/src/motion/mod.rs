@@ -17,7 +17,9 @@ use cybermesh_proto::limits::GOVERNANCE_BYTES_MAX;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{GovernanceTransaction, SignedGovernance as Message};
+use cybermesh_proto::protocol::Protocol;
 use cybermesh_proto::{ChainId, Code, Digest, ItemId, Kid, Refusal};
+use cybermesh_service::time::now_ms;
 use cybermesh_service::{Exit, Failure, files};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -26,8 +28,8 @@ use prost::Message as _;
 
 use crate::{Client, Cluster, Sent, read_row, send};
 
-/// A motion is valid for 500,000 heights, half of the chain's limit. Even a busy chain needs hours for these.
-pub const VALID_HEIGHTS: u64 = 500_000;
+/// A motion is valid for at most 89 days. The chain allows one more, so the signer's clock need not be exact.
+pub const VALID_MS_MAX: u64 = Protocol::RELEASED.valid_ms_max - 86_400_000;
 /// A client waits 60 s for the outcome by default.
 pub const WITHIN_S: u32 = 60;
 
@@ -61,7 +63,7 @@ enum Reading {
 
 impl Motion {
     /// Builds a motion without any signature, and checks its shape as the nodes do.
-    pub fn new(chain: ChainId, until_height: u64, reason: &str, action: Action) -> Result<Self, Failure> {
+    pub fn new(chain: ChainId, until_ms: u64, reason: &str, action: Action) -> Result<Self, Failure> {
         let mut nonce = vec![0; 16];
         getrandom::fill(&mut nonce).map_err(|error| {
             Failure::usage(format!("cannot read random bytes from the system: {error}"), "try again")
@@ -69,7 +71,7 @@ impl Motion {
 
         let transaction = GovernanceTransaction {
             chain: chain.0.as_bytes().to_vec(),
-            valid_until_height: until_height,
+            valid_until_ms: until_ms,
             nonce,
             reason: reason.to_owned(),
             action: Some(action),
@@ -165,7 +167,7 @@ impl Motion {
     async fn reading(&self, client: &mut Client) -> Result<Reading, Failure> {
         let (decision, administrators) = client.administrators().await?;
         let id = self.signed.id();
-        let marker = keys::seen(self.signed.transaction().valid_until_height, &id);
+        let marker = keys::seen(self.signed.transaction().valid_until_ms, &id);
         let Some(SeenTransaction { height }) = client.row(marker, decision.height.get()).await?.read()?
         else {
             return Ok(Reading::Open(decision.height.get(), administrators));
@@ -214,14 +216,15 @@ fn rejected(what: impl Into<String>, refusal: Refusal) -> Failure {
     Failure { exit: Exit::Error, ..Failure::refused(what, refusal) }
 }
 
-/// Signs a change with open keys, and submits it. The change must be one of the chain's first 500,000 heights.
-pub async fn apply_early(
+/// Signs a change with open keys, and submits it.
+pub async fn apply_now(
     cluster: &Cluster,
     administrators: &[KeySet],
     reason: &str,
     action: Action,
 ) -> Result<(), Failure> {
-    let motion = Motion::new(cluster.chain, VALID_HEIGHTS, reason, action)?.signed_by(administrators)?;
+    let until_ms = now_ms().saturating_add(VALID_MS_MAX);
+    let motion = Motion::new(cluster.chain, until_ms, reason, action)?.signed_by(administrators)?;
     match motion.submit(cluster, WITHIN_S).await? {
         Stage::Undecided(failure) => Err(failure),
         stage => motion.check_outcome(&stage),
@@ -243,10 +246,10 @@ impl Client {
         Ok((list.decision, read_row(newest)?))
     }
 
-    /// Returns the ids of the decided motions whose last valid height has not passed. Completeness is not proven.
+    /// Returns the ids of the decided motions whose last valid time has not passed. Completeness is not proven.
     pub async fn recent_motions(&mut self, decision: &Decision) -> Result<Vec<ItemId>, Failure> {
         let (_, seen) = self.all_rows(keys::below(Space::Seen, None), decision.height.get()).await?;
-        // The name has 8 bytes for the last valid height, and then the id.
+        // The name has 8 bytes for the last valid time, and then the id.
         let ids = seen.keys().filter_map(|key| keys::name_of(key).get(8..));
         Ok(ids.filter_map(Digest::from_slice).map(ItemId).collect())
     }

@@ -9,6 +9,7 @@ use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::event_type::FINDING_URN;
+use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
 use cybermesh_proto::scope::tenant_of;
@@ -51,6 +52,22 @@ impl Verdict {
 }
 
 impl Session {
+    /// Sets the scope of the commands, or that of the key's tenant for `None`. The function refuses another tenant,
+    /// because the viewers of the key's tenant would read the rejected command.
+    pub fn set_scope(&mut self, scope: Option<&str>) -> Result<(), Failure> {
+        let scope = scope.unwrap_or(&self.tenant).to_owned();
+        let tenant = tenant_of(&scope);
+        if !Reach::AllTenants.covers(&self.tenant, tenant) {
+            let what = format!("the key belongs to the tenant {}, and cannot act for {tenant}", self.tenant);
+            return Err(Failure::usage(
+                what,
+                format!("use an operator's key of {tenant}; nothing was signed"),
+            ));
+        }
+        self.scope = scope;
+        Ok(())
+    }
+
     /// Builds the request that ends a rule, a pending rule or the kill switch.
     pub fn lift(&self, action: RuleAction, subject: &Subject, reason: &str) -> Result<Event, Failure> {
         rule_event(None, subject, &RuleRequest { action: u8::from(action).into(), ..self.terms(reason) })

@@ -12,8 +12,10 @@ use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::event::BareEvent;
 use cybermesh_proto::event_type::{is_evidence, is_exempt, is_unnumbered};
 use cybermesh_proto::hash::sha256;
+use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::reader::Reader;
-use cybermesh_proto::{Code, Kid, Refusal};
+use cybermesh_proto::wire::encode_canonical;
+use cybermesh_proto::{Code, Digest, Kid, Refusal};
 
 use crate::error::Result;
 use crate::nodes::Nodes;
@@ -22,6 +24,20 @@ use crate::{BundleSize, ClientError, DenyClauses, KeySigner, UnsignedEvent};
 
 /// A sender may wait for each fate, so reads are gathered only for 1 ms.
 const PROOF_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The severities critical and fatal.
+const CRITICAL: [u32; 2] = [5, 6];
+
+/// What the policies make of a finding.
+#[derive(Clone, Copy, Debug)]
+pub struct Finding {
+    /// The number of events in its smallest quota, or `u64::MAX`.
+    pub quota: u64,
+    /// Whether the policies only ignore it.
+    pub is_ignored: bool,
+    /// A hash that its repeats share. A critical finding has none, because it never counts as a repeat.
+    pub likeness: Option<Digest>,
+}
 
 /// The proven state of a stream and its key at a recent height.
 pub struct StreamState {
@@ -44,6 +60,12 @@ pub struct StreamState {
     pub(super) bundle_size: BundleSize,
 }
 
+/// Returns what the repeats of a finding share. A critical finding is never a repeat.
+fn likeness(subject: &Subject, event: &Event) -> Option<Digest> {
+    let shared = (subject, &event.r#type, &event.title, event.severity_id);
+    (!CRITICAL.contains(&event.severity_id)).then(|| sha256(&[&encode_canonical(&shared)]))
+}
+
 impl StreamState {
     /// Refuses an event that the nodes would refuse, or that a policy denies. Call it before the event gets its number.
     pub fn check(&self, event: &UnsignedEvent) -> Result<(), Refusal> {
@@ -51,19 +73,24 @@ impl StreamState {
         self.deny_clauses.check(BareEvent::decode(event.bytes.clone())?.event())
     }
 
-    /// For a finding that the policies only ignore, returns the number of events in its smallest quota, or `u64::MAX`.
-    pub fn quota_if_ignored(&self, event: &UnsignedEvent) -> Option<u64> {
+    /// Returns the facts by which a pressed source may drop a finding, or `None` for any other event.
+    pub fn finding(&self, event: &UnsignedEvent) -> Option<Finding> {
         let bare = BareEvent::decode(event.bytes.clone()).ok()?;
         let event = bare.event();
         let subject = Subject::parse(&event.entity_kind, &event.entity_value)?;
-        let facts =
-            Facts::new(event, Some(&subject), &self.owner, &self.terms.groups, self.terms.standing_bp);
-        if is_exempt(&event.r#type) || is_evidence(&event.r#type) || !self.policies.only_ignores(&facts) {
+        if is_exempt(&event.r#type) || is_evidence(&event.r#type) {
             return None;
         }
 
-        let rates = self.policies.quotas(&facts, bare.producer()).filter_map(|(_, quota)| quota.events);
-        Some(rates.map(|rate| rate.amount).min().unwrap_or(u64::MAX))
+        let facts =
+            Facts::new(event, Some(&subject), &self.owner, &self.terms.groups, self.terms.standing_bp);
+        let rates =
+            self.policies.quotas(&facts, bare.producer(), false).filter_map(|(_, quota)| quota.events);
+        Some(Finding {
+            quota: rates.map(|rate| rate.amount).min().unwrap_or(u64::MAX),
+            is_ignored: self.policies.only_ignores(&facts),
+            likeness: likeness(&subject, event),
+        })
     }
 
     /// Returns a short hash that changes whenever [`Self::check`] may refuse other events.
@@ -180,5 +207,25 @@ impl StateReader {
     fn unknown_key(&self, node: usize) -> ClientError {
         let note = format!("the key {} is not registered, or was revoked", self.kid);
         self.nodes.unusable(node, Code::AuthnDenyUnknownKey, note)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_same_finding_about_the_same_subject_repeats_and_never_a_critical_one() {
+        let of = |user, title: &str, severity_id, created_at_ms| {
+            let event = Event { title: title.into(), severity_id, created_at_ms, ..Event::default() };
+            likeness(&Subject::parse("user", user).unwrap(), &event)
+        };
+        let first = of("eve", "scan", 3, 1);
+        assert!(first.is_some() && first == of("eve", "scan", 3, 2));
+        assert!(
+            ![of("mallory", "scan", 3, 1), of("eve", "exploit", 3, 1), of("eve", "scan", 4, 1)]
+                .contains(&first)
+        );
+        assert_eq!([of("eve", "scan", 5, 1), of("eve", "scan", 6, 1)], [None, None]);
     }
 }

@@ -107,7 +107,7 @@ fn fullest_quotas(
     for Usage { account, events, bytes } in state.rows(tenant)? {
         let found =
             policies.all_quotas().find(|(policy, at, _)| (*policy, *at) == (&account.policy, account.quota));
-        let Some((.., quota)) = found else { continue };
+        let Some((.., quota)) = found.filter(|_| !account.is_for_commands) else { continue };
         for (rate, stored, unit) in [(quota.events, events, "events"), (quota.bytes, bytes, "bytes")] {
             let Some(rate) = rate else { continue };
             let percent = Meter::of(rate, stored).recent(state.now_ms).1;

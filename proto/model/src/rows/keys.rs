@@ -11,7 +11,7 @@ use cybermesh_proto::state_proof::{scope_of, subtree_of};
 use cybermesh_proto::{Digest, Epoch, Height, ItemId, Kid};
 use smallvec::SmallVec;
 
-use super::{Account, Origin, RuleRow, Space, TicketRow};
+use super::{Account, Effect, Origin, Rule as _, RuleRow, Space, TicketRow};
 use crate::policy::PolicyId;
 use crate::subject::{Kind, Subject};
 
@@ -191,13 +191,21 @@ pub fn requested_rule(subject: &Subject, scope: &str, action: u8) -> Key {
     rule(subject, scope, Origin::Requested, action)
 }
 
+impl Effect<'_> {
+    /// Returns the key of the rule's row.
+    #[must_use]
+    pub fn key(self) -> Key {
+        let mut key = rule(self.subject, self.scope.as_str(), self.origin, self.action.into());
+        key.extend(self.list.iter().flat_map(|list| list.as_str().bytes()));
+        key
+    }
+}
+
 impl RuleRow {
     /// Returns the key of the rule's row.
     #[must_use]
     pub fn key(&self) -> Key {
-        let mut key = rule(&self.subject, self.scope.as_str(), self.origin, self.action.into());
-        key.extend(self.list.iter().flat_map(|list| list.as_str().bytes()));
-        key
+        self.effect().key()
     }
 }
 
@@ -268,6 +276,9 @@ pub fn usage(tenant: &str, account: &Account) -> Key {
     key.extend([0, account.quota]);
     if let Some(kid) = &account.kid {
         key.extend_from_slice(kid.0.as_bytes());
+    }
+    if account.is_for_commands {
+        key.push(1);
     }
     key
 }
@@ -437,8 +448,8 @@ pub fn offense(epoch: Epoch, id: &ItemId) -> Key {
 
 /// Returns the key of a governance transaction's replay marker.
 #[must_use]
-pub fn seen(valid_until: u64, id: &ItemId) -> Key {
-    key_of(Space::Seen, &[&valid_until.to_be_bytes(), id.0.as_bytes()])
+pub fn seen(valid_until_ms: u64, id: &ItemId) -> Key {
+    key_of(Space::Seen, &[&valid_until_ms.to_be_bytes(), id.0.as_bytes()])
 }
 
 /// Returns the key of the redrive state of a sequence number.

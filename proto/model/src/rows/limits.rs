@@ -41,6 +41,15 @@ impl<const SLOT_MS: u64, const SLOTS: u64> Slots<SLOT_MS, SLOTS> {
         self.0.retain(|(slot, _)| Self::end_of(*slot) > now_ms);
     }
 
+    /// Moves the counts of later periods into the period of `now_ms`.
+    pub fn clamp_to(&mut self, now_ms: u64) {
+        let present = now_ms.div_euclid(SLOT_MS);
+        let later = self.0.split_off(self.0.partition_point(|(slot, _)| *slot < present));
+        self.0.extend(
+            later.iter().map(|(_, count)| *count).reduce(u32::saturating_add).map(|sum| (present, sum)),
+        );
+    }
+
     /// Returns the time at which the count reaches 0, unless no period is stored.
     #[must_use]
     pub fn end_ms(&self) -> Option<u64> {

@@ -5,6 +5,7 @@
 
 mod access;
 mod agent;
+mod frozen_rule;
 pub mod keys;
 mod limits;
 mod log;
@@ -20,6 +21,7 @@ pub use agent::{
     SourceCount, SourceRow, TicketRow, Watch,
 };
 pub use cybermesh_proto::genesis::Groups;
+pub use frozen_rule::{Effect, FrozenRule, RULE_BYTES_MAX, Rule};
 pub use keys::{Key, ProducerId};
 pub use limits::{Budget, Conduct, Pool, Room, Slots, Used};
 pub use log::{Heads, LogRow, Logs, RecentRoots, Reported};
@@ -30,8 +32,8 @@ pub use registry::{
     ValidatorQuarantine,
 };
 pub use rule::{
-    Cause, Due, Held, ListName, Marker, Offer, Origin, PendingRule, RULE_BYTES_MAX, RuleAction, RuleCounts,
-    RuleRow, SCOPES_MAX, ScopeRow,
+    Cause, Due, Held, ListName, Marker, Offer, Origin, PendingRule, RuleAction, RuleCounts, RuleRow,
+    SCOPES_MAX, ScopeRow,
 };
 pub use stream::{CHUNK_SEQS, Chunk, GROUP_SEQS, GROUPS_KEPT, Marks, STREAMS_MAX, Stream, USERS_MAX};
 
@@ -71,7 +73,7 @@ numbered! {
         Quarantines = 13 "quarantines",
         /// Recorded offenses of validators.
         Offenses = 14 "offenses",
-        /// Governance transactions with a final outcome, by their last valid height.
+        /// Governance transactions with a final outcome, by their last valid time.
         Seen = 15 "seen",
         /// The redrive state of sequence numbers.
         Redriven = 16 "redriven",

@@ -106,7 +106,7 @@ pub struct Activity {
     pub too_many: u64,
 }
 
-/// The holder of a usage: one quota of a policy, and one key if the quota is for each producer.
+/// The holder of a usage: one quota of a policy, and one key if the quota is for each producer or counts commands.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Account {
     /// The policy.
@@ -115,6 +115,9 @@ pub struct Account {
     pub quota: u8,
     /// The producer's key.
     pub kid: Option<Kid>,
+    /// Whether the account has the key's rejected commands. They count apart, so that no flood of findings locks out an
+    /// operator.
+    pub is_for_commands: bool,
 }
 
 /// The usage of a quota.

@@ -52,8 +52,10 @@ pub struct KeyRow {
     pub subject: Text<NAME_BYTES_MAX>,
     /// The history of the key's terms, oldest first.
     pub terms: List<Terms, TERMS_MAX>,
-    /// The first height at which the key is no longer valid.
+    /// The first height at which the key is no longer valid, once the key has ended.
     pub end: Option<Height>,
+    /// The block time in ms at which a replaced key will end.
+    pub overlap_ends_ms: Option<u64>,
     /// Whether the key was revoked as stolen, so that its past events no longer count.
     pub stolen: bool,
 }

@@ -20,8 +20,6 @@ use crate::subject::Subject;
 pub const RESTS_ON_MAX: usize = 16;
 /// A cause names the keys of up to 100 counts, 8 entries and the event.
 const KEYS_MAX: usize = 109;
-/// The row of a rule has at most 6 KiB, most of which are these keys.
-pub const RULE_BYTES_MAX: usize = 6 * 1024;
 
 /// A tenant has rules for at most 10,000 paths, because a join and a list of all rules need a request for each.
 pub const SCOPES_MAX: u64 = 10_000;
@@ -69,7 +67,7 @@ numbered! {
         Approval = 5 "needs a second operator",
         /// The lift of an operator's `allow` waits for a second operator. The pending rule's `by` is the key that asked.
         Lift = 6 "lift needs a second operator",
-        /// The key has had 16 rules in this /48 from the policy in the last hour.
+        /// The key has had all the rules that one /48 gets from the policy in the last hour.
         Crowded = 7 "too many in one /48",
         /// The policy's `propose_if` holds.
         Doubted = 8 "propose_if holds",
@@ -109,8 +107,8 @@ impl RuleAction {
 /// The name of a list.
 pub type ListName = Text<LIST_NAME_BYTES_MAX>;
 
-/// An active rule.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
+/// An active rule with its explanation. [`FrozenRule`](super::FrozenRule) defines its encoding.
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RuleRow {
     /// The subject to which the rule applies.
     pub subject: Subject,

@@ -75,7 +75,7 @@ fn row(name: &str, policies: &[Policy], fill: Fill, subjects: u64) {
     let mut with = without.clone();
     for (policy, nonce) in policies.iter().zip(0..) {
         let action = set_policy(policy, 0, Mode::Enabled);
-        let item = governance(with.chain.id, 100, nonce, action, &["admin-1", "admin-2"]);
+        let item = governance(with.chain.id, with.until_ms(), nonce, action, &["admin-1", "admin-2"]);
         assert_eq!(with.block(BEGIN_MS, vec![item]), [Code::GovernanceApplied]);
     }
     for first in (0..WARM_BLOCKS).map(|block| block * BLOCK) {

@@ -8,7 +8,7 @@ use cybermesh_executor::tree::memory::MemoryStore;
 use cybermesh_fixtures::fake::{AcceptAll, key_list, validators};
 use cybermesh_model::chain::Chain;
 use cybermesh_model::policy::PolicyId;
-use cybermesh_model::rows::{Policies, Row, Space, keys, read};
+use cybermesh_model::rows::{Policies, RecentRoots, Row, Space, keys, read};
 use cybermesh_proto::consensus::{Batch, BatchHeader, Header, IndexSet, Item};
 use cybermesh_proto::genesis::{
     AdministratorSet, Genesis, Limits, Protected, TopicPartitions, TrustedGenesis,
@@ -63,6 +63,14 @@ pub struct TestChain {
 }
 
 impl TestChain {
+    /// Returns a last valid time for a transaction: 60 days after the newest block, and different at each height.
+    #[must_use]
+    pub fn until_ms(&self) -> u64 {
+        let newest = self.row::<RecentRoots>(&keys::recent(self.parent.height));
+        let now_ms = newest.map_or(BEGIN_MS, |roots| roots.settled_ms);
+        now_ms + 60 * 86_400_000 + self.parent.height.get()
+    }
+
     /// Creates a chain at height 0.
     #[must_use]
     pub fn new(setup: &Setup) -> Self {

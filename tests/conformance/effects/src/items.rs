@@ -87,9 +87,15 @@ pub fn signed_with_byte(account: &Account, event: &pb::Event, algorithms: &[Algo
 /// Bundles events under a signature for each algorithm that repeats `byte`.
 #[must_use]
 pub fn bundle_with(kid: Kid, events: &[pb::Event], algorithms: &[Algorithm], byte: u8) -> Item {
+    try_bundle_with(kid, events, algorithms, byte).unwrap()
+}
+
+/// Works like [`bundle_with`], and returns `None` for a bundle that is too large.
+#[must_use]
+pub fn try_bundle_with(kid: Kid, events: &[pb::Event], algorithms: &[Algorithm], byte: u8) -> Option<Item> {
     let halves = algorithms.iter().map(|one| (*one, vec![byte; one.signature_bytes()])).collect();
     let draft = BundleDraft::new(events.iter().map(|event| (event.encode_to_vec(), nonce_of(event))));
-    ItemKind::Event.item(draft.assemble(signature_list(kid, halves))).unwrap()
+    ItemKind::Event.item(draft.assemble(signature_list(kid, halves)))
 }
 
 /// Signs a bundle with every key of its producer.
@@ -122,12 +128,12 @@ pub fn id(event: &pb::Event) -> ItemId {
 
 /// A governance transaction by these administrators.
 #[must_use]
-pub fn governance(chain: ChainId, until: u64, nonce: u64, action: Action, signers: &[&str]) -> Item {
+pub fn governance(chain: ChainId, until_ms: u64, nonce: u64, action: Action, signers: &[&str]) -> Item {
     let mut sixteen = [0; 16];
     sixteen[..8].copy_from_slice(&nonce.to_be_bytes());
     let transaction = control::GovernanceTransaction {
         chain: chain.0.as_bytes().to_vec(),
-        valid_until_height: until,
+        valid_until_ms: until_ms,
         nonce: sixteen.to_vec(),
         reason: "because".into(),
         action: Some(action),

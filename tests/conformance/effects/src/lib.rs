@@ -13,7 +13,7 @@
 pub mod accounts;
 pub mod agents;
 pub mod attacks;
-mod bundling;
+pub mod bundling;
 mod campaigns;
 pub mod clock;
 pub mod fleet;

@@ -40,7 +40,8 @@ impl TestChain {
         let policy = compiled(yaml);
         let action = set_policy(&policy, self.revision_of(&policy.id), mode);
         let height = self.parent.height.get();
-        let item = governance(self.chain.id, height + 10, u64::MAX - height, action, &["admin-1", "admin-2"]);
+        let item =
+            governance(self.chain.id, self.until_ms(), u64::MAX - height, action, &["admin-1", "admin-2"]);
         self.block(now_ms, vec![item])[0]
     }
 }

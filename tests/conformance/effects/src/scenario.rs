@@ -320,7 +320,7 @@ impl Scenario {
 
     fn govern(&mut self, fixture: &TestChain, action: Action) -> Item {
         self.nonce += 1;
-        let until = fixture.parent.height.get() + 10;
+        let until = fixture.until_ms();
         governance(fixture.chain.id, until, self.nonce, action, &["admin-1", "admin-2"])
     }
 

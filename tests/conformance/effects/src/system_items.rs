@@ -104,8 +104,8 @@ pub fn set_policy(policy: &Policy, revision: u64, mode: Mode) -> Action {
 
 /// Replaces a key.
 #[must_use]
-pub fn renew(old: Kid, new: &KeyList, overlap_heights: u64) -> Action {
-    Action::RenewKey(control::RenewKey { kid: bytes(old), key_list: encode_canonical(new), overlap_heights })
+pub fn renew(old: Kid, new: &KeyList, overlap_ms: u64) -> Action {
+    Action::RenewKey(control::RenewKey { kid: bytes(old), key_list: encode_canonical(new), overlap_ms })
 }
 
 /// Ends a key.

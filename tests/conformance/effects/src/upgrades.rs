@@ -24,7 +24,7 @@ pub fn items(rng: &mut Rng, fixture: &TestChain) -> Vec<Item> {
     if rng.once_in(5) {
         let (version, force) = *rng.pick(&[(1, false), (1, true), (2, false), (3, true), (4, true)]);
         let action = upgrade(version, force);
-        items.push(governance(fixture.chain.id, height + 10, height, action, &["admin-1", "admin-2"]));
+        items.push(governance(fixture.chain.id, fixture.until_ms(), height, action, &["admin-1", "admin-2"]));
     }
     items
 }

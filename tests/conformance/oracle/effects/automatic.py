@@ -30,7 +30,7 @@ from .slots import BUDGETS_SPACE, new_budget
 from .subjects import is_wildcard
 from .verdicts import take_back
 
-SITE_BLOCKS_MAX = 16
+SITE_BLOCKS_MAX = 256
 REVIEWED_MAX = 1_024
 LIMITS = (HELD_TOO_WIDE, HELD_TOO_MANY, HELD_CROWDED)
 
@@ -74,7 +74,7 @@ def ask(state, name, policy, rule: Rule, held, holders: bytes, now: int) -> Answ
         return store(state, name, policy, rule, None, [], now)
     if is_wildcard(name) or is_wider(name, 24, 64):
         return store(state, name, policy, rule, HELD_TOO_WIDE, [], now)
-    if _spent(state, of_site, now) >= SITE_BLOCKS_MAX:
+    if _spent(state, of_site, now) >= max(1, min(SITE_BLOCKS_MAX, policy.max_blocks // 4)):
         widest = name if rule.cause.partners or state.policies.spares(rule.scope, site) else site
         return store(state, widest, policy, rule, HELD_CROWDED, [], now)
     if _spent(state, of_family, now) >= policy.max_blocks:

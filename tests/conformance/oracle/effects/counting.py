@@ -127,9 +127,11 @@ def _fire(state, subject, match: Match, counter: Counter, run: list, now: int) -
         state.reached["repeated offences"] += number > 1
         state.reached["offences by evidence"] += match.event.type.startswith("Evidence.")
     else:
-        number -= 1
         state.activity_of(match.event.tenant, match.policy).late += 1
         state.reached["late offences"] += 1
+        for counted in run:
+            counter.counts.remove(counted)
+        return []
     counter.offences, counter.until_ms = number, ends_ms
     counter.counts = [old for old in counter.counts if old.at_ms >= ends_ms]
     return cited_keys

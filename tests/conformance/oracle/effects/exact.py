@@ -143,9 +143,11 @@ def _policy_rows(state) -> dict:
     for (tenant, policy), one in state.activity.items():
         numbers = one.revision, one.matches, one.blocks, one.late, one.too_wide, one.too_many
         rows[key_of(ACTIVITY, tenant, "/".join(policy).encode())] = encode([policy, *numbers])
-    for (tenant, policy, position, kid), meters in state.usage.items():
-        name = "/".join(policy).encode() + bytes([0, position]) + (kid or b"")
-        rows[key_of(USAGE, tenant, name)] = encode([[policy, position, kid], *meters])
+    for (tenant, policy, position, kid, is_command), meters in state.usage.items():
+        name = (
+            "/".join(policy).encode() + bytes([0, position]) + (kid or b"") + (b"\1" if is_command else b"")
+        )
+        rows[key_of(USAGE, tenant, name)] = encode([[policy, position, kid, is_command], *meters])
     if state.review_from is not None:
         rows[key_of(REVIEW, "*")] = encode([state.review_from])
     return rows

@@ -13,7 +13,7 @@ from .protection import Protection
 
 ENABLED, SHADOW, DISABLED, REMOVED = MODES = "enabled", "shadow", "disabled", "removed"
 BUILT_IN = Protection(())
-MAX_BLOCKS = 1_000
+MAX_BLOCKS = 1_024
 TIMES_MS = {"s": 1_000, "m": 60_000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
 SIZES = {"": 1, "B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 AMOUNT = re.compile(r"([0-9]*)([A-Za-z]*)\Z")

@@ -4,7 +4,7 @@ NS_PER_MS = 1_000_000
 FREE_AT_MAX = (1 << 63) - 1
 
 
-def charge(state, event, facts, size: int, now: int) -> None:
+def charge(state, event, facts, size: int, is_command: bool, now: int) -> None:
     """Charges an event to the first matching quota for its producer, and to the first for its tenant."""
     quotas = [
         (one, *entry) for one in state.policies.enabled(event.tenant) for entry in enumerate(one.quotas)
@@ -14,7 +14,7 @@ def charge(state, event, facts, size: int, now: int) -> None:
         policy, position, quota = next(matching, (None, None, None))
         if quota is None or (quota.events is None and quota.bytes is None):
             continue
-        account = event.tenant, policy.id, position, kid
+        account = event.tenant, policy.id, position, event.producer if is_command else kid, is_command
         events, meter = state.usage.get(account, (None, None))
         state.usage[account] = _charged(events, quota.events, 1, now), _charged(meter, quota.bytes, size, now)
 

@@ -60,10 +60,8 @@ def request(state, event, key, name, now: int):
     if asked is None:
         return "rule.request"
     scope = asked.scope or key.tenant
-    if tenant_of(scope) != key.tenant and not key.all_tenants:
+    if tenant_of(scope) != key.tenant and not (scope == ALL_TENANTS and key.all_tenants):
         return "rule.scope"
-    if tenant_of(scope) not in state.tenants():
-        return "rule.tenant"
     action = ACTION_NAMES.get(asked.action) or LIST_VERBS.get(verb, verb)
     is_about_key = verb in ("lift", "approve") and (action, name[0]) == ("quarantine", "producer")
     kinds = LISTED_KINDS if asked.list else RULED

@@ -80,17 +80,9 @@ class Rule:
     def row(self, key) -> list:
         """Returns the fields of the rule's row."""
         origin, _, list_name = key[2].partition("/")
-        what = (
-            key[:2],
-            ORIGINS[origin],
-            ACTIONS[self.action],
-            self.scope,
-            self.priority,
-            self.made_ms,
-            self.expires_ms,
-        )
-        why = self.reason.encode(), self.rests_on, self.by, self.height, self.cause
-        return [*what, *why, list_name or None, self.is_shareable]
+        what = key[:2], ORIGINS[origin], ACTIONS[self.action], self.scope, self.priority, self.expires_ms
+        why = self.made_ms, self.reason.encode(), self.rests_on, self.by, self.height, self.cause
+        return [*what, list_name or None, encode([*why, self.is_shareable])]
 
 
 @dataclass

@@ -247,10 +247,11 @@ class State:
         facts = Facts(event, key, name)
         is_ahead = event.created_at_ms > now + self.parameters["ahead_ms"]
         refused = "event.dated_ahead" if is_ahead else self._effect(event, key, name, facts, now)
-        word = event.type.split(".")[0]
-        if word not in RESERVED:
+        is_command = event.type.split(".")[0] in RESERVED
+        if not is_command or refused not in (None, "verdict.recorded"):
             repeats_signatures = refused is not None or is_evidence(event.type)
-            quotas.charge(self, event, facts, event.signed_size if repeats_signatures else event.size, now)
+            size = event.signed_size if repeats_signatures else event.size
+            quotas.charge(self, event, facts, size, is_command, now)
         if refused is not None:
             return refused
         return LATE if now - event.created_at_ms > self.parameters["max_age_ms"] else APPLIED

@@ -69,12 +69,12 @@ def each_key_has_a_budget_for_each_family():
     )
 
 
-def seventeenth_subject_of_a_site_proposes_its_whole_prefix():
+def subject_beyond_a_whole_56_of_a_site_proposes_its_whole_prefix():
     fixture = Fixture().with_policy("true")
-    for number in range(17):
-        fixture.submit("a1", ("cidr", f"2001:db8:4:{number}::/64"))
+    for number in range(257):
+        fixture.submit("a1", ("cidr", f"2001:db8:4:{number:x}::/64"))
     assert_equal(
-        (len(fixture.state.rules.active), fixture.pending()), (16, {"2001:db8:4::/48": HELD_CROWDED})
+        (len(fixture.state.rules.active), fixture.pending()), (256, {"2001:db8:4::/48": HELD_CROWDED})
     )
 
 

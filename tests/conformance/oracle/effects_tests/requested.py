@@ -94,8 +94,8 @@ def each_field_has_its_bounds():
     )
     for fields in bad:
         assert_equal((fields, request_rule(fixture, "root", **fields)), (fields, "rule.request"))
-    assert_equal(request_rule(fixture, "root", scope="a" * 64), "rule.tenant")
-    good = ({"scope": "bolt"}, {"priority": 1_000}, {"ttl_ms": 1}, {"ttl_ms": TTL_MAX})
+    assert_equal(request_rule(fixture, "root", scope="a" * 64), "rule.scope")
+    good = ({"scope": "*"}, {"priority": 1_000}, {"ttl_ms": 1}, {"ttl_ms": TTL_MAX})
     for fields in (*good, {"reason": "é" * 128}, {"reason": "x"}):
         assert_equal((fields, request_rule(fixture, "root", **fields)), (fields, "event.applied"))
     fixture.state.parameters["requested_ttl_max_ms"] = HOUR - 1
@@ -116,13 +116,13 @@ def a_lift_names_an_action_and_no_time():
     assert_equal(lift(fixture, "ops", 1), "rule.unknown")
 
 
-def another_scope_requires_all_tenants():
+def all_tenants_reaches_every_tenant_at_once_but_no_single_one():
     fixture = Fixture()
-    for scope in ("*", "bolt"):
+    for scope, of_root in (("*", "event.applied"), ("bolt", "rule.scope")):
         assert_equal(request_rule(fixture, "ops", scope=scope), "rule.scope")
-        assert_equal(request_rule(fixture, "root", scope=scope), "event.applied")
+        assert_equal(request_rule(fixture, "root", scope=scope), of_root)
         assert_equal(lift(fixture, "ops", 1, scope=scope), "rule.scope")
-        assert_equal(lift(fixture, "root", 1, scope=scope), "event.applied")
+        assert_equal(lift(fixture, "root", 1, scope=scope), of_root)
     assert_equal(request_rule(fixture, "bob"), "event.applied")
     assert_equal(fixture.requested("bolt").scope, "bolt")
     assert_equal(lift(fixture, "ops", 1), "rule.unknown")
@@ -152,7 +152,7 @@ def rejections_come_in_order():
     assert_equal(request_rule(fixture, "ops", "Deny", ("mailbox", "x"), scope="*", ttl_ms=0), "rule.request")
     assert_equal(request_rule(fixture, "ops", "Deny", ("mailbox", "x"), scope="*"), "rule.scope")
     assert_equal(request_rule(fixture, "ops", "Deny", ("mailbox", "x"), scope="acm"), "rule.scope")
-    assert_equal(request_rule(fixture, "root", "Deny", ("mailbox", "x"), scope="acm"), "rule.tenant")
+    assert_equal(request_rule(fixture, "root", "Deny", ("mailbox", "x"), scope="acm"), "rule.scope")
     assert_equal(request_rule(fixture, "ops", "Deny", ("validator", "x")), "rule.subject")
     assert_equal(request_rule(fixture, "ops", "Deny", ("ip", "::1")), "rule.protected")
     assert_equal(lift(fixture, "ops", 1, about=("validator", "x")), "rule.subject")
@@ -180,7 +180,7 @@ def a_full_scope_takes_only_replacements():
 def a_path_belongs_to_its_tenant_and_counts_against_its_limit():
     fixture = Fixture(rules_max=1)
     assert_equal(request_rule(fixture, "bob", scope="acme/edge"), "rule.scope")
-    assert_equal(request_rule(fixture, "root", scope="acm/edge"), "rule.tenant")
+    assert_equal(request_rule(fixture, "root", scope="acm/edge"), "rule.scope")
     assert_equal(request_rule(fixture, "ops", scope="acme/edge"), "event.applied")
     assert_equal([request_rule(fixture, "ops"), lift(fixture, "ops", 1)], ["rule.full", "rule.unknown"])
 

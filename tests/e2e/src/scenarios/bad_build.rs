@@ -123,7 +123,7 @@ async fn install(
 /// Submits the rare event. With two bad builds, its outcome gets no certificate.
 async fn change_parameters(cluster: &TestCluster) -> Result<(), TestError> {
     let chain = cluster.local.chain;
-    let terms = format!("--offline --until-height 100000 --genesis {chain} --motion rare.gov");
+    let terms = format!("--offline --genesis {chain} --motion rare.gov");
     let line = format!("cybermesh gov set rules_max=9000 {terms} --key admin-1.key --key admin-2.key");
     runbook::run(cluster, &line).await?;
 
@@ -159,6 +159,8 @@ async fn await_alarms(cluster: &mut TestCluster, nodes: usize) -> Result<String,
         cluster.cli("node doctor --home").arg(&home).run_async().await.stdout.contains("#resultcontradicted")
     };
     cluster.until("`node doctor` names the runbook", is_advised).await?;
-    cluster.cli("status").run_async().await.exits(3);
+    // Three nodes that agree go on blocking.
+    let printed = cluster.cli("status").run_async().await.exits(if nodes == 2 { 3 } else { 0 }).stdout;
+    ensure(printed.contains("not ready"), || format!("`cybermesh status` printed {printed}"))?;
     Ok(reason)
 }

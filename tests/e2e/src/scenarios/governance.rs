@@ -16,7 +16,7 @@ use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Code, ItemId};
 use cybermesh_server::home::NodePlan;
-use cybermesh_support::size;
+use cybermesh_service::time::now_ms;
 
 use crate::cluster::{self, TENANT};
 use crate::error::ensure;
@@ -55,18 +55,12 @@ async fn keys(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
     expect_applied(send_event(cluster, &mut first).await?, "registered")?;
 
     let mut next = new_producer(cluster, "next").await?;
-    // The old key and its successor are both valid during these heights.
-    let heights = size(100, 300);
-    let overlap = heights.to_string();
-    govern(
-        cluster,
-        &["key", "register", "--replaces", &first_file, &next_file, "--overlap-blocks", &overlap],
-    )
-    .await?;
-    let renewed = cluster.height().await;
+    // The old key and its successor are both valid for 20 s.
+    govern(cluster, &["key", "register", "--replaces", &first_file, &next_file, "--overlap", "20s"]).await?;
+    let ends_ms = now_ms() + 20_000;
     expect_applied(send_event(cluster, &mut first).await?, "renewed, within its overlap,")?;
     expect_applied(send_event(cluster, &mut next).await?, "new")?;
-    cluster.until("the overlap ends", async |cluster| cluster.height().await > renewed + heights).await?;
+    cluster.until("the overlap ends", async |_| now_ms() > ends_ms).await?;
     expect_refused(send_event(cluster, &mut first).await?, "renewed, after its overlap,")?;
     expect_applied(send_event(cluster, &mut next).await?, "new")?;
 
@@ -74,7 +68,7 @@ async fn keys(cluster: &mut TestCluster) -> Result<Vec<String>, TestError> {
     expect_refused(send_event(cluster, &mut next).await?, "revoked")?;
     Ok(vec![
         "a key registered by 2 of 3 administrators is accepted".into(),
-        format!("a renewed key stays valid for {heights} heights, then expires"),
+        "a renewed key stays valid during its overlap, then expires".into(),
         "a revoked key is refused".into(),
     ])
 }

@@ -39,6 +39,10 @@ async fn scenario(cluster: &mut TestCluster, time: Duration, rate: u64) -> Resul
     let idle = watch(cluster, IDLE.min(time)).await?;
     let mut load = Load::paced(cluster, IN_FLIGHT, rate)?;
     let busy = watch(cluster, time).await?;
+    let (_, verdict) = crate::operator::verdict(cluster).await;
+    crate::error::ensure(verdict.starts_with("the cluster can block: "), || {
+        format!("under load, {verdict}")
+    })?;
     let applied = cluster.check_invariants(&load.finish().await?).await?.applied;
 
     let mut figures = Vec::new();

@@ -35,7 +35,7 @@ fn history() -> (TestChain, Vec<ProvenHeight>, Vec<EpochChange>) {
         let mut items = vec![signed(&producer(), &event(&producer(), 0, seq, NOW_MS, "user", "ann"))];
         if seq == 3 {
             let action = validators(&["node-4"], &[validator("node-5")]);
-            items = vec![governance(chain.chain.id, 50, 1, action, &["admin-1", "admin-2"])];
+            items = vec![governance(chain.chain.id, chain.until_ms(), 1, action, &["admin-1", "admin-2"])];
         }
         let next = chain.try_block(NOW_MS, vec![items.clone()]).next;
         let height = decide(&mut chain, items);

@@ -10,14 +10,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cybermesh_kafka::source::Record;
-use cybermesh_kafka::{Connection, Group, KafkaError, Polled, Rebalance, TopicPartition};
+use cybermesh_kafka::{Connection, Group, Guard, Guarded, KafkaError, Polled, Rebalance, TopicPartition};
 use cybermesh_service::Failure;
 use cybermesh_service::time::now_ms;
 use futures::FutureExt as _;
 
 use self::partition::{Assignment, Mailbox, follow};
+use crate::cursor::Location;
 use crate::delivery::{Delivery, Running, spawn};
+use crate::window::Item;
 use crate::{STREAMS_MAX, Settings, Source};
 
 /// The member waits 10 ms for a record, which is the longest delay of a commit.
@@ -71,6 +72,7 @@ pub struct Member<'a> {
     checked_at: Instant,
     probed_at: Instant,
     group: Group,
+    guard: Guard,
 }
 
 impl<'a> Member<'a> {
@@ -88,6 +90,7 @@ impl<'a> Member<'a> {
             checked_at: Instant::now(),
             probed_at: Instant::now(),
             group: Group::join(connection, &settings.group, &settings.topics(), true)?,
+            guard: Guard::new(connection, &settings.group, true),
         })
     }
 
@@ -112,13 +115,15 @@ impl<'a> Member<'a> {
             self.note_progress();
         }
 
-        for (tp, record) in records {
+        for (tp, mut item) in records {
             let Some(Partition { mailbox, next_offset, .. }) = self.partitions.get_mut(&tp) else { continue };
             let Some(next_offset) = next_offset else { continue };
-            *next_offset = record.offset.saturating_add(1);
+            // A forged record can claim an earlier offset.
+            *next_offset = item.record.offset.saturating_add(1).max(*next_offset);
+            item.position = Location(0, *next_offset);
             let mut mail = mailbox.lock();
-            mail.bytes = mail.bytes.saturating_add(record.memory_size());
-            mail.records.push(record);
+            mail.bytes = mail.bytes.saturating_add(item.record.memory_size());
+            mail.records.push(item);
             mailbox.arrived.notify_one();
         }
 
@@ -155,29 +160,46 @@ impl<'a> Member<'a> {
     }
 
     /// Returns the records that have arrived. A rebalance discards them, because their partitions may have moved.
-    fn read(&mut self) -> Result<Vec<(TopicPartition, Record)>, GatewayError> {
+    fn read(&mut self) -> Result<Vec<(TopicPartition, Item)>, GatewayError> {
         let mut records = Vec::new();
         let mut bytes = 0_usize;
         while bytes < QUEUE_BYTES {
-            let polled = self.group.poll(if records.is_empty() { POLL_WAIT } else { Duration::ZERO })?;
+            let guarded =
+                self.guard.poll(&self.group, if records.is_empty() { POLL_WAIT } else { Duration::ZERO })?;
             if let Some(rebalance) = self.group.take_rebalance() {
                 self.on_rebalance(rebalance)?;
                 return Ok(Vec::new());
             }
-            match polled {
-                Polled::Record(tp, record) => {
-                    bytes = bytes.saturating_add(record.memory_size());
-                    records.push((tp, record));
+            let (tp, item) = match guarded {
+                Guarded::Polled(Polled::Record(tp, record)) => (tp, Item::new(Location::default(), record)),
+                Guarded::Skipped(tp, record, refusal) => {
+                    self.note_skip(&tp, record.offset, &refusal.note);
+                    let item = Item::new(Location::default(), record);
+                    let item =
+                        Item { mapped: Some(Err(refusal)), is_partial: true, arrived_ms: now_ms(), ..item };
+                    // A skip is slow, so a long row of them must not keep the other records and the commits waiting.
+                    records.push((tp, item));
+                    break;
                 }
-                Polled::OutOfRange => return Err(GatewayError::OutOfRange),
-                Polled::TopicDeleted => {
+                Guarded::Polled(Polled::OutOfRange) => return Err(GatewayError::OutOfRange),
+                Guarded::Polled(Polled::TopicDeleted) => {
                     let topics = self.settings.topics().join(", ");
                     tracing::warn!(event = "gateway_read", error = "a source topic does not exist", topics);
+                    continue;
                 }
-                Polled::Empty => break,
-            }
+                Guarded::Polled(Polled::Empty) => break,
+            };
+            bytes = bytes.saturating_add(item.record.memory_size());
+            records.push((tp, item));
         }
         Ok(records)
+    }
+
+    fn note_skip(&self, tp: &TopicPartition, offset: u64, cause: &str) {
+        tracing::warn!(event = "record_skipped", partition = %tp, offset, cause);
+        for source in self.settings.sources.iter().filter(|source| source.topic == tp.topic) {
+            source.mapping.tally().skip_record();
+        }
     }
 
     fn fetch_partitions_with_room(&mut self) -> Result<(), KafkaError> {
@@ -190,7 +212,7 @@ impl<'a> Member<'a> {
             }
         }
         if offsets.keys().ne(&self.fetched) {
-            self.group.read_from(&offsets)?;
+            self.guard.read_from(&self.group, &offsets)?;
             self.fetched = offsets.into_keys().collect();
         }
         Ok(())
@@ -199,6 +221,7 @@ impl<'a> Member<'a> {
     fn on_rebalance(&mut self, rebalance: Rebalance) -> Result<(), GatewayError> {
         self.partitions.clear();
         self.fetched.clear();
+        self.guard.clear();
         let Rebalance::Assigned(tps) = rebalance else { return Ok(()) };
 
         self.check_partition_count()?;
@@ -240,8 +263,12 @@ impl<'a> Member<'a> {
         let may_probe = self.probed_at.elapsed() >= PROBE_INTERVAL;
         for Source { topic, mapping, .. } in &self.settings.sources {
             let own = self.partitions.iter().filter(|(tp, _)| tp.topic == *topic);
-            let oldest_ms = own.map(|(_, own)| own.mailbox.lock().oldest_ms.unwrap_or_else(now_ms)).min();
-            if let Some(oldest_ms) = oldest_ms {
+            // A partition at which the client is stuck has no unfinished record, but an end that it does not reach.
+            let oldest_ms = own.map(|(tp, own)| {
+                let times_ms = [own.mailbox.lock().oldest_ms, self.guard.behind_since_ms(tp)];
+                times_ms.into_iter().flatten().min().unwrap_or_else(now_ms)
+            });
+            if let Some(oldest_ms) = oldest_ms.min() {
                 mapping.tally().finish_until(oldest_ms.min(now_ms()));
             } else if may_probe && self.group.partitions(topic).is_ok_and(|all| !all.is_empty()) {
                 mapping.tally().finish_until(now_ms().saturating_add(PROBE_INTERVAL.as_millis() as u64));

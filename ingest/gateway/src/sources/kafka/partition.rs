@@ -3,7 +3,6 @@
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use cybermesh_kafka::source::Record;
 use cybermesh_kafka::{Committed, TopicPartition};
 use cybermesh_service::Failure;
 use tokio::sync::Notify;
@@ -19,7 +18,7 @@ use crate::window::{Finished, Item, Window};
 /// The things that the member and the thread hand to each other.
 #[derive(Default)]
 pub(super) struct Mail {
-    pub(super) records: Vec<Record>,
+    pub(super) records: Vec<Item>,
     /// The size of these records.
     pub(super) bytes: usize,
     /// The commit for which the thread waits.
@@ -117,8 +116,7 @@ impl Feed for KafkaFeed {
     async fn read(&mut self, _: &mut Cursor, _: Option<Location>) -> Result<Vec<Item>, Failure> {
         let mut mail = self.mailbox.lock();
         mail.bytes = 0;
-        let records = std::mem::take(&mut mail.records).into_iter();
-        Ok(records.map(|record| Item::new(Location(0, record.offset.saturating_add(1)), record)).collect())
+        Ok(std::mem::take(&mut mail.records))
     }
 
     async fn skip_numbers(&mut self, window: &mut Window, conditions: &Conditions) -> Result<bool, Failure> {

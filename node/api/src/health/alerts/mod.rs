@@ -5,15 +5,15 @@
 
 use std::collections::BTreeMap;
 
-use super::checks::{Check, DEBUG_REPORT, FREE_SPACE, SETTINGS, STATUS, Severity};
+use super::checks::{Check, Concern, DEBUG_REPORT, FREE_SPACE, SETTINGS, STATUS, Severity};
 use super::sample::{
-    DAY_MS, DOUBTED_KEYS, ENDING_READERS, EVENTS_KEPT, HEIGHT, HELD_BACK, MINUTE_MS, OLDEST_WAITING,
-    QUOTA_USED, SILENT_AGENTS, SILENT_SOURCES, SOURCES_BEHIND, Samples, WINDOW_MS,
+    CHAIN_AHEAD, DAY_MS, DOUBTED_KEYS, ENDING_READERS, ENFORCING_AGENTS, EVENTS_KEPT, FAILING_AGENTS,
+    GLOBAL_KILL_SWITCHES, HEIGHT, HELD_BACK, KILL_SWITCHES, MINUTE_MS, OLDEST_WAITING, QUOTA_USED,
+    SILENT_AGENTS, SILENT_SOURCES, SOURCES_BEHIND, STORED, Samples, WINDOW_MS,
 };
 
 const RECORD_SYNC: &str = "cybermesh_engine_record_sync_seconds";
 const DISK_RESERVE: &str = "cybermesh_disk_reserve_bytes";
-const STORED: &str = "cybermesh_storage_bytes";
 const STORED_MAX: &str = "cybermesh_storage_max_bytes";
 const MIB: f64 = 1024.0 * 1024.0;
 /// The prediction of the free space looks 3 days ahead.
@@ -32,7 +32,9 @@ enum Condition {
     Stalled,
     /// The 99th percentile of the safety record's sync exceeds a limit in seconds.
     SlowSync(f64),
-    /// The trend of the free space falls below the reserve.
+    /// Some agents are silent or fail, and none enforces.
+    NoEnforcingAgent,
+    /// The trend of the free space falls below the reserve, although the stores stop at their limit.
     FillsSoon,
     /// The stores exceed their size limit.
     AboveSizeLimit,
@@ -59,8 +61,15 @@ impl Condition {
                 let seconds = now.quantile(RECORD_SYNC, 0.99, samples.ago(WINDOW_MS))?;
                 Some((seconds > limit, seconds * 1000.0))
             }
+            Self::NoEnforcingAgent => {
+                let idle = now.value(SILENT_AGENTS)? + now.value(FAILING_AGENTS)?;
+                Some((idle > 0.0 && now.value(ENFORCING_AGENTS)? == 0.0, idle))
+            }
             Self::FillsSoon => {
-                let free = samples.predict_free(AHEAD_DAYS * DAY_MS)?;
+                let mut free = samples.predict_free(AHEAD_DAYS * DAY_MS)?;
+                if let Some(limit) = now.value(STORED_MAX).filter(|limit| *limit > 0.0) {
+                    free += (samples.predict_stored(AHEAD_DAYS * DAY_MS)? - limit).max(0.0);
+                }
                 Some((free < now.value(DISK_RESERVE)?, free / MIB))
             }
             Self::AboveSizeLimit => {
@@ -90,6 +99,17 @@ struct Alert {
     command: &'static str,
 }
 
+/// The cluster cannot block while one of these alerts fires on more than f nodes.
+const STOP_BLOCKING: [&str; 7] = [
+    "NothingDecided",
+    "ChainAhead",
+    "DiskFull",
+    "DiskLow",
+    "AuditLogFailing",
+    "NoAgentEnforces",
+    "AllBlocksSuspended",
+];
+
 const ALERTS: &[Alert] = &[
     Alert {
         name: "NothingDecided",
@@ -100,6 +120,20 @@ const ALERTS: &[Alert] = &[
         severity: Severity::Failed,
         seen: ["height {} is certified", "no block was decided for more than a minute"],
         remedy: "check the other nodes",
+        command: STATUS,
+    },
+    Alert {
+        name: "ChainAhead",
+        check: "chain time",
+        // By default, an event counts as late after 5 minutes.
+        condition: Condition::Above(CHAIN_AHEAD, 300.0),
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: [
+            "the chain's time is not ahead of this clock",
+            "the chain's time is {} s ahead of this clock, so new attacks count as old and are not blocked",
+        ],
+        remedy: "correct the clocks, and then wait that long or recover the chain",
         command: STATUS,
     },
     Alert {
@@ -181,7 +215,7 @@ const ALERTS: &[Alert] = &[
             "the trend leaves {} MiB free in three days",
             "the node will use up its disk within three days",
         ],
-        remedy: "enlarge the disk, or set storage.max_gib",
+        remedy: "delete other files, enlarge the disk, or lower storage.max_gib",
         command: FREE_SPACE,
     },
     Alert {
@@ -323,6 +357,19 @@ const ALERTS: &[Alert] = &[
         command: "cybermesh gateway list --quotas",
     },
     Alert {
+        name: "NoAgentEnforces",
+        check: "agents",
+        condition: Condition::NoEnforcingAgent,
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: [
+            "no agent is silent",
+            "every agent is silent, paused or failing, so no host is known to enforce new rules; agents: {}",
+        ],
+        remedy: "check the agents' reports, their way to the nodes, and the nodes' certificates",
+        command: "cybermesh agent list",
+    },
+    Alert {
         name: "AgentsSilent",
         check: "agents",
         condition: Condition::Above(SILENT_AGENTS, 0.0),
@@ -331,6 +378,39 @@ const ALERTS: &[Alert] = &[
         seen: ["no agent is silent", "agents are stale or unreachable, and may lack new rules; agents: {}"],
         remedy: "start the agent on each silent host, or remove it",
         command: "cybermesh agent list",
+    },
+    Alert {
+        name: "AgentsFailing",
+        check: "enforcement",
+        condition: Condition::Above(FAILING_AGENTS, 0.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: ["no agent reports a failure", "agents are paused, or cannot enforce some rules; agents: {}"],
+        remedy: "repair the output that each agent names, or end its pause",
+        command: "cybermesh agent list",
+    },
+    Alert {
+        name: "AllBlocksSuspended",
+        check: "kill switch",
+        condition: Condition::Above(GLOBAL_KILL_SWITCHES, 0.0),
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: [
+            "no kill switch is on",
+            "the kill switch is on for all tenants, so no automatic rule is enforced",
+        ],
+        remedy: "end the kill switch when its cause is mended",
+        command: "cybermesh rule list",
+    },
+    Alert {
+        name: "BlocksSuspended",
+        check: "kill switch",
+        condition: Condition::Above(KILL_SWITCHES, 0.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: ["no kill switch is on", "a kill switch suspends automatic rules; scopes: {}"],
+        remedy: "end the kill switch when its cause is mended",
+        command: "cybermesh rule list",
     },
     Alert {
         name: "SourcesSilent",
@@ -405,7 +485,13 @@ impl Alerts {
 
         let remedy =
             format!("{}; see docs/operating/runbooks.md#{}", alert.remedy, alert.name.to_lowercase());
-        Some(Check { state: alert.severity, ..Check::warning(alert.check, seen, &remedy, alert.command) })
+        let concern =
+            if STOP_BLOCKING.contains(&alert.name) { Concern::Protection } else { Concern::Operation };
+        Some(Check {
+            state: alert.severity,
+            concern,
+            ..Check::warning(alert.check, seen, &remedy, alert.command)
+        })
     }
 }
 

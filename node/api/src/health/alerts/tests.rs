@@ -24,11 +24,14 @@ fn expression(condition: Condition) -> (String, bool) {
                 limit * 1000.0
             )
         }
+        Condition::NoEnforcingAgent => {
+            format!("{SILENT_AGENTS} + {FAILING_AGENTS} > 0 and {ENFORCING_AGENTS} == 0")
+        }
         Condition::FillsSoon => {
-            format!(
-                "predict_linear({DISK_FREE}[{}h], {AHEAD_DAYS} * 86400) < {DISK_RESERVE}",
-                TREND_MS / HOUR_MS
-            )
+            let trend =
+                |gauge| format!("predict_linear({gauge}[{}h], {AHEAD_DAYS} * 86400)", TREND_MS / HOUR_MS);
+            let (free, stored) = (trend(DISK_FREE), trend(STORED));
+            format!("({free} + clamp_min({stored} - ({STORED_MAX} > 0), 0) or {free}) < {DISK_RESERVE}")
         }
         Condition::AboveSizeLimit => format!("({STORED} > ({STORED_MAX} > 0)) / {MIB}"),
         Condition::EventsHalved => {
@@ -117,6 +120,38 @@ fn disk_warns_only_if_its_trend_reaches_the_reserve_within_three_days() {
     };
     assert_eq!(changes("disk", 4000, lasting(2)), [(3660, Severity::Warning)]);
     assert!(changes("disk", 4000, lasting(4)).is_empty());
+}
+
+#[test]
+fn stores_that_will_stop_at_their_limit_raise_no_warning_but_other_files_do() {
+    let growing = |by_others: u64| {
+        move |second: u64| {
+            let free = 20_000 - second * (1 + by_others);
+            values(&[(DISK_FREE, free), (DISK_RESERVE, 500), (STORED, second), (STORED_MAX, 15_000)])
+        }
+    };
+    assert!(changes("disk", 4000, growing(0)).is_empty());
+    assert_eq!(changes("disk", 4000, growing(1)), [(3660, Severity::Warning)]);
+}
+
+#[test]
+fn chain_fails_while_it_is_more_than_five_minutes_ahead() {
+    let ahead = |second: u64| values(&[(CHAIN_AHEAD, 400_u64.saturating_sub(second))]);
+    assert_eq!(changes("chain time", 500, ahead), [(0, Severity::Failed), (100, Severity::Ok)]);
+}
+
+#[test]
+fn silent_agents_fail_only_when_no_agent_is_left() {
+    let fleet = |second: u64| {
+        values(&[(SILENT_AGENTS, second / 10), (FAILING_AGENTS, 0), (ENFORCING_AGENTS, 10 - second / 10)])
+    };
+    assert_eq!(changes("agents", 100, fleet), [(10, Severity::Warning), (100, Severity::Failed)]);
+
+    let broken = |second: u64| {
+        values(&[(SILENT_AGENTS, 0), (FAILING_AGENTS, second / 10), (ENFORCING_AGENTS, 10 - second / 10)])
+    };
+    assert_eq!(changes("enforcement", 100, broken), [(10, Severity::Warning)]);
+    assert_eq!(changes("agents", 100, broken), [(100, Severity::Failed)]);
 }
 
 #[test]

@@ -24,7 +24,7 @@ fn rows(mode: Mode, rate: Rate) -> Rows {
     };
     let quota = Quota { condition, per: Per::Producer, events: Some(rate), bytes: None, priority: None };
     let policy = Policy { clauses: vec![rule], quotas: vec![quota], ..Policy::defaults() };
-    let account = Account { policy: policy.id.clone(), quota: 0, kid: None };
+    let account = Account { policy: policy.id.clone(), quota: 0, kid: None, is_for_commands: false };
     let usage = |events| {
         let events = Some(Meter::of(RATE, None).charged(events, 0));
         ("acme".into(), Usage { account: account.clone(), events, bytes: None })

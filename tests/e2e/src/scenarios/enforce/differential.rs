@@ -7,14 +7,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use clap::{Args as _, Command, FromArgMatches as _};
-use cybermesh_agent::outputs::{OutputArgs, Outputs};
+use cybermesh_agent::outputs::{NodeAddresses, OutputArgs, Outputs};
 use cybermesh_fixtures::rng::Rng;
-use cybermesh_model::rows::{Origin, RuleAction, RuleRow};
+use cybermesh_model::rows::{FrozenRule, Origin, Rule, RuleAction};
 use cybermesh_model::subject::{Net, Subject};
 use cybermesh_model::winner::{matches, ranked};
-use cybermesh_proto::Height;
 use cybermesh_proto::scope::Scope;
-use cybermesh_proto::wire::{Blob, List};
+use cybermesh_proto::wire::Blob;
 use cybermesh_service::time::now_ms;
 use prometheus::Registry;
 use tempfile::TempDir;
@@ -42,8 +41,9 @@ pub async fn run(seed: u64, sets: u64) -> Result<Table, TestError> {
     let words =
         OutputArgs::augment_args(Command::new("agent")).try_get_matches_from(words).map_err(violation)?;
     let arguments = OutputArgs::from_arg_matches(&words).map_err(violation)?;
-    let mut outputs =
-        Outputs::start(&arguments, home.path(), &[], &Registry::new()).await.map_err(violation)?;
+    let mut outputs = Outputs::start(&arguments, home.path(), NodeAddresses::default(), &Registry::new())
+        .await
+        .map_err(violation)?;
 
     let mut random = Rng::chacha(seed);
     let (mut rules, mut banned, mut blocked) = (Vec::new(), BTreeSet::new(), 0);
@@ -51,7 +51,7 @@ pub async fn run(seed: u64, sets: u64) -> Result<Table, TestError> {
         rules.retain(|_| random.once_in(2));
         for _ in 0..random.below(RULES_MAX + 1) {
             let new = rule(&mut random)?;
-            rules.retain(|old: &Arc<RuleRow>| old.key() != new.key());
+            rules.retain(|old: &Arc<FrozenRule>| old.effect().key() != new.effect().key());
             rules.push(Arc::new(new));
         }
         let applied = outputs.apply(&rules, PATH, 0, now_ms()).await;
@@ -65,7 +65,7 @@ pub async fn run(seed: u64, sets: u64) -> Result<Table, TestError> {
                 sources.iter().zip(expected.iter().zip(&found)).find(|(_, (one, other))| one != other);
             if let Some((source, (expected, _))) = wrong {
                 let subject = subject_of(*source)?;
-                let rules: Vec<_> = rules.iter().filter(|rule| matches(rule, &subject)).collect();
+                let rules: Vec<_> = rules.iter().filter(|rule| matches(rule.as_ref(), &subject)).collect();
                 return Err(violation(format!(
                     "set {set}, {output}: {source} blocked is not {expected}: {rules:?}"
                 )));
@@ -79,14 +79,14 @@ pub async fn run(seed: u64, sets: u64) -> Result<Table, TestError> {
 }
 
 /// Returns for each address whether the product's one function blocks it for an agent.
-pub(super) fn blocked_by(
-    rules: &[Arc<RuleRow>],
+pub(super) fn blocked_by<R: Rule>(
+    rules: &[Arc<R>],
     path: &str,
     addresses: &[IpAddr],
 ) -> Result<Vec<bool>, TestError> {
     let is_blocked = |subject: Subject| {
         let matching = rules.iter().map(Arc::as_ref).filter(|rule| matches(rule, &subject));
-        ranked(matching, Some(path), now_ms()).first().is_some_and(|winner| winner.action.blocks())
+        ranked(matching, Some(path), now_ms()).first().is_some_and(|winner| winner.effect().action.blocks())
     };
     addresses.iter().map(|address| subject_of(*address).map(is_blocked)).collect()
 }
@@ -127,7 +127,7 @@ fn address(random: &mut Rng, is_ipv4: bool) -> IpAddr {
     }
 }
 
-fn rule(random: &mut Rng) -> Result<RuleRow, TestError> {
+fn rule(random: &mut Rng) -> Result<FrozenRule, TestError> {
     let is_ipv4 = random.once_in(2);
     // The widest prefixes are a /8 and a /32.
     let widest = if is_ipv4 { 24 } else { 96 };
@@ -143,27 +143,21 @@ fn rule(random: &mut Rng) -> Result<RuleRow, TestError> {
     let subject =
         if action == RuleAction::Suspend { Some(Subject::automatic_rules()) } else { Subject::of(net) };
     let invalid = || violation("a random rule is invalid");
-    Ok(RuleRow {
+    Ok(FrozenRule {
         subject: subject.ok_or_else(invalid)?,
         origin,
         action,
         scope: Scope::new(SCOPES[random.index(SCOPES.len())]).ok_or_else(invalid)?,
         priority: *random.pick(&[0, 100, 100, 500]),
-        made_ms: 0,
         // A fifth of the rules has expired, but is not lifted yet. No rule ends during the run.
         expires_ms: now_ms() - 1 + DAY_MS * random.below(5),
-        reason: Blob::new(b"test".to_vec()).ok_or_else(invalid)?,
-        rests_on: List::default(),
-        by: None,
-        height: Height::ZERO,
-        cause: None,
         list: None,
-        is_shareable: false,
+        explanation: Blob::new(b"test".to_vec()).ok_or_else(invalid)?,
     })
 }
 
 /// Returns distinct sources of both families: first the addresses on both sides of each prefix's ends, then random ones.
-fn sources(random: &mut Rng, rules: &[Arc<RuleRow>]) -> Result<Vec<IpAddr>, TestError> {
+fn sources(random: &mut Rng, rules: &[Arc<FrozenRule>]) -> Result<Vec<IpAddr>, TestError> {
     let nets = rules.iter().filter_map(|rule| rule.subject.net());
     let mut edges: Vec<_> =
         nets.flat_map(|net| [net.bits - 1, net.bits, net.last(), net.last() + 1]).collect();

@@ -76,7 +76,7 @@ pub(super) fn read_ticket(file: &Path) -> Result<Arc<Ticket>, TestError> {
 /// Returns the transport of a host that has only the ticket.
 fn transport(ticket: &Ticket) -> Result<Channels, TestError> {
     let authority = ticket.info.authority.as_ref().ok_or_else(|| violation("the ticket has no CA"))?;
-    Channels::trusting_pem(authority.as_bytes()).map_err(violation)
+    Channels::trusting_pem(authority.as_bytes(), "ticket".as_ref()).map_err(violation)
 }
 
 impl Simulated {

@@ -143,7 +143,7 @@ impl<'a> Site<'a> {
         Ok(file)
     }
 
-    fn ticket_file(&self, scope: &str) -> PathBuf {
+    pub(super) fn ticket_file(&self, scope: &str) -> PathBuf {
         self.file(&format!("{}.ticket", scope.replace('/', "-")))
     }
 

@@ -24,10 +24,10 @@ const PERCENT_MAX: f64 = 5.0;
 pub(super) struct Observations {
     pub(super) began: Duration,
     pub(super) repaired: Duration,
-    /// The time at which `cybermesh status` first reported an unhealthy cluster.
+    /// The time at which `cybermesh status` first reported the stranded nodes.
     pub(super) status_failed: Option<Duration>,
-    /// The exit code of `cybermesh status` after the recovery.
-    pub(super) final_status: i32,
+    /// The text of `cybermesh status` after the recovery.
+    pub(super) final_status: String,
     /// The samples of each node.
     pub(super) samples: Vec<Vec<Sample>>,
     pub(super) told: Vec<Told>,
@@ -94,7 +94,12 @@ fn during_fault(scenario: &Scenario, seen: &Observations) -> Vec<Figure> {
             true_since(between(samples, began, repaired), began, |sample| !sample.ready)
         };
         let admitted = latest(stranded.iter().map(unready));
-        figures.push(Figure::time("fault → `status` exits with 3", began, seen.status_failed, ADAPTATION));
+        figures.push(Figure::time(
+            "fault → `status` has the true verdict",
+            began,
+            seen.status_failed,
+            ADAPTATION,
+        ));
         figures.push(Figure::time(
             "fault → no node without a quorum says ready",
             began,
@@ -161,7 +166,8 @@ fn after_repair(scenario: &Scenario, seen: &Observations) -> Vec<Figure> {
     let working = all_since(&|sample| sample.works_since(repaired));
     figures.push(figure("every node is ready, with a new block", working, RETURN_MAX));
     figures.push(figure("every node has all its links", all_since(&|sample| sample.linked), RETURN_MAX));
-    figures
-        .push(Figure::count("exit code of `status` at the end", usize::try_from(seen.final_status).unwrap()));
+    let is_well =
+        seen.final_status.starts_with("the cluster can block") && !seen.final_status.contains("not ready");
+    figures.push(Figure::count("`status` misses a node at the end", usize::from(!is_well)));
     figures
 }

@@ -140,7 +140,9 @@ async fn observe(
     let began = now();
     let duration = Duration::from_secs(scenario.seconds);
     let mut status_failed = None;
-    if !scenario.stranded.is_empty() && timeout(duration, await_unhealthy_status(cluster)).await.is_ok() {
+    if !scenario.stranded.is_empty()
+        && timeout(duration, await_verdict(cluster, scenario.stranded.len())).await.is_ok()
+    {
         status_failed = Some(now());
     }
     pass_time(cluster, began + duration).await?;
@@ -150,7 +152,7 @@ async fn observe(
     let has_recovered =
         async |_: &TestCluster| timeline.is_calm(repaired, CALM) || now() > repaired + RECOVERY_MAX;
     cluster.until("the nodes recover", has_recovered).await?;
-    let final_status = cluster.cli("status").run_async().await.code.expect("a signal has ended `status`");
+    let final_status = crate::operator::verdict(cluster).await.1;
 
     let samples = timeline.finish();
     let sent = load.finish().await?;
@@ -190,9 +192,15 @@ async fn pass_time(cluster: &mut TestCluster, end: Duration) -> Result<(), TestE
     cluster.until("the fault has lasted long enough", async |_| now() >= end).await
 }
 
-async fn await_unhealthy_status(cluster: &TestCluster) {
+/// Waits until `status` names the stranded nodes. One of them is a warning, and more are a failure.
+async fn await_verdict(cluster: &TestCluster, stranded: usize) {
+    let expected = Some(if stranded == 1 { 0 } else { UNHEALTHY });
     let mut ticks = interval(STATUS_INTERVAL);
-    while cluster.cli("status").run_async().await.code != Some(UNHEALTHY) {
+    loop {
+        let (code, text) = crate::operator::verdict(cluster).await;
+        if code == expected && text.contains("not ready") {
+            return;
+        }
         ticks.tick().await;
     }
 }

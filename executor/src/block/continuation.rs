@@ -1,0 +1,222 @@
+//! Converts the rows of an old chain to the first rows of the chain that continues it. See `docs/spec/state.md`.
+//!
+//! The new chain begins at height 0, and at the time of its genesis. That time is earlier than the old chain's if the
+//! clocks have leapt. The dates of past happenings are then clamped, and expiries keep their remaining lifetime. The
+//! result depends only on the genesis and the snapshot, so all homes compute one root.
+
+use cybermesh_model::rows::Row as RowType;
+use cybermesh_model::rows::{
+    AgentClock, AgentRow, Budget, Chunk, Conduct, Due, Key, KeyPart, KeyRow, Meter, Offer, PendingRule,
+    Policies, PrincipalRow, Revision, RuleRow, SourceRow, Space, Stream, Terms, Usage, decode, keys,
+};
+use cybermesh_model::score::SubjectRow;
+use cybermesh_model::view::{Result, Row, ViewError};
+use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::wire::{Blob, List};
+use cybermesh_proto::{Height, TimeUs};
+
+use crate::rules::offer;
+
+const NS_PER_MS: u64 = 1_000_000;
+
+/// The step from the last decision of an old chain to the genesis of the new one.
+#[derive(Clone, Copy, Debug)]
+pub struct Continuation {
+    /// The time of the last decision, in ms.
+    old_ms: u64,
+    /// The time of the new genesis, in ms.
+    new_ms: u64,
+}
+
+impl Continuation {
+    /// Creates the step to a genesis with the time `begin`.
+    #[must_use]
+    pub fn new(last: &Decision, begin: TimeUs) -> Self {
+        Self { old_ms: last.time_us.ms(), new_ms: begin.ms() }
+    }
+
+    /// Returns by how much the time goes back, in ms.
+    const fn set_back_ms(self) -> u64 {
+        self.old_ms.saturating_sub(self.new_ms)
+    }
+
+    /// Returns the rows that replace one row of the old chain. A row that ends with the old chain gives none.
+    pub fn carry_over(self, (key, value): Row) -> Result<Vec<Row>> {
+        let Some(space) = Space::of(&key) else { return Ok(Vec::new()) };
+        let old = Old { key: &key, value: &value };
+        let value = match space {
+            Space::Due => return self.due(old.decode()?),
+            Space::Budgets => return self.budget(old.decode()?, key),
+            Space::Offers => return self.offer(old.decode()?, key),
+
+            Space::Keys => old.changed(|row| self.key(row))?,
+            Space::KeyParts => KeyPart { since: Height::ZERO }.to_bytes(),
+            Space::Rules => old.changed(|row: &mut RuleRow| {
+                row.height = Height::ZERO;
+                self.rule(row);
+            })?,
+            Space::Pending => old.changed(|row| self.pending(row))?,
+            Space::Subjects => old.changed(|row| self.subject(row))?,
+            Space::Conduct => old.changed(|row: &mut Conduct| {
+                row.rules.clamp_to(self.new_ms);
+                row.refuted.clamp_to(self.new_ms);
+            })?,
+            Space::Usage => old.changed(|row: &mut Usage| {
+                for meter in row.events.iter_mut().chain(&mut row.bytes) {
+                    self.meter(meter);
+                }
+            })?,
+            Space::Agents => old.changed(|row: &mut AgentRow| {
+                row.last = None;
+                row.steps = List::default();
+                self.shift(&mut row.enrolled_ms);
+            })?,
+            Space::Sources => old.changed(|row: &mut SourceRow| {
+                self.shift(&mut row.signed_ms);
+                self.shift(&mut row.at_ms);
+            })?,
+            Space::Policies => old.changed(|row: &mut Policies| {
+                for revision in &mut row.current {
+                    self.shift(&mut revision.at_ms);
+                }
+            })?,
+            Space::Revisions => old.changed(|row: &mut Revision| self.shift(&mut row.at_ms))?,
+            Space::Streams => old.changed(|row: &mut Stream| self.shift(&mut row.passed_ms))?,
+            Space::Chunks => old.changed(|row: &mut Chunk| self.shift(&mut row.since_ms))?,
+            Space::Principals => {
+                old.changed(|row: &mut PrincipalRow| self.shift(&mut row.issued_after_ms))?
+            }
+            Space::AgentClock => old.changed(|row: &mut AgentClock| self.shift(&mut row.set_ms))?,
+
+            // A marker must outlast the commands that it has overtaken, and these keep their signed dates.
+            Space::Markers => value,
+            // These rows have no height and no block time. The dates of tickets, grants and readers are those that the
+            // administrators have signed, by their own clocks.
+            Space::Parameters
+            | Space::KeyLists
+            | Space::Marks
+            | Space::Redriven
+            | Space::Roles
+            | Space::RightsRevision
+            | Space::Tenants
+            | Space::RuleCounts
+            | Space::Secret
+            | Space::Scopes
+            | Space::Tickets
+            | Space::Peers
+            | Space::SourceCounts
+            | Space::AgentDue
+            | Space::Activity
+            | Space::Review
+            | Space::Readers => value,
+
+            Space::Epochs
+            | Space::Administrators
+            | Space::Quarantines
+            | Space::Offenses
+            | Space::Seen
+            | Space::Heads
+            | Space::Logs
+            | Space::Recent
+            | Space::Reported => return Ok(Vec::new()),
+        };
+        Ok(vec![(key, value)])
+    }
+
+    /// Moves a time to the new chain. The order of times stays, but past times can become equal.
+    fn shift(self, ms: &mut u64) {
+        *ms = if *ms > self.old_ms { ms.saturating_sub(self.set_back_ms()) } else { self.new_ms.min(*ms) };
+    }
+
+    fn due(self, mut due: Due) -> Result<Vec<Row>> {
+        match Space::of(due.key.as_slice()) {
+            // These expiries follow from past times, so the converted rows make their entries anew.
+            Some(Space::Budgets | Space::Offers) => return Ok(Vec::new()),
+            Some(Space::Markers) => {}
+            _ => self.shift(&mut due.at_ms),
+        }
+        Ok(vec![due_row(due.at_ms, due.key.as_slice())?])
+    }
+
+    fn budget(self, mut budget: Budget, key: Key) -> Result<Vec<Row>> {
+        budget.clamp_to(self.new_ms);
+        let mut rows = Vec::from_iter(budget.end_ms().map(|end_ms| due_row(end_ms, &key)).transpose()?);
+        rows.push((key, budget.to_bytes()));
+        Ok(rows)
+    }
+
+    fn offer(self, mut offer: Offer, key: Key) -> Result<Vec<Row>> {
+        self.rule(&mut offer.rule);
+        let due = due_row(offer.rule.made_ms.saturating_add(offer::LIFETIME_MS), &key)?;
+        Ok(vec![due, (key, offer.to_bytes())])
+    }
+
+    /// An ended key stays ended, and a replaced key keeps the rest of its overlap.
+    fn key(self, row: &mut KeyRow) {
+        row.terms =
+            List::truncated(row.terms.last().map(|terms| Terms { from: Height::ZERO, ..terms.clone() }));
+        row.end = row.end.map(|_| Height::ZERO);
+        if let Some(ends_ms) = &mut row.overlap_ends_ms {
+            self.shift(ends_ms);
+        }
+    }
+
+    fn rule(self, rule: &mut RuleRow) {
+        self.shift(&mut rule.made_ms);
+        self.shift(&mut rule.expires_ms);
+    }
+
+    /// An approval gives a rule the length that was proposed, so that length stays.
+    fn pending(self, PendingRule { rule, expires_ms, .. }: &mut PendingRule) {
+        let length_ms = rule.expires_ms.saturating_sub(rule.made_ms);
+        self.shift(&mut rule.made_ms);
+        rule.expires_ms = rule.made_ms.saturating_add(length_ms);
+        self.shift(expires_ms);
+    }
+
+    fn subject(self, row: &mut SubjectRow) {
+        self.shift(&mut row.ages_from_ms);
+        self.shift(&mut row.counts_from_ms);
+        self.shift(&mut row.published.at_ms);
+        for entry in &mut row.entries {
+            self.shift(&mut entry.at_ms);
+        }
+        for counter in &mut row.counters {
+            self.shift(&mut counter.until_ms);
+            // Counts that were days apart would share one date, and fire the counter.
+            counter.counts.retain(|count| count.at_ms <= self.new_ms);
+        }
+    }
+
+    fn meter(self, meter: &mut Meter) {
+        let to_ns = |ms: u64| ms.saturating_mul(NS_PER_MS);
+        let in_ns = Self { old_ms: to_ns(self.old_ms), new_ms: to_ns(self.new_ms) };
+        in_ns.shift(&mut meter.free_at_ns);
+        meter.period = meter.period.min(self.new_ms.checked_div(meter.rate.period_ms).unwrap_or(0));
+    }
+}
+
+/// A row of the old chain.
+#[derive(Clone, Copy)]
+struct Old<'a> {
+    key: &'a [u8],
+    value: &'a [u8],
+}
+
+impl Old<'_> {
+    fn decode<R: RowType>(self) -> Result<R> {
+        decode(self.key, self.value)
+    }
+
+    /// Returns the encoded value after a change.
+    fn changed<R: RowType>(self, change: impl FnOnce(&mut R)) -> Result<Vec<u8>> {
+        let mut row = self.decode::<R>()?;
+        change(&mut row);
+        Ok(row.to_bytes())
+    }
+}
+
+fn due_row(at_ms: u64, key: &[u8]) -> Result<Row> {
+    let due = Due { at_ms, key: Blob::new(key.to_vec()).ok_or(ViewError::Bound("an expiring key"))? };
+    Ok((keys::due(at_ms, key), due.to_bytes()))
+}

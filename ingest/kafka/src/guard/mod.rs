@@ -1,0 +1,305 @@
+//! Reads the partitions of a group without believing the offsets that records claim.
+//!
+//! Apache Kafka stores an uncompressed batch as it came, so any writer can give a record a false offset, or bytes that
+//! the client cannot parse. The client would then jump over the records of others, or stop for good.
+//!
+//! **Promises.** A record that follows a gap is delivered only if a second read finds it at its offset. The guard skips
+//! an offset only after a read has shown that no readable record stands there, and never because of a timeout. A skip
+//! is reported, so that the caller can write a dead letter.
+//!
+//! **Limits.** The client hides the headers of batches, so a writer who shifts the offsets within a batch of its own can
+//! still hide as many of the following records (ADR 0079). Each skipped offset takes a part of a second.
+
+mod probe;
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use cybermesh_proto::{Code, Refusal};
+use cybermesh_service::time::now_ms;
+
+use self::probe::{Found, Prober};
+use crate::source::Record;
+use crate::{Connection, Group, KafkaError, Polled, TopicPartition};
+
+/// The guard compares each partition with its end every 2 s.
+const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+/// A question to a silent leader is slow, so it is repeated only after 30 s.
+const SILENT_INTERVAL: Duration = Duration::from_secs(30);
+/// No records flow during a look. The guard then reads for 4 times as long, so that no partition can starve the others.
+const READS_PER_LOOK: u32 = 4;
+
+/// The result of a guarded poll.
+#[derive(Debug)]
+pub enum Guarded {
+    /// The result of the client, which the guard has no reason to doubt.
+    Polled(Polled),
+    /// The record is forged or unreadable. The partition goes on after its offset, which an earlier record may share.
+    Skipped(TopicPartition, Record, Refusal),
+}
+
+/// The reading of one partition.
+struct Place {
+    /// The offset of the next record.
+    next: u64,
+    /// After a gap, a batch can claim offsets beyond the partition's end. This is then the newest known end.
+    end_after_gap: Option<u64>,
+    /// The client's position before it was sent here. The client forgets that position only a moment later.
+    former_position: Option<u64>,
+    is_paused: bool,
+    /// The time of the next look at the end, and `next` as the last look found it.
+    look_at: Instant,
+    next_at_look: Option<u64>,
+    /// An end that the reader has not reached, and the time at which a look found it, in ms.
+    behind: Option<(u64, u64)>,
+}
+
+impl Place {
+    fn at(next: u64) -> Self {
+        let look_at = Instant::now();
+        Self {
+            next,
+            end_after_gap: None,
+            former_position: None,
+            is_paused: false,
+            look_at,
+            next_at_look: None,
+            behind: None,
+        }
+    }
+}
+
+fn after(time: Duration) -> Instant {
+    let now = Instant::now();
+    now.checked_add(time).unwrap_or(now)
+}
+
+/// Stands between a member of a group and its records.
+pub struct Guard {
+    prober: Prober,
+    places: BTreeMap<TopicPartition, Place>,
+    /// The earliest time of the next look at any partition.
+    look_at: Instant,
+}
+
+impl Guard {
+    /// Creates a guard without partitions. `group` and `committed_only` are those of the member.
+    #[must_use]
+    pub fn new(connection: &Connection, group: &str, committed_only: bool) -> Self {
+        Self {
+            prober: Prober::new(connection, group, committed_only),
+            places: BTreeMap::new(),
+            look_at: Instant::now(),
+        }
+    }
+
+    /// Works like [`Group::read_from`].
+    pub fn read_from(
+        &mut self,
+        group: &Group,
+        offsets: &BTreeMap<TopicPartition, u64>,
+    ) -> Result<(), KafkaError> {
+        self.places.retain(|tp, place| offsets.get(tp) == Some(&place.next));
+        for (tp, offset) in offsets {
+            self.places.entry(tp.clone()).or_insert_with(|| Place::at(*offset)).is_paused = false;
+        }
+        self.restart(group)
+    }
+
+    /// Forgets all partitions, after a rebalance.
+    pub fn clear(&mut self) {
+        self.places.clear();
+    }
+
+    /// Works like [`Group::pause`].
+    pub fn pause(&mut self, group: &Group, tp: &TopicPartition, pause: bool) -> Result<(), KafkaError> {
+        if let Some(place) = self.places.get_mut(tp) {
+            place.is_paused = pause;
+            place.next_at_look = None;
+        }
+        group.pause(tp, pause)
+    }
+
+    /// Returns the offset of each partition below which no further record comes.
+    #[must_use]
+    pub fn positions(&self) -> BTreeMap<TopicPartition, u64> {
+        self.places.iter().map(|(tp, place)| (tp.clone(), place.next)).collect()
+    }
+
+    /// Returns the time in ms since which a partition is known to have records that the guard has not delivered.
+    #[must_use]
+    pub fn behind_since_ms(&self, tp: &TopicPartition) -> Option<u64> {
+        let place = self.places.get(tp)?;
+        let (end, since_ms) = place.behind?;
+        (place.next < end).then_some(since_ms)
+    }
+
+    /// Works like [`Group::poll`]. The call takes longer if it must read again.
+    pub fn poll(&mut self, group: &Group, wait: Duration) -> Result<Guarded, KafkaError> {
+        if let Some(skipped) = self.look_at_an_end(group)? {
+            return Ok(skipped);
+        }
+        match group.poll(wait)? {
+            polled if group.has_rebalance() => Ok(Guarded::Polled(polled)),
+            Polled::Record(tp, record) => self.on_record(group, tp, record),
+            Polled::OutOfRange => self.on_out_of_range(group),
+            polled => Ok(Guarded::Polled(polled)),
+        }
+    }
+
+    fn on_record(
+        &mut self,
+        group: &Group,
+        tp: TopicPartition,
+        record: Record,
+    ) -> Result<Guarded, KafkaError> {
+        let Some(place) = self.places.get_mut(&tp) else { return Ok(Guarded::Polled(Polled::Empty)) };
+        let next = place.next;
+        if record.offset < next {
+            let note = format!(
+                "another record has claimed the offset {} before; one of the two is forged",
+                record.offset
+            );
+            return Ok(Guarded::Skipped(tp, record, Refusal::new(Code::SourceForged, note)));
+        }
+
+        // The markers of transactions, aborted records and compaction leave true gaps.
+        if record.offset > next {
+            match self.prober.first_from(&tp, record.offset)? {
+                Found::Record(same) if same == record => {
+                    place.end_after_gap.get_or_insert(0);
+                }
+                Found::Silence => return self.read_again(group),
+                _ => return self.on_false_offset(group, tp, record, next),
+            }
+        }
+
+        // A position beyond the end would look like that of a recreated topic, which is read from its oldest record.
+        if place.end_after_gap.is_some_and(|end| record.offset >= end) {
+            let Some((_, end)) = self.prober.watermarks(&tp) else { return self.read_again(group) };
+            place.end_after_gap = Some(end);
+            if record.offset >= end {
+                let note = format!(
+                    "a record claims the offset {}, which is beyond the partition's end",
+                    record.offset
+                );
+                return self.skip(group, tp, Record { offset: next.saturating_sub(1), ..record }, note);
+            }
+        }
+
+        place.next = record.offset.saturating_add(1);
+        place.former_position = None;
+        Ok(Guarded::Polled(Polled::Record(tp, record)))
+    }
+
+    /// Handles the first record from `next` on, which does not stand at the offset that it claims. It stands at `next`,
+    /// unless a read from the following offset finds it too.
+    fn on_false_offset(
+        &mut self,
+        group: &Group,
+        tp: TopicPartition,
+        record: Record,
+        next: u64,
+    ) -> Result<Guarded, KafkaError> {
+        let following = next.saturating_add(1);
+        match self.prober.first_from(&tp, following)? {
+            Found::Silence | Found::OutOfRange => self.read_again(group),
+            Found::Record(same) if same == record => {
+                self.move_to(&tp, following);
+                self.read_again(group)
+            }
+            Found::Record(_) | Found::End | Found::Unreadable => {
+                let note = format!("the record at offset {next} claims the offset {}", record.offset);
+                self.skip(group, tp, Record { offset: next, ..record }, note)
+            }
+        }
+    }
+
+    /// The client fetches ahead, so a false offset can lead it beyond the end before the guard sees the record.
+    fn on_out_of_range(&mut self, group: &Group) -> Result<Guarded, KafkaError> {
+        for (tp, place) in &self.places {
+            // A partition without a leader must not stop the others.
+            let Some((low, high)) = self.prober.watermarks(tp) else { continue };
+            if !(low..=high).contains(&place.next) {
+                return Ok(Guarded::Polled(Polled::OutOfRange));
+            }
+        }
+        self.read_again(group)
+    }
+
+    /// Compares one partition with its end, if its turn has come, and skips a record at which the client is stuck.
+    fn look_at_an_end(&mut self, group: &Group) -> Result<Option<Guarded>, KafkaError> {
+        let now = Instant::now();
+        if now < self.look_at {
+            return Ok(None);
+        }
+        let due = self.places.iter_mut().filter(|(_, place)| place.look_at <= now);
+        let Some((tp, place)) = due.min_by_key(|(_, place)| place.look_at) else { return Ok(None) };
+
+        // The client's position also passes the markers at the end of a partition.
+        let position =
+            group.positions()?.remove(tp).filter(|position| Some(*position) != place.former_position);
+        place.next = place.next.max(position.unwrap_or(0));
+        let has_stood_still = place.next_at_look.replace(place.next) == Some(place.next) && !place.is_paused;
+        let was_behind = place.behind.is_some_and(|(end, _)| place.next < end);
+        let end = self.prober.watermarks(tp).map(|(_, end)| end);
+        if !was_behind {
+            place.behind = end.map(|end| (end, now_ms()));
+        }
+
+        let is_stuck =
+            has_stood_still && was_behind && end.is_some() && self.prober.is_unreadable(tp, place.next)?;
+        place.look_at = after(if end.is_some() { LOOK_INTERVAL } else { SILENT_INTERVAL });
+        self.look_at = after(now.elapsed().saturating_mul(if is_stuck { 1 } else { READS_PER_LOOK }));
+        if !is_stuck {
+            return Ok(None);
+        }
+        let (tp, offset) = (tp.clone(), place.next);
+        let note =
+            format!("the broker has sent data for offset {offset} three times, but no readable record");
+        self.skip(group, tp, Record { offset, ..Record::default() }, note).map(Some)
+    }
+
+    fn skip(
+        &mut self,
+        group: &Group,
+        tp: TopicPartition,
+        record: Record,
+        note: String,
+    ) -> Result<Guarded, KafkaError> {
+        self.move_to(&tp, record.offset.saturating_add(1));
+        self.restart(group)?;
+        Ok(Guarded::Skipped(tp, record, Refusal::new(Code::SourceForged, note)))
+    }
+
+    fn move_to(&mut self, tp: &TopicPartition, next: u64) {
+        if let Some(place) = self.places.get_mut(tp) {
+            // The rest of the same batch may be unreadable too, so the next look comes at once.
+            *place = Place {
+                is_paused: place.is_paused,
+                behind: place.behind,
+                end_after_gap: place.end_after_gap,
+                next_at_look: Some(next),
+                ..Place::at(next)
+            };
+        }
+    }
+
+    fn read_again(&mut self, group: &Group) -> Result<Guarded, KafkaError> {
+        self.restart(group)?;
+        Ok(Guarded::Polled(Polled::Empty))
+    }
+
+    /// Makes the client drop what it has fetched, and continue at the guard's own offsets.
+    fn restart(&mut self, group: &Group) -> Result<(), KafkaError> {
+        let mut former = group.positions()?;
+        group.read_from(&self.positions())?;
+        for (tp, place) in &mut self.places {
+            place.former_position = former.remove(tp).or(place.former_position);
+            if place.is_paused {
+                group.pause(tp, true)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,314 @@
+//! Answers whether the cluster can block attackers, from the replies of its nodes. The module does no I/O.
+//!
+//! The chain's time and its progress are proven. Everything else is reported by nodes, and up to f of them may lie. A
+//! good verdict therefore needs f + 1 ready nodes, and a bad one that rests on their checks needs f + 1 nodes with some trouble. A trouble of a
+//! single node is always shown, with that node's name.
+
+use cybermesh_api::pb;
+use cybermesh_proto::consensus::faults;
+use cybermesh_service::certificates::{Loaded, RENEWAL_MS};
+use cybermesh_service::time::{format_duration, utc_from_ms};
+use serde::Serialize;
+
+/// By default, an event counts as late after 5 minutes.
+const AHEAD_MS_MAX: u64 = 300_000;
+/// An idle chain decides a block within a minute, whatever its settings.
+const AGE_MS_MAX: u64 = 90_000;
+/// One node adds at most 16 troubles, each with texts of 240 characters, so that a liar cannot bury those of the others.
+const REPORTED_MAX: usize = 16;
+const TEXT_CHARS_MAX: usize = 240;
+const RUNBOOKS: &str = "docs/operating/runbooks.md";
+
+/// The reply of one node, or the reason why it gave none.
+pub(super) type Reply<'a> = (&'a str, Result<&'a pb::Status, String>);
+
+/// The facts behind a verdict.
+pub(super) struct Evidence<'a> {
+    /// The replies of the nodes that were asked.
+    pub(super) replies: Vec<Reply<'a>>,
+    /// The proven number of validators, or else that of the listed nodes.
+    pub(super) validators: usize,
+    /// The time of the newest proven decision.
+    pub(super) proven_ms: Option<u64>,
+    /// This computer's certificate that expires first.
+    pub(super) certificate: Option<Loaded>,
+    pub(super) now_ms: u64,
+}
+
+/// A thing that needs attention.
+#[derive(PartialEq, Eq, Debug, Serialize)]
+pub(super) struct Trouble {
+    pub(super) check: String,
+    pub(super) seen: String,
+    pub(super) next: String,
+    /// The nodes whose word the trouble is. It is empty for a trouble of this command.
+    pub(super) reported_by: Vec<String>,
+    /// Whether the trouble is a reason why the cluster cannot block.
+    pub(super) stops_blocking: bool,
+}
+
+impl Trouble {
+    fn own(check: &str, seen: String, next: String, stops_blocking: bool) -> Self {
+        Self { check: check.into(), seen, next, reported_by: Vec::new(), stops_blocking }
+    }
+
+    /// Returns the observation, which names its source unless this command has made it.
+    pub(super) fn said(&self) -> String {
+        match self.reported_by.as_slice() {
+            [] => self.seen.clone(),
+            [node] => format!("{node} reports: {}", self.seen),
+            [node, others @ ..] => format!("{node} reports: {} (also {})", self.seen, others.join(", ")),
+        }
+    }
+}
+
+impl Evidence<'_> {
+    /// Returns what needs attention. The reasons why the cluster cannot block come first, and the cause before its effects.
+    pub(super) fn troubles(&self) -> Vec<Trouble> {
+        let mut troubles = Vec::from_iter(self.own_certificate());
+        troubles.extend(self.expired_certificates());
+        troubles.extend(self.chain_ahead());
+        troubles.extend(self.reported());
+        troubles.extend(self.quorum());
+        troubles.extend(self.progress());
+        troubles.sort_by_key(|trouble| !trouble.stops_blocking);
+        troubles
+    }
+
+    /// Returns the number of nodes among which one is honest. A user who asks fewer nodes trusts them.
+    pub(super) fn witnesses(&self) -> usize {
+        (faults(self.validators) + 1).min(self.replies.len())
+    }
+
+    fn not_ready(&self) -> Vec<&str> {
+        let is_ready = |reply: &Result<&pb::Status, _>| {
+            reply.as_ref().is_ok_and(|status| status.state() == pb::NodeState::Ready)
+        };
+        self.replies.iter().filter(|(_, reply)| !is_ready(reply)).map(|(name, _)| *name).collect()
+    }
+
+    /// Returns whether too few nodes vote for events. Links to a quorum are not enough, because a node with a full disk
+    /// keeps its links.
+    fn lacks_quorum(&self) -> bool {
+        let answers = Vec::from_iter(self.replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()));
+        let ready = Vec::from_iter(answers.iter().filter(|status| status.state() == pb::NodeState::Ready));
+        let sound = ready
+            .iter()
+            .filter(|status| status.troubles.iter().all(|trouble| !trouble.stops_blocking))
+            .count();
+
+        // A node that only this computer cannot reach still votes.
+        let unlinked =
+            ready.iter().map(|status| self.validators.saturating_sub(status.linked.len() + 1)).max();
+        let absent = (self.replies.len() - answers.len()).min(unlinked.unwrap_or(usize::MAX));
+        ready.len() < self.witnesses() || answers.len() - sound + absent >= self.witnesses()
+    }
+
+    fn quorum(&self) -> Option<Trouble> {
+        let missing = self.not_ready();
+        let seen = match missing.as_slice() {
+            [] => return None,
+            [node] => format!("{node} is not ready"),
+            nodes => format!("{} are not ready", nodes.join(", ")),
+        };
+        let next = format!(
+            "read the node's note below, or run `cybermesh node doctor` there; see {RUNBOOKS}#nodedown"
+        );
+        Some(Trouble::own("quorum", seen, next, self.lacks_quorum()))
+    }
+
+    fn chain_ahead(&self) -> Option<Trouble> {
+        let ahead_ms =
+            self.proven_ms?.checked_sub(self.now_ms).filter(|ahead_ms| *ahead_ms > AHEAD_MS_MAX)?;
+        let seen =
+            format!("the chain's time is {} ahead of this computer's clock", format_duration(ahead_ms));
+        let next = format!(
+            "correct the wrong clocks, and then wait or recover the chain; see {RUNBOOKS}#chainahead"
+        );
+        Some(Trouble::own("chain time", seen, next, true))
+    }
+
+    fn progress(&self) -> Option<Trouble> {
+        let seen = match self.proven_ms.map(|proven_ms| self.now_ms.saturating_sub(proven_ms)) {
+            Some(..=AGE_MS_MAX) => return None,
+            Some(age_ms) => format!("the newest decision is {} old", format_duration(age_ms)),
+            None if self.lacks_quorum() => return None,
+            None => "no node proves a decision".into(),
+        };
+        let next = format!("check the nodes' links, and all clocks; see {RUNBOOKS}#nothingdecided");
+        Some(Trouble::own("decisions", seen, next, true))
+    }
+
+    fn own_certificate(&self) -> Option<Trouble> {
+        let Loaded { file, name, expires_ms, .. } = self.certificate.as_ref()?;
+        let verb = match expires_ms.saturating_sub(self.now_ms) {
+            0 => "expired",
+            1..RENEWAL_MS => "expires",
+            _ => return None,
+        };
+        let seen =
+            format!("this computer's certificate {name} in {file} {verb} at {}", utc_from_ms(*expires_ms));
+        let next = format!("renew it; see {RUNBOOKS}#certificateexpires");
+        Some(Trouble::own("certificate", seen, next, verb == "expired" && self.lacks_quorum()))
+    }
+
+    /// A node with an expired certificate cannot tell so itself, but the handshake does.
+    fn expired_certificates(&self) -> Option<Trouble> {
+        let has_expired = |(_, reply): &&Reply<'_>| {
+            reply.as_ref().is_err_and(|error| error.contains("certificate expired"))
+        };
+        let names = Vec::from_iter(self.replies.iter().filter(has_expired).map(|(name, _)| *name));
+        if names.is_empty() {
+            return None;
+        }
+        let seen = format!("the certificate of {} has expired", names.join(", "));
+        let next = format!("renew it, and restart the node; see {RUNBOOKS}#certificateexpired");
+        Some(Trouble::own("certificate", seen, next, self.lacks_quorum()))
+    }
+
+    /// Merges the troubles of the nodes. Nodes agree if they name the same check and the same next step.
+    fn reported(&self) -> Vec<Trouble> {
+        let missing = self.not_ready();
+        let mut merged = Vec::<Trouble>::new();
+        for (node, status) in
+            self.replies.iter().filter_map(|(node, reply)| Some((*node, *reply.as_ref().ok()?)))
+        {
+            for trouble in status.troubles.iter().take(REPORTED_MAX) {
+                let about =
+                    if trouble.check == "node" { Some(node) } else { trouble.check.strip_prefix("peer ") };
+                let is_known = about.is_some_and(|name| missing.contains(&name))
+                    || (trouble.check == "chain time" && self.chain_ahead().is_some());
+                if is_known {
+                    continue;
+                }
+
+                let [check, seen, next] =
+                    [&trouble.check, &trouble.seen, &trouble.remedy].map(|text| clipped(text));
+                let stops_blocking = trouble.stops_blocking;
+                let is_same = |other: &&mut Trouble| {
+                    (&other.check, &other.next, other.stops_blocking) == (&check, &next, stops_blocking)
+                };
+                match merged.iter_mut().find(is_same) {
+                    Some(same) if same.reported_by.iter().any(|name| name == node) => {}
+                    Some(same) => same.reported_by.push(node.into()),
+                    None => merged.push(Trouble {
+                        check,
+                        seen,
+                        next,
+                        reported_by: vec![node.into()],
+                        stops_blocking,
+                    }),
+                }
+            }
+        }
+
+        for trouble in &mut merged {
+            trouble.stops_blocking &= self.lacks_quorum();
+        }
+        merged
+    }
+}
+
+fn clipped(text: &str) -> String {
+    text.chars().take(TEXT_CHARS_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW_MS: u64 = 1_800_000_000_000;
+    const NAMES: [&str; 4] = ["node-1", "node-2", "node-3", "node-4"];
+
+    fn node(state: pb::NodeState, checks: &[(&str, bool)]) -> Option<pb::Status> {
+        let trouble = |&(check, stops_blocking): &(&str, bool)| pb::Trouble {
+            check: check.into(),
+            seen: format!("bad {check}"),
+            remedy: "fix it".into(),
+            stops_blocking,
+        };
+        Some(pb::Status {
+            state: state.into(),
+            troubles: checks.iter().map(trouble).collect(),
+            linked: vec![
+                String::new();
+                3 - checks.iter().filter(|(check, _)| check.starts_with("peer")).count()
+            ],
+            ..Default::default()
+        })
+    }
+
+    fn ready(checks: &[(&str, bool)]) -> Option<pb::Status> {
+        node(pb::NodeState::Ready, checks)
+    }
+
+    /// Returns each trouble, with `!` before a reason why the cluster cannot block.
+    fn troubles(nodes: &[Option<pb::Status>], proven_ms: u64) -> Vec<String> {
+        let replies =
+            nodes.iter().map(|status| status.as_ref().ok_or_else(|| "connection refused".to_owned()));
+        let replies = NAMES.into_iter().zip(replies).collect();
+        let evidence = Evidence {
+            replies,
+            validators: 4,
+            proven_ms: Some(proven_ms),
+            certificate: None,
+            now_ms: NOW_MS,
+        };
+        let line =
+            |found: &Trouble| format!("{}{}", if found.stops_blocking { "! " } else { "" }, found.said());
+        evidence.troubles().iter().map(line).collect()
+    }
+
+    #[test]
+    fn healthy_cluster_has_no_trouble_and_a_restart_is_one_warning() {
+        assert_eq!(troubles(&[ready(&[]), ready(&[]), ready(&[]), ready(&[])], NOW_MS - 10_000), [""; 0]);
+        let misses = || ready(&[("peer node-4", false)]);
+        assert_eq!(troubles(&[misses(), misses(), misses(), None], NOW_MS), ["node-4 is not ready"]);
+    }
+
+    #[test]
+    fn one_liar_can_neither_hide_nor_invent_a_failure() {
+        let full = || ready(&[("disk", true)]);
+        assert_eq!(
+            troubles(&[ready(&[]), full(), full(), ready(&[])], NOW_MS),
+            ["! node-2 reports: bad disk (also node-3)"]
+        );
+        let twice = ready(&[("disk", true), ("disk", true)]);
+        assert_eq!(
+            troubles(&[twice, ready(&[]), ready(&[]), ready(&[])], NOW_MS),
+            ["node-1 reports: bad disk"]
+        );
+
+        let waiting = node(pb::NodeState::Waiting, &[("node", false)]);
+        assert_eq!(
+            troubles(&[ready(&[]), waiting, None, None], NOW_MS),
+            ["! node-2, node-3, node-4 are not ready"]
+        );
+    }
+
+    #[test]
+    fn missing_node_and_full_disk_together_stop_blocking() {
+        let misses = || ready(&[("peer node-4", false)]);
+        let full = ready(&[("peer node-4", false), ("disk", true)]);
+        assert_eq!(
+            troubles(&[misses(), misses(), full, None], NOW_MS),
+            ["! node-3 reports: bad disk", "! node-4 is not ready"]
+        );
+    }
+
+    #[test]
+    fn nodes_that_only_this_computer_misses_are_a_warning() {
+        assert_eq!(troubles(&[ready(&[]), ready(&[]), None, None], NOW_MS), ["node-3, node-4 are not ready"]);
+    }
+
+    #[test]
+    fn proven_time_counts_whatever_the_nodes_say() {
+        let all = [ready(&[]), ready(&[]), ready(&[]), ready(&[])];
+        assert_eq!(troubles(&all, NOW_MS + 300_000), [""; 0]);
+        assert_eq!(
+            troubles(&all, NOW_MS + 600_000),
+            ["! the chain's time is 10 min ahead of this computer's clock"]
+        );
+        assert_eq!(troubles(&all[..1], NOW_MS - 600_000), ["! the newest decision is 10 min old"]);
+    }
+}
