@@ -8,7 +8,7 @@ override ONLY := $(value ONLY)
 export ONLY
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup demo install up up-local quick test tests format check gate nightly coverage bench bless release-check release
+.PHONY: help setup demo install up up-local quick test tests format check gate nightly fuzz coverage bench bless release-check release
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' Makefile
@@ -49,6 +49,9 @@ gate: ## before every landing: check, test, and meet more clusters, Python, Go, 
 
 nightly: ## run the tests at full size with the seed of the day, for hours; an interrupted run resumes (ONLY=pattern)
 	@bash scripts/nightly.sh nightly
+
+fuzz: ## fuzz the executor with coverage guidance (MINUTES=30)
+	@bash scripts/fuzz.sh
 
 coverage: ## report the line coverage of each crate (PACKAGE=cybermesh-consensus)
 	@bash scripts/coverage.sh

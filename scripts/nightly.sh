@@ -38,6 +38,9 @@ provide_needs
 if [ "$target" = release-check ] && [ -z "${ONLY:-}" ] && ! grep -qx benchmarks "$record"; then
     step benchmarks bash scripts/bench.sh && echo benchmarks >>"$record"
 fi
+if [ "$target" = release-check ] && [ -z "${ONLY:-}" ] && ! grep -qx fuzzer "$record"; then
+    step fuzzer bash scripts/fuzz.sh && echo fuzzer >>"$record"
+fi
 [ "$failed" != 0 ] || rm "$unfinished"
 
 words="$earlier passed earlier; commit $commit, SEED=$SEED"
