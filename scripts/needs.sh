@@ -10,6 +10,7 @@ packages_of() {
         install | optimised) lacking patchelf ;;
         python) have python3 && python3 -c 'import ensurepip, venv' 2>/dev/null || echo python3-venv ;;
         age) lacking age ;;
+        faketime) any_file /usr/lib/*/faketime/libfaketimeMT.so.1 || echo libfaketime ;;
         witnesses) lacking ssh-agent:openssh-client ;;
         softhsm) lacking softhsm2-util:softhsm2 ;;
         java | kafka | broker | keycloak) lacking mvn:maven openssl ;;
@@ -82,7 +83,7 @@ provide() {
                 echo 'run as root, with a writable cgroup2 file system'
             fi ;;
         root) logged unshare --pid --fork --mount-proc --net true || echo 'run as root, with the right to make namespaces' ;;
-        install | age | softhsm | java | delay | guides | journal | plots | packages) ;;
+        install | age | faketime | softhsm | java | delay | guides | journal | plots | packages) ;;
         # scripts/suites.sh builds these.
         demo | optimised | simulator) ;;
         *) die "$1 is not a need" 'look at the names in scripts/needs.sh' ;;

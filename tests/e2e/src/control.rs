@@ -28,6 +28,8 @@ pub(crate) struct ControlObserver {
     dlq_reader: Reader,
     /// The outcome of each event.
     pub(crate) events: BTreeMap<ItemId, Code>,
+    /// The number of applied events about each subject.
+    pub(crate) subjects: BTreeMap<String, usize>,
     /// The height that decided each event.
     heights: BTreeMap<ItemId, Height>,
     /// The number of accepted records, over all topics.
@@ -61,6 +63,7 @@ impl ControlObserver {
             consumer: consumer.map_err(std::io::Error::other)?,
             dlq_reader,
             events: BTreeMap::new(),
+            subjects: BTreeMap::new(),
             heights: BTreeMap::new(),
             read: 0,
             repeated: 0,
@@ -179,20 +182,23 @@ impl ControlObserver {
     }
 
     fn event(&mut self, record: &[u8], height: Height) -> Result<(), TestError> {
-        let (id, code) =
+        let (id, code, subject) =
             outcome(record).ok_or_else(|| TestError::Violation("a proven record is not readable".into()))?;
         self.heights.insert(id, height);
+        if let Some(subject) = subject {
+            *self.subjects.entry(subject).or_default() += 1;
+        }
         let before = self.events.insert(id, code);
         ensure(before.is_none(), || format!("event {id} has two outcomes: {before:?} and {code:?}"))
     }
 }
 
-/// Extracts the event ID and the outcome from a record of `control.events.v1`.
-fn outcome(record: &[u8]) -> Option<(ItemId, Code)> {
+/// Extracts the event ID, the outcome and the subject of an applied event from a record of `control.events.v1`.
+fn outcome(record: &[u8]) -> Option<(ItemId, Code, Option<String>)> {
     let leaf = record_from_bytes(record).ok()?.leaf?;
     let event = EventRecord::decode(leaf.value.as_slice()).ok()?;
     let code = u16::try_from(event.outcome).ok().and_then(Code::from_number)?;
-    Some((Digest::from_slice(&event.event_id).map(ItemId)?, code))
+    Some((Digest::from_slice(&event.event_id).map(ItemId)?, code, event.subject.map(|subject| subject.value)))
 }
 
 fn rule_record(record: &[u8]) -> Result<RuleRecord, TestError> {

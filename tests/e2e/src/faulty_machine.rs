@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
 use std::process::Command;
 
 use tempfile::TempDir;
@@ -46,6 +47,8 @@ int fdatasync(int file) { return sync_slowly("fdatasync", file); }
 /// A plan whose nodes start through a wrapper script that can inject faults.
 pub(crate) struct FaultyMachines {
     pub(crate) plan: Plan,
+    /// The library, which a command can also preload.
+    pub(crate) library: PathBuf,
     _folder: TempDir,
 }
 
@@ -66,7 +69,7 @@ impl FaultyMachines {
         );
         fs::write(&program, text)?;
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
-        Ok(Self { plan: Plan { program, ..plan.clone() }, _folder: folder })
+        Ok(Self { plan: Plan { program, ..plan.clone() }, library, _folder: folder })
     }
 }
 

@@ -16,6 +16,7 @@
 use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -69,6 +70,20 @@ pub(crate) fn hold_namespaces(options: &str, setup: &str) -> Process {
 /// Returns the words that run a command in the network namespace of a process.
 pub(crate) fn in_network_of(pid: u32) -> [String; 4] {
     ["nsenter", "-n", "-t", &pid.to_string()].map(str::to_owned)
+}
+
+/// Runs `open` in the network namespace of a process. A socket stays in the namespace in which it was opened.
+pub(crate) fn open_in_network_of<T: Send>(
+    pid: u32,
+    open: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
+    let namespace = fs::File::open(format!("/proc/{pid}/ns/net"))?;
+    let inside = || {
+        rustix::thread::move_into_link_name_space(namespace.as_fd(), None)?;
+        open()
+    };
+    std::thread::scope(|scope| scope.spawn(inside).join())
+        .map_err(|_| io::Error::other("a thread panicked"))?
 }
 
 /// The machines of one cluster. Machine N runs `node-N`, so numbers begin at 1.

@@ -49,7 +49,8 @@ impl Prometheus {
             // Writing to a string cannot fail.
             let _written = writeln!(settings, "      - {{targets: ['{admin}'], labels: {{node: {name}}}}}");
         }
-        let bridges = Vec::from_iter(cluster.local.bridges.iter().map(|bridge| bridge.metrics.to_string()));
+        let running = cluster.local.bridges.iter().filter(|_| cluster.brokers.is_some());
+        let bridges = Vec::from_iter(running.map(|bridge| bridge.metrics.to_string()));
         settings += "  - job_name: cybermesh-bridge\n    static_configs:\n";
         let _written = writeln!(settings, "      - {{targets: {bridges:?}, labels: {{group: cybermesh}}}}");
         fs::write(folder.join("settings.yml"), settings)?;
@@ -97,6 +98,22 @@ impl Prometheus {
             }
             ensure(wait.goes_on().await, || format!("{alerts:?} never fired"))?;
         }
+    }
+
+    /// Waits until an expression has a value, and the rules have seen that value.
+    pub(crate) async fn await_value(
+        &self,
+        cluster: &mut TestCluster,
+        expression: &str,
+    ) -> Result<(), TestError> {
+        // The value of two intervals ago has been through an evaluation of all rules.
+        let query = format!("query?query=({expression})[30s:5s]").replace(' ', "%20").replace('<', "%3C");
+        let has_lasted = async |_: &TestCluster| {
+            self.query(&query).await.is_ok_and(|found| {
+                found["result"][0]["values"].as_array().is_some_and(|values| values.len() > 2)
+            })
+        };
+        cluster.until(expression, has_lasted).await
     }
 
     async fn query(&self, what: &str) -> Result<Value, TestError> {

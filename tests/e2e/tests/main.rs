@@ -23,7 +23,7 @@ use cybermesh_e2e::scenarios::{
     stream_fanout, takeover, throttled, tokens, topic_changes, wrong_password,
 };
 use cybermesh_e2e::{Plan, TestError};
-use cybermesh_support::size;
+use cybermesh_support::{Need, size};
 use libtest_mimic::Arguments;
 
 use crate::registry::Tag::{
@@ -122,9 +122,9 @@ fn disks() -> Vec<Test> {
         scenario(&[Cluster, Release, Timed], "join", async |plan| {
             join::run(&plan, size(10_000, 1_000_000), size(300, 3000)).await
         }),
-        scenario(&[Cluster, Release, Timed, Long], "retention", async |plan| {
+        scenario(&[Cluster, Namespaces, Release, Timed, Long], "small-disks", async |plan| {
             let seconds = size(60, 1800);
-            retention::run(&plan, retention::Options { seconds, rate: size(1000, 200), max_gib: Some(1) })
+            retention::run(&plan, retention::Options { seconds, rate: size(1000, 200), disk_mib: Some(1024) })
                 .await
         }),
     ]
@@ -222,7 +222,7 @@ fn bus() -> Vec<Test> {
             Ok(vec![("records", retention::audit_records(&plan).await?)])
         }),
         scenario(&[Kafka, Release, Timed, Long], "retention", async |plan| {
-            retention::run(&plan, retention::Options { seconds: size(480, 600), rate: 200, max_gib: None })
+            retention::run(&plan, retention::Options { seconds: size(480, 600), rate: 200, disk_mib: None })
                 .await
         }),
     ]
@@ -360,6 +360,8 @@ fn agents() -> Vec<Test> {
         scenario(&[Enforce, Kafka, Release, Timed, Long], "long-day", async |plan| {
             enforce::long_day::run(&plan, 60 * number_from("MINUTES", size(3, 60))).await
         }),
+        scenario(&[Enforce, Prometheus], "three-years", async |plan| enforce::three_years::run(&plan).await)
+            .needing(&[Need::Faketime]),
         scenario(&[Enforce, Release], "footprint", async |plan| {
             benchmarks::footprint(&plan, size(1000, 10_000)).await
         }),

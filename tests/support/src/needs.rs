@@ -37,6 +37,8 @@ pub enum Need {
     Detectors,
     /// Proxies, a resolver and a bouncer.
     Enforcers,
+    /// libfaketime.
+    Faketime,
     /// The servers and clients around the forwarder.
     Forward,
     /// Go, and the compiled Go kit.

@@ -77,7 +77,7 @@ async fn scenario(cluster: &mut TestCluster, share: u64) -> Result<Vec<(&'static
 }
 
 /// Starts all nodes on a chain that continues the snapshot, and returns the snapshot's height.
-async fn recover(cluster: &mut TestCluster) -> Result<Height, TestError> {
+pub(super) async fn recover(cluster: &mut TestCluster) -> Result<Height, TestError> {
     let file = path(cluster, "genesis.new.cbor");
     let old = cluster.local.chain.to_string();
     let printed = follow(cluster, 0, &[("OLD_HASH", &old)]).await?;

@@ -1,6 +1,6 @@
-//! Keeps nodes with short windows, or with a size limit, under a steady load.
+//! Keeps nodes with short windows, or on small disks with the default settings, under a steady load.
 //!
-//! **Checks**: the cluster keeps the rate. The data folders stop growing, or stay near their limit. A pruned
+//! **Checks**: the cluster keeps the rate, and goes on blocking. The data folders stop growing, or stay near their limit. A pruned
 //! event gives 410 with the oldest kept height, and a kept event 200. All nodes restart from their pruned stores
 //! and agree. With Kafka, an auditor begins late, and its records verify after all validators were replaced twice.
 
@@ -13,12 +13,14 @@ use cybermesh_consensus::retention::HEIGHTS_MIN;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_service::time::now_ms;
 use cybermesh_support::size;
 use tokio::time::interval;
 
 use crate::error::ensure;
 use crate::load::{Load, finding};
-use crate::operator::{certified, get, metric};
+use crate::operator::{administer, certified, get, metric, path, verdict};
+use crate::small_disk::SmallDisk;
 use crate::{Plan, TestCluster, TestError, replacements};
 
 /// The largest allowed ratio of the late size to the early size, and of any size to the limit.
@@ -35,6 +37,14 @@ const EXTENSION: Duration = Duration::from_secs(60);
 const IN_FLIGHT: usize = 500;
 /// The windows of a run without a size limit, in seconds.
 const WINDOWS: [(&str, f64); 2] = [("blocks", 20.0), ("events", 60.0)];
+/// One address in 256 is an attacker. Its rule ends before the address comes again.
+const POLICY: &str = r#"
+policy:
+  name: sample
+  version: 1
+  tenant: "*"
+  rules: [{name: one, condition: 'subject.value.endsWith(".200")', action: block, for: 1m}]
+"#;
 const MIB: f64 = 1024.0 * 1024.0;
 
 /// The parameters of a run.
@@ -44,8 +54,15 @@ pub struct Options {
     pub seconds: u64,
     /// The rate in events per second.
     pub rate: u64,
-    /// A size limit, which comes with the default windows instead of windows of 20 s and 60 s.
-    pub max_gib: Option<u32>,
+    /// The size of a disk for each node. It comes with the default windows, instead of windows of 20 s and 60 s.
+    pub disk_mib: Option<u64>,
+}
+
+impl Options {
+    /// Returns the default size limit, which is three quarters of a disk.
+    fn limit_mib(self) -> Option<f64> {
+        self.disk_mib.map(|mib| 0.75 * mib as f64)
+    }
 }
 
 /// The results of a run, each with its name.
@@ -56,14 +73,25 @@ pub async fn run(plan: &Plan, options: Options) -> Result<Report, TestError> {
     // The captured messages of a long run would fill the disk.
     let mut plan = Plan { captures: false, ..plan.clone() };
     let mut set = |name: &str, value: &str| plan.settings.push((name.to_owned(), value.to_owned()));
-    if let Some(gib) = options.max_gib {
-        set("storage.max_gib", &gib.to_string());
-    } else {
+    if options.disk_mib.is_none() {
         for (window, seconds) in WINDOWS {
             set(&format!("storage.keep_{window}"), &format!("{seconds}s"));
         }
     }
-    TestCluster::run(&plan, async |cluster| scenario(cluster, options).await).await
+    let disks = Vec::from_iter((0..plan.nodes).filter_map(|_| options.disk_mib.map(SmallDisk::mount)));
+    TestCluster::run(&plan, async |cluster| {
+        for (index, disk) in disks.iter().enumerate() {
+            cluster.kill(index)?;
+            disk.adopt(cluster, index)?;
+            // The harness has a reserve for large disks.
+            let settings = cluster.local.nodes[index].home.join("config.toml");
+            fs::write(&settings, fs::read_to_string(&settings)?.replace("reserve_mib", "# reserve_mib"))?;
+            cluster.start_node(index)?;
+        }
+        cluster.ready().await?;
+        scenario(cluster, options).await
+    })
+    .await
 }
 
 /// Runs only the check of the auditor's records, on a chain that is just long enough for joins by snapshot.
@@ -86,7 +114,9 @@ fn bulky_finding(number: u64) -> Event {
 }
 
 async fn scenario(cluster: &mut TestCluster, options: Options) -> Result<Report, TestError> {
-    let make = if size(options.max_gib.is_some(), false) { bulky_finding } else { finding };
+    fs::write(cluster.local.folder.join("sample.yaml"), POLICY)?;
+    administer(cluster, &["policy", "add", &path(cluster, "sample.yaml")]).await?;
+    let make = if size(options.disk_mib.is_some(), false) { bulky_finding } else { finding };
     let mut load = Load::paced_with(cluster, IN_FLIGHT, options.rate, make)?;
     load.await_events(cluster, 1).await?;
     let first = newest_event(cluster).await?;
@@ -100,8 +130,8 @@ async fn scenario(cluster: &mut TestCluster, options: Options) -> Result<Report,
         format!("the cluster decided {rate:.1} events per second instead of {}", options.rate)
     })?;
     // A slow cluster reaches its size limit later, so the load goes on until then.
-    while options.max_gib.is_some() && oldest_height(cluster).await? <= first_height {
-        sizes.iter().try_for_each(|node| check_sizes(node, options.max_gib).map(drop))?;
+    while options.disk_mib.is_some() && oldest_height(cluster).await? <= first_height {
+        sizes.iter().try_for_each(|node| check_sizes(node, options.limit_mib()).map(drop))?;
         load.await_events(cluster, 1).await?;
         sizes = watch(cluster, EXTENSION).await?;
     }
@@ -112,15 +142,16 @@ async fn scenario(cluster: &mut TestCluster, options: Options) -> Result<Report,
     })?;
     let mut report = vec![("events per second", format!("{rate:.1}"))];
     for node in sizes {
-        report.push(("data folder", check_sizes(&node, options.max_gib)?));
+        report.push(("data folder", check_sizes(&node, options.limit_mib())?));
         let last = peak(&node[9..]);
-        ensure(options.max_gib.is_none_or(|gib| last >= FILLED_MIN * 1024.0 * f64::from(gib)), || {
+        ensure(options.limit_mib().is_none_or(|limit| last >= FILLED_MIN * limit), || {
             format!("the size limit left only {last:.0} MiB in a data folder")
         })?;
     }
-    if options.max_gib.is_none() {
+    if options.disk_mib.is_none() {
         report.push(("windows", check_windows(cluster).await?));
     }
+    await_new_rule(cluster).await?;
     expect_pruned(cluster, &first, first_height).await?;
     let newest = newest_event(cluster).await?;
     expect_status(cluster, &newest, 200).await?;
@@ -138,6 +169,19 @@ async fn scenario(cluster: &mut TestCluster, options: Options) -> Result<Report,
         report.push(("records", replacements::verify_records(cluster).await?));
     }
     Ok(report)
+}
+
+/// Waits until the policy blocks a further address of the load, and `status` agrees that the cluster can block.
+async fn await_new_rule(cluster: &mut TestCluster) -> Result<(), TestError> {
+    let since_ms = now_ms();
+    let has_new_rule = async |cluster: &TestCluster| {
+        let Ok(mut client) = cluster.client().await else { return false };
+        let rules = client.read(|state| state.rules(None, &|_| true)).await;
+        rules.is_ok_and(|rules| rules.iter().any(|rule| rule.made_ms > since_ms))
+    };
+    cluster.until("a new attacker is blocked", has_new_rule).await?;
+    let (code, text) = verdict(cluster).await;
+    ensure(code == Some(0), || format!("`status` says: {text}"))
 }
 
 /// Returns the oldest height whose events some node keeps.
@@ -235,11 +279,11 @@ fn missing_directory_has_no_disk_usage() {
 
 /// Compares the peak with the limit or, without a limit, the mean of the tenths 8 to 10 with that of the tenths
 /// 3 to 5. Peaks say little about growth, because they depend on which compactions happen to coincide.
-fn check_sizes(sizes: &Sizes, max_gib: Option<u32>) -> Result<String, TestError> {
+fn check_sizes(sizes: &Sizes, limit_mib: Option<f64>) -> Result<String, TestError> {
     let early = &sizes[2..5];
     let late = &sizes[7..];
-    let (ratio, details) = match max_gib {
-        Some(gib) => (peak(sizes) / (1024.0 * f64::from(gib)), format!("peak {:.0}", peak(sizes))),
+    let (ratio, details) = match limit_mib {
+        Some(limit) => (peak(sizes) / limit, format!("peak {:.0}", peak(sizes))),
         None => (
             mean(late) / mean(early),
             format!("means {:.0?}, peaks {:.0?}", [early, late].map(mean), [early, late].map(peak)),

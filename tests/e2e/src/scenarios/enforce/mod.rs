@@ -21,6 +21,7 @@ mod readers;
 pub mod silence;
 mod site;
 pub mod stock;
+pub mod three_years;
 
 use std::fmt::Display;
 

@@ -10,7 +10,6 @@
 //! Every address of the three ranges is local in `outside`, so a socket there can send from it. Each probe goes one way
 //! only, so it passes exactly one hook of the host.
 
-use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, TcpStream, UdpSocket};
 use std::process::{Command, Output};
@@ -20,7 +19,7 @@ use cybermesh_harness::Process;
 
 use crate::TestError;
 use crate::error::ensure;
-use crate::machines::{hold_namespaces, in_network_of, is_isolated, shell};
+use crate::machines::{hold_namespaces, in_network_of, is_isolated, open_in_network_of, shell};
 
 /// A receive buffer of the default size has room for 64 probes.
 const BURST: usize = 64;
@@ -93,16 +92,8 @@ impl Namespace {
 
     /// Runs `open` in this namespace. A socket stays in the namespace in which it was opened.
     fn enter<T: Send>(&self, open: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
-        let namespace = File::open(format!("/proc/{}/ns/net", self.0.pid()))?;
-        let inside = || move_thread(&namespace).and_then(|()| open());
-        std::thread::scope(|scope| scope.spawn(inside).join())
-            .map_err(|_| io::Error::other("a thread panicked"))?
+        open_in_network_of(self.0.pid(), open)
     }
-}
-
-fn move_thread(namespace: &File) -> io::Result<()> {
-    use std::os::fd::AsFd as _;
-    Ok(rustix::thread::move_into_link_name_space(namespace.as_fd(), None)?)
 }
 
 /// The two neighbours of the host.

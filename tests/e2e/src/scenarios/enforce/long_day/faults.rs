@@ -2,11 +2,15 @@
 
 use std::time::Duration;
 
+use cybermesh_state::Store;
+use cybermesh_support::raw_kafka;
+
 use super::inputs::TENANTS;
 use super::parts::Part;
 use super::{Day, NODES};
 use crate::error::ensure;
 use crate::scenarios::kafka::restart_broker;
+use crate::scenarios::scrub;
 use crate::{TestError, bridges, runbook};
 
 /// The downtimes of killed processes fall on both sides of a client's patience.
@@ -29,13 +33,22 @@ pub(super) enum Fault {
     Auditor,
     Split,
     RollingRestart,
+    FlippedBits,
+    ShutOutAuditor,
+    Flood,
+    ChangingSubnets,
+    FalseOffset,
+    UnreadableRecord,
+    FilledDisk,
+    ExpiredCertificates,
+    ClockLeap,
 }
 
 /// The processes that a fault may end.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Victims {
     Any,
-    /// Only the last node, gateway and agent, beside the broker and the sync of a list.
+    /// Only the last node, gateway and agent, beside the broker, the disk and the sync of a list.
     Last,
 }
 
@@ -44,6 +57,8 @@ impl Day<'_> {
     pub(super) fn round(&mut self, victims: Victims) -> Vec<Fault> {
         let mut round =
             vec![Fault::Node, Fault::Gateway, Fault::Agent, Fault::Broker, Fault::ListSync, Fault::Split];
+        round.extend([Fault::FlippedBits, Fault::Flood, Fault::ChangingSubnets]);
+        round.extend([Fault::FalseOffset, Fault::UnreadableRecord, Fault::FilledDisk]);
         if victims == Victims::Any {
             round.extend([
                 Fault::Bridge,
@@ -51,13 +66,17 @@ impl Day<'_> {
                 Fault::Forwarder,
                 Fault::Auditor,
                 Fault::RollingRestart,
+                Fault::ShutOutAuditor,
+                Fault::ExpiredCertificates,
             ]);
+            // A day has one recovery.
+            round.extend((self.chains == 1).then_some(Fault::ClockLeap));
         }
         self.random.shuffle(&mut round);
         round
     }
 
-    /// Injects the next fault of a round, and changes the lists. An empty round is filled first.
+    /// Injects the next fault of a round, checks the protection, and changes the lists. An empty round is filled first.
     pub(super) async fn next_fault(
         &mut self,
         round: &mut Vec<Fault>,
@@ -71,10 +90,10 @@ impl Day<'_> {
         *self.faults.entry(fault).or_default() += 1;
 
         self.inject(fault, victims).await?;
+        self.check_protection().await?;
         self.site.cluster.ready().await?;
         self.edition += 1;
-        self.sync_lists().await?;
-        self.await_recovery().await
+        self.sync_lists().await
     }
 
     async fn inject(&mut self, fault: Fault, victims: Victims) -> Result<(), TestError> {
@@ -101,6 +120,15 @@ impl Day<'_> {
             Fault::Auditor => self.kill(Part::Auditor).await,
             Fault::Split => self.split().await,
             Fault::RollingRestart => self.roll().await,
+            Fault::FlippedBits => self.flip_bits().await,
+            Fault::ShutOutAuditor => self.shut_out_auditor().await,
+            Fault::Flood => self.flood(tenant).await,
+            Fault::ChangingSubnets => self.change_subnets(tenant).await,
+            Fault::FalseOffset => self.forge(tenant, &raw_kafka::with_false_offset(1_000_000)).await,
+            Fault::UnreadableRecord => self.forge(tenant, &raw_kafka::unreadable()).await,
+            Fault::FilledDisk => self.fill_disk().await,
+            Fault::ExpiredCertificates => self.expire_certificates().await,
+            Fault::ClockLeap => self.leap().await,
         }
     }
 
@@ -131,6 +159,32 @@ impl Day<'_> {
 
         self.machines.repair()?;
         ensure(last <= halfway, || format!("the chain went from height {halfway} to {last} during a split"))
+    }
+
+    /// Changes a byte in the state of the last node, which must replace its store unaided.
+    async fn flip_bits(&mut self) -> Result<(), TestError> {
+        let cluster = &mut *self.site.cluster;
+        let index = cluster.n() - 1;
+        let repairs = cluster.count_log_lines(index, "snapshot_installed");
+        cluster.kill(index)?;
+        cluster.damaged_node = Some(index);
+        scrub::damage(cluster, index, &[(Store::State, "rows")])?;
+        cluster.start_node(index)?;
+
+        self.until("a snapshot replaces the damaged store", async |day| {
+            Ok(day.site.cluster.count_log_lines(index, "snapshot_installed") > repairs)
+        })
+        .await
+    }
+
+    /// Runs a round of the auditor without a network. The round must fail, because only that alerts the auditor's owner.
+    async fn shut_out_auditor(&mut self) -> Result<(), TestError> {
+        self.site.programs.kill(&Part::Auditor.name());
+        let round = Part::audit_round(&self.site).through(["unshare", "-n"]).run_async().await;
+        ensure(!round.is_ok() && round.stderr.contains("node"), || {
+            format!("an auditor without nodes says: {round}")
+        })?;
+        self.kill(Part::Auditor).await
     }
 
     /// Restarts each node with its bridge by SIGTERM.

@@ -77,7 +77,9 @@ impl Usage {
         for node in &local.nodes[..local.nodes.len() - 1] {
             self.sample_processes(&node.plan.name, Vec::from_iter(node.pid()), at)?;
         }
-        for name in Part::all(TENANTS.len() - 1).map(Part::name) {
+        // Each round of the auditor is a new process.
+        let daemons = Part::all(TENANTS.len() - 1).filter(|part| !matches!(part, Part::Auditor));
+        for name in daemons.map(Part::name) {
             self.sample_processes(&name, Vec::from_iter(site.programs.pid(&name)), at)?;
         }
         // The bridges hand their work to each other, so only their sum is steady.

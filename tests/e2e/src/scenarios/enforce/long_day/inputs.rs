@@ -40,7 +40,10 @@ policy:
   tenant: "*"
   never_block: [11.76.0.0/14]
   max_blocks: 100000
-  rules: [{name: five, condition: event.type == "Login.Fail.v1", count: 5, within: 1h, action: block, for: 30d}]
+  rules:
+    - {name: five, condition: event.type == "Login.Fail.v1", count: 5, within: 1h, action: block, for: 30d}
+    - {name: exploit, condition: event.type == "Ids.Alert.v1" && event.severity_id == 4, action: block, for: 30d}
+  quotas: [{condition: event.type == "Ids.Alert.v1", per: producer, events: 600/min}]
 "#;
 
 /// An episode has 22 steps of 200 ms. In each step, a tenant gets one failed login, and then ordinary findings.
@@ -75,6 +78,11 @@ pub(super) enum Role {
 }
 
 impl Role {
+    /// Returns whether the address plays this part for some tenant.
+    pub(super) fn has(self, address: &str) -> bool {
+        (0..TENANTS.len()).any(|tenant| address.starts_with(&format!("11.{}.", self as usize + tenant)))
+    }
+
     /// Returns an even address, so that an agent merges no neighbours into a prefix.
     pub(super) fn address(self, tenant: usize, number: u64) -> String {
         format!("11.{}.{}.{}", self as usize + tenant, number / 128, number % 128 * 2)
@@ -176,19 +184,28 @@ impl Input {
 /// The number of each invalid input, by its bytes.
 pub(super) type Invalid = BTreeMap<Vec<u8>, u64>;
 
+type Task = JoinHandle<Result<Writer, TestError>>;
+
 /// The handle of the task that writes the inputs.
 pub(super) struct Feeder {
     written: Arc<AtomicU64>,
-    /// Closing the channel ends the task after its episode.
-    running: oneshot::Receiver<()>,
-    task: JoinHandle<Result<Invalid, TestError>>,
+    /// The writer of a feeder that pauses.
+    idle: Option<Writer>,
+    /// Dropping the receiver ends the task after its episode.
+    running: Option<(oneshot::Receiver<()>, Task)>,
 }
 
 impl Feeder {
     pub(super) fn start(folder: &Path, connection: &Connection) -> Result<Self, TestError> {
-        let mut writer = Writer::new(folder, connection)?;
-        let written = Arc::new(AtomicU64::new(0));
-        let counter = Arc::clone(&written);
+        let mut feeder =
+            Self { written: Arc::default(), idle: Some(Writer::new(folder, connection)?), running: None };
+        feeder.resume();
+        Ok(feeder)
+    }
+
+    pub(super) fn resume(&mut self) {
+        let mut writer = self.idle.take().expect("the feeder is running");
+        let counter = Arc::clone(&self.written);
         let (handle, running) = oneshot::channel();
 
         let task = tokio::spawn(async move {
@@ -207,9 +224,9 @@ impl Feeder {
                 ensure(wait.goes_on().await, || "the broker does not acknowledge the last inputs".into())?;
                 writer.read_reports()?;
             }
-            Ok(writer.invalid)
+            Ok(writer)
         });
-        Ok(Self { written, running, task })
+        self.running = Some((running, task));
     }
 
     pub(super) fn inputs(&self) -> u64 {
@@ -221,11 +238,19 @@ impl Feeder {
         self.inputs() / step_inputs() / STEPS
     }
 
-    /// Completes the present episode, and waits for the broker. Call the function only once.
-    pub(super) async fn finish(&mut self) -> Result<Invalid, TestError> {
-        self.running.close();
-        (&mut self.task).await.map_err(violation)?
+    /// Completes the present episode, waits for the broker, and returns all invalid inputs so far.
+    pub(super) async fn pause(&mut self) -> Result<Invalid, TestError> {
+        if let Some((running, task)) = self.running.take() {
+            drop(running);
+            self.idle = Some(task.await.map_err(violation)??);
+        }
+        Ok(self.idle.as_ref().ok_or_else(|| violation("the feeder has failed"))?.invalid.clone())
     }
+}
+
+/// Returns the number of ordinary findings among so many inputs.
+pub(super) fn ordinary_findings(inputs: u64) -> u64 {
+    inputs / step_inputs() * (step_inputs() - TENANTS.len() as u64)
 }
 
 /// The ends of all routes.
@@ -281,4 +306,9 @@ impl Writer {
 /// Returns the topic that the gateway of a tenant reads. The name of its log file adds `.json`.
 pub(super) fn source(tenant: &str) -> String {
     format!("{tenant}.logins")
+}
+
+/// Returns the file of a tenant's Suricata, which only the floods use.
+pub(super) fn sensor_log(tenant: &str) -> String {
+    format!("{tenant}.eve.json")
 }

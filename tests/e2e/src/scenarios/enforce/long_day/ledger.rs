@@ -2,7 +2,7 @@
 //!
 //! The nodes have pruned most of the chain, so the auditor's verified records stand for it. The inputs, `control.*`, the
 //! forwarder's topic and the kernels must all agree with these records. Dead letters and forwarded records are delivered
-//! at least once, so their copies count as one.
+//! at least once, so their copies count as one. After a recovery, an input's one outcome may be on either chain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -12,11 +12,14 @@ use std::ops::Range;
 use std::process::Stdio;
 
 use cybermesh_kafka::scan;
+use cybermesh_kafka::source::{Record, parse_dead_letter};
+use cybermesh_proto::Code;
 use serde_json::Value;
 
 use super::Day;
-use super::inputs::{Input, Invalid, Outcome, Role, TENANTS};
-use super::parts::{FORWARDER_METRICS, HISTORY, Part, SINK};
+use super::attacks::{IPV6_START, OUTSIDER};
+use super::inputs::{Input, Invalid, Outcome, Role, TENANTS, ordinary_findings};
+use super::parts::{FORWARDER_METRICS, HISTORY, Part, SINK, sink_topic};
 use crate::error::ensure;
 use crate::figures::Figure;
 use crate::operator::metric_at;
@@ -27,9 +30,14 @@ use crate::{TestError, bridges};
 /// A failed check prints at most 5 examples.
 const EXAMPLES_MAX: usize = 5;
 
-/// The traces that the day has left up to a height.
+/// The traces that the day has left.
 #[derive(Default)]
-struct Ledger {
+pub(super) struct Ledger {
+    /// The results of the checks so far.
+    figures: Vec<Figure>,
+    /// The number of inputs that earlier chains have decided.
+    earlier_inputs: u64,
+    /// The sets `events`, `audited` and `forwarded` cover the present chain up to this height.
     height: u64,
     invalid: Invalid,
     /// The outcomes of each input, by its number.
@@ -72,12 +80,12 @@ fn text(value: &Value) -> &str {
 }
 
 impl Day<'_> {
-    /// Ends the load, waits for every part, and returns the figures of all checks.
-    pub(super) async fn account(&mut self) -> Vec<Figure> {
-        let mut ledger = Ledger::default();
+    /// Pauses the load, waits for every part, and compares what the parts know of the present chain.
+    pub(super) async fn close_books(&mut self) {
+        let mut ledger = std::mem::take(&mut self.ledger);
         let mut figures = vec![
-            step("the feeder", self.feeder.finish().await.map(|invalid| ledger.invalid = invalid)),
-            step("the wait for the last inputs", self.await_inputs(&ledger.invalid).await),
+            step("the feeder", self.feeder.pause().await.map(|invalid| ledger.invalid = invalid)),
+            step("the wait for the last inputs", self.await_inputs(&ledger).await),
             step("the comparison of the nodes' roots", self.site.cluster.check_agreement().await.map(drop)),
         ];
         ledger.height = self.site.cluster.height().await;
@@ -85,21 +93,35 @@ impl Day<'_> {
             step("the wait for the readers", self.await_readers(ledger.height).await),
             step("the auditor's proof of a gapless history", self.read_history(&mut ledger)),
             step("reading the forwarder's topic", self.read_sink(&mut ledger)),
-            step(
-                "reading the dead letters",
-                self.dead_letters().map(|values| ledger.add_dead_letters(values)),
-            ),
         ]);
 
-        figures.extend(ledger.check_inputs(self.feeder.inputs()));
         let published = self.control.events.iter().map(|(id, code)| format!("{id} {}", code.name()));
         figures.extend(compare("outcomes on control.events.v1", &published.collect(), &ledger.events));
         figures.extend(compare("forwarded records", &ledger.forwarded, &ledger.audited));
+
+        ledger.figures.extend(figures);
+        ledger.earlier_inputs = self.feeder.inputs();
+        for of_one_chain in [&mut ledger.events, &mut ledger.audited, &mut ledger.forwarded] {
+            of_one_chain.clear();
+        }
+        self.ledger = ledger;
+    }
+
+    /// Ends the load, and returns the figures of all checks.
+    pub(super) async fn account(&mut self) -> Vec<Figure> {
+        self.close_books().await;
+        let mut ledger = std::mem::take(&mut self.ledger);
+        let mut figures = std::mem::take(&mut ledger.figures);
+        let dead_letters = self.dead_letters().map(|values| ledger.add_dead_letters(values));
+        figures.push(step("reading the dead letters", dead_letters));
+        figures.extend(ledger.check_inputs(self.feeder.inputs()));
         figures.extend(self.check_rules(ledger.rules));
 
         let cluster = &*self.site.cluster;
         for alarm in ["SafetyRecordLost", "store_lost", "misbehaved"] {
-            let lines = (0..cluster.n()).flat_map(|index| cluster.log_lines(index, alarm));
+            let sound = (0..cluster.n())
+                .filter(|index| alarm != "store_lost" || cluster.damaged_node != Some(*index));
+            let lines = sound.flat_map(|index| cluster.log_lines(index, alarm));
             figures.push(none_of(&format!("log lines with `{alarm}`"), lines));
         }
         figures
@@ -111,21 +133,24 @@ impl Day<'_> {
         attackers.chain(listed.map(|number| Role::Listed.address(tenant, number))).collect()
     }
 
+    fn blocked_now(&self, tenant: usize) -> BTreeSet<String> {
+        &self.blocked(tenant, self.listed()) - &self.lifted
+    }
+
     /// Waits until every route has finished its inputs, and the kernels have followed.
-    async fn await_inputs(&mut self, invalid: &Invalid) -> Result<(), TestError> {
-        let is_decided =
-            |number: &u64| matches!(Input::new(*number).outcome, Outcome::Applied | Outcome::Rejected);
-        let findings = (0..self.feeder.inputs()).filter(is_decided).count();
-        // Each entry of a list takes one command, and its removal another.
-        let commands = TENANTS.len() * (self.listed().start + self.listed().end) as usize;
+    async fn await_inputs(&mut self, ledger: &Ledger) -> Result<(), TestError> {
+        // The last input of each route is an ordinary finding.
+        let findings = ordinary_findings(self.feeder.inputs() - ledger.earlier_inputs);
         self.until("every input has an outcome", async |day| {
-            Ok(day.control.has_all(findings + commands) && day.dead_letters()?.len() >= invalid.len())
+            let visitors = day.control.subjects.iter().filter(|(subject, _)| Role::Visitor.has(subject));
+            let applied: usize = visitors.map(|(_, events)| events).sum();
+            Ok(applied as u64 >= findings && day.dead_letters()?.len() >= ledger.invalid.len())
         })
         .await?;
         bridges::await_bus(self.site.cluster).await?;
 
         for tenant in 0..TENANTS.len() {
-            let blocked = self.blocked(tenant, self.listed());
+            let blocked = self.blocked_now(tenant);
             self.until("the kernel has the last rules", async |day| Ok(day.kernel_set(tenant)? == blocked))
                 .await?;
         }
@@ -161,7 +186,7 @@ impl Day<'_> {
     }
 
     fn read_sink(&self, ledger: &mut Ledger) -> Result<(), TestError> {
-        scan(&self.connection, &[SINK.to_owned()], |_, record| {
+        scan(&self.connection, &[sink_topic(self.chains)], |_, record| {
             // An unreadable record becomes `null`, and thus an unexpected one.
             let record = serde_json::from_slice(&record.value.unwrap_or_default()).unwrap_or_default();
             ledger.forwarded.extend(ledger.identify(&record));
@@ -169,18 +194,24 @@ impl Day<'_> {
         .map_err(violation)
     }
 
-    /// Returns the inputs that the bridges and the gateways have refused.
+    /// Returns the inputs that the bridges and the gateways have refused, without the forged records.
     fn dead_letters(&self) -> Result<BTreeSet<Vec<u8>>, TestError> {
         // A dead letter without a value matches no input, and so becomes a stray.
-        let of_bridges =
-            self.control.dead_letters.iter().map(|record| record.value.clone().unwrap_or_default());
+        let is_forged = |record: &&Record| {
+            parse_dead_letter((*record).clone())
+                .is_some_and(|letter| letter.code == Code::SourceForged.name())
+        };
+        let of_bridges = self.control.dead_letters.iter().filter(|record| !is_forged(record));
+        let of_bridges = of_bridges.map(|record| record.value.clone().unwrap_or_default());
         let mut values = BTreeSet::from_iter(of_bridges);
         for entry in fs::read_dir(self.site.file("producers"))? {
             let file = entry?.path();
             if file.extension().is_some_and(|extension| extension == "dead") {
                 // A kill can cut a line, and other lines only confirm earlier ones.
                 for line in fs::read_to_string(file)?.lines().flat_map(serde_json::from_str::<Value>) {
-                    values.extend(line["record"].as_str().map(Vec::from));
+                    if line["code"] != Code::SourceForged.name() {
+                        values.extend(line["record"].as_str().map(Vec::from));
+                    }
                 }
             }
         }
@@ -190,7 +221,8 @@ impl Day<'_> {
     fn check_rules(&self, mut rules: BTreeMap<String, BTreeSet<String>>) -> Vec<Figure> {
         let mut figures = Vec::new();
         for (tenant, name) in TENANTS.into_iter().enumerate() {
-            let ruled = rules.remove(name).unwrap_or_default();
+            let mut ruled = rules.remove(name).unwrap_or_default();
+            ruled.retain(|subject| !subject.starts_with(IPV6_START));
             let ever_blocked = self.blocked(tenant, 0..self.listed().end);
             figures.extend(compare(
                 &format!("{name}, addresses that ever had a rule"),
@@ -200,7 +232,7 @@ impl Day<'_> {
 
             let kernel = format!("{name}, addresses in the kernel");
             match self.kernel_set(tenant) {
-                Ok(set) => figures.extend(compare(&kernel, &set, &self.blocked(tenant, self.listed()))),
+                Ok(set) => figures.extend(compare(&kernel, &set, &self.blocked_now(tenant))),
                 Err(error) => figures.push(step(&kernel, Err(error))),
             }
         }
@@ -242,7 +274,11 @@ impl Ledger {
 
     fn add_event(&mut self, event: &Value, code: &str) {
         // The commands of a killed sync may collide with those of the next one, so only their rules are checked.
-        if event["type"] == "Rule.DenyList.v1" {
+        // Packets have shown the effects of the lifts and of the outsiders.
+        if event["type"] == "Rule.DenyList.v1"
+            || event["type"] == "Rule.Lift.v1"
+            || event["title"] == OUTSIDER
+        {
             return;
         }
         let (number, outcome) = match (text(&event["title"]).parse(), code) {

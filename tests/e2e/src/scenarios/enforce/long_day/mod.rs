@@ -1,4 +1,4 @@
-//! Runs all parts together under a steady load, with pruning, kills, splits and a rolling restart.
+//! Runs all parts together under a steady load, and asks after each fault whether attackers are still blocked.
 //!
 //! ```text
 //!   for each of three tenants                                       ┌─▶ an agent with nftables for each tenant
@@ -10,16 +10,20 @@
 //! Faults hit every process in the first sixth of the run. Later faults spare some processes of each kind, so that no
 //! restart hides a leak.
 //!
-//! **Checks**: the module `ledger` accounts for every input, record and rule. The module `growth` judges memory,
+//! **Checks**: after each fault, a new attacker's packets are dropped within 30 s, a lift arrives, and `status` says that
+//! the cluster can block. Only the faults of the module `outages` need an operator. The module `ledger` accounts for every input, record and rule. The module `growth` judges memory,
 //! descriptors and stores, but only after an hour at the full rate. A failed run still prints all figures.
 
+mod attacks;
 mod faults;
 mod growth;
 mod inputs;
 mod ledger;
+mod outages;
 mod parts;
+mod probe;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use cybermesh_fixtures::rng::Rng;
@@ -29,12 +33,16 @@ use cybermesh_support::{Wait, size};
 use self::faults::{Fault, Victims};
 use self::growth::Usage;
 use self::inputs::{Feeder, Role, TENANTS};
+use self::ledger::Ledger;
 use super::Table;
 use super::network::Network;
 use super::site::Site;
 use crate::control::ControlObserver;
+use crate::error::ensure;
+use crate::faulty_machine::FaultyMachines;
 use crate::machines::Machines;
-use crate::operator::{certified, metric};
+use crate::operator::{certified, metric, verdict};
+use crate::small_disk::SmallDisk;
 use crate::{Plan, TestCluster, TestError, bridges, broker, figures};
 
 /// The nodes have the first machines, and the agents the others.
@@ -43,6 +51,10 @@ const NODES: u8 = 4;
 const HOUR: Duration = Duration::from_secs(3600);
 /// The time between two of the later faults.
 const CALM: Duration = Duration::from_secs(45);
+/// The time from the end of a fault until a new attacker's packets are dropped, and from a lift until they pass.
+const PROTECTION_MAX: Duration = Duration::from_secs(30);
+/// The size of the disk that all nodes share, in MiB.
+const DISK_MIB: u64 = 3072;
 /// The interval between two looks at the processes.
 const LOOK: Duration = Duration::from_secs(1);
 /// Nodes prune nothing of the newest 2,048 heights, which take a slow machine several minutes.
@@ -60,13 +72,22 @@ const SETTINGS: [(&str, &str); 5] = [
 struct Day<'a> {
     site: Site<'a>,
     machines: &'a Machines,
+    faulty: &'a FaultyMachines,
+    disk: &'a SmallDisk,
     connection: Connection,
     control: ControlObserver,
     feeder: Feeder,
     random: Rng,
     /// The number of changes of each tenant's list.
     edition: u64,
+    /// The attackers whose rules an operator has lifted.
+    lifted: BTreeSet<String>,
+    /// The number of the present chain. A recovery begins the next one.
+    chains: u64,
+    ledger: Ledger,
     faults: BTreeMap<Fault, u64>,
+    /// The longest time from the end of a fault until the next attacker was blocked.
+    slowest_block: Duration,
     usage: Usage,
     started: Instant,
     reported_minutes: u64,
@@ -74,7 +95,9 @@ struct Day<'a> {
 
 /// Runs for `seconds`, and at least until each fault has happened and each node has pruned.
 pub async fn run(plan: &Plan, seconds: u64) -> Result<Table, TestError> {
-    let machines = Machines::new(plan, NODES + TENANTS.len() as u8)?;
+    let faulty = FaultyMachines::new(plan)?;
+    let machines = Machines::new(&faulty.plan, NODES + TENANTS.len() as u8)?;
+    let disk = SmallDisk::mount(DISK_MIB);
     // The captured messages of a long run would fill the disk.
     let mut plan = Plan {
         nodes: NODES.into(),
@@ -88,7 +111,13 @@ pub async fn run(plan: &Plan, seconds: u64) -> Result<Table, TestError> {
     let is_judged = size(false, length >= HOUR);
 
     TestCluster::run(&plan, async |cluster| {
-        let mut day = Day::begin(Site::new(cluster, Network::new()?), &machines, plan.seed).await?;
+        cluster.kill_all()?;
+        (0..cluster.n()).try_for_each(|index| disk.adopt(cluster, index))?;
+        cluster.start_all()?;
+        cluster.ready().await?;
+
+        let site = Site::new(cluster, Network::new()?);
+        let mut day = Day::begin(site, &machines, &faulty, &disk, plan.seed).await?;
         let lived = day.live(length).await;
         println!("faults in {} s: {:?}", day.started.elapsed().as_secs(), day.faults);
         let growth = if is_judged { day.usage.report(day.started.elapsed()) } else { Vec::new() };
@@ -97,25 +126,41 @@ pub async fn run(plan: &Plan, seconds: u64) -> Result<Table, TestError> {
         figures.extend(day.account().await);
         figures.extend(growth);
         figures::check(figures, 1)?;
-        Ok(vec![("growth", if is_judged { "has stopped" } else { "not judged at this size" }.into())])
+        Ok(vec![
+            ("slowest block after a fault", format!("{:.1?}", day.slowest_block)),
+            ("growth", if is_judged { "has stopped" } else { "not judged at this size" }.into()),
+        ])
     })
     .await
 }
 
 impl<'a> Day<'a> {
-    async fn begin(mut site: Site<'a>, machines: &'a Machines, seed: u64) -> Result<Self, TestError> {
+    async fn begin(
+        mut site: Site<'a>,
+        machines: &'a Machines,
+        faulty: &'a FaultyMachines,
+        disk: &'a SmallDisk,
+        seed: u64,
+    ) -> Result<Self, TestError> {
         let connection = site.cluster.brokers.clone().ok_or_else(broker::missing)?;
         let control = ControlObserver::start(site.cluster).await?;
+        probe::prepare(machines)?;
         parts::start_all(&mut site, machines, &connection).await?;
         Ok(Self {
             feeder: Feeder::start(&site.cluster.local.folder, &connection)?,
             site,
             machines,
+            faulty,
+            disk,
             connection,
             control,
             random: Rng::chacha(seed),
             edition: 0,
+            lifted: BTreeSet::new(),
+            chains: 1,
+            ledger: Ledger::default(),
             faults: BTreeMap::new(),
+            slowest_block: Duration::ZERO,
             usage: Usage::default(),
             started: Instant::now(),
             reported_minutes: 0,
@@ -124,7 +169,7 @@ impl<'a> Day<'a> {
 
     async fn live(&mut self, length: Duration) -> Result<(), TestError> {
         self.sync_lists().await?;
-        self.await_recovery().await?;
+        self.check_protection().await?;
 
         let mut round = self.round(Victims::Any);
         let kinds = round.len();
@@ -140,21 +185,46 @@ impl<'a> Day<'a> {
         self.pass(length.saturating_sub(self.started.elapsed())).await?;
 
         let has_pruned = async |day: &Self| Ok(day.oldest_height().await > Some(1));
-        self.watch(Wait::at_most(FIRST_PRUNING_MAX), "each node has pruned", has_pruned).await
+        self.watch(&Wait::at_most(FIRST_PRUNING_MAX), "each node has pruned", has_pruned).await
     }
 
-    /// Waits until the present episode's attackers are blocked, which takes inputs from all three routes.
-    async fn await_recovery(&mut self) -> Result<(), TestError> {
-        let episode = self.feeder.episodes();
-        self.until(&format!("each kernel has the attacker of episode {episode}"), async |day| {
-            for tenant in 0..TENANTS.len() {
-                if !day.kernel_set(tenant)?.contains(&Role::Attacker.address(tenant, episode)) {
-                    return Ok(false);
-                }
-            }
-            Ok(true)
-        })
-        .await
+    fn patience() -> Wait {
+        Wait::at_most(PROTECTION_MAX)
+    }
+
+    fn passes(&self, tenant: usize, address: &str) -> Result<bool, TestError> {
+        probe::passes(self.machines, tenant, address)
+    }
+
+    /// Asks the user's questions. The attackers of the next episode need inputs from all three routes.
+    async fn check_protection(&mut self) -> Result<(), TestError> {
+        let (wait, since) = (Self::patience(), Instant::now());
+        let episode = self.feeder.episodes() + 1;
+        let attackers =
+            Vec::from_iter((0..TENANTS.len()).map(|tenant| Role::Attacker.address(tenant, episode)));
+        for (tenant, attacker) in attackers.iter().enumerate() {
+            ensure(self.passes(tenant, attacker)?, || format!("{attacker} is blocked before its attack"))?;
+        }
+        for (tenant, attacker) in attackers.iter().enumerate() {
+            let is_dropped = async |day: &Self| Ok(!day.passes(tenant, attacker)?);
+            self.watch(&wait, &format!("the packets of {attacker} are dropped"), is_dropped).await?;
+        }
+        self.slowest_block = self.slowest_block.max(since.elapsed());
+
+        let wait = Self::patience();
+        for (tenant, attacker) in attackers.iter().enumerate() {
+            self.operate(tenant, &format!("rule lift {attacker} --reason test")).await?;
+            self.lifted.insert(attacker.clone());
+        }
+        for (tenant, attacker) in attackers.iter().enumerate() {
+            self.watch(&wait, &format!("the lift of {attacker} arrives"), async |day| {
+                day.passes(tenant, attacker)
+            })
+            .await?;
+        }
+
+        let can_block = async |day: &Self| Ok(verdict(day.site.cluster).await.0 == Some(0));
+        self.watch(&wait, "`status` says that the cluster can block", can_block).await
     }
 
     async fn pass(&mut self, time: Duration) -> Result<(), TestError> {
@@ -167,20 +237,20 @@ impl<'a> Day<'a> {
         what: &str,
         condition: impl AsyncFnMut(&Self) -> Result<bool, TestError>,
     ) -> Result<(), TestError> {
-        self.watch(Wait::begin(), what, condition).await
+        self.watch(&Wait::begin(), what, condition).await
     }
 
     /// Reads `control.*` and measures the processes until `condition` is true.
     async fn watch(
         &mut self,
-        wait: Wait,
+        wait: &Wait,
         what: &str,
         mut condition: impl AsyncFnMut(&Self) -> Result<bool, TestError>,
     ) -> Result<(), TestError> {
         while !condition(self).await? {
             let next_look = Instant::now() + LOOK;
             self.site.cluster.check_alive()?;
-            self.site.programs.pause(&wait, what).await?;
+            self.site.programs.pause(wait, what).await?;
             // A poll can end after a single fetch, so one poll for each look would fall behind.
             self.control.poll()?;
             while Instant::now() < next_look {

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::process::Command;
 use std::time::Duration;
 
+use cybermesh_harness::Cli;
 use cybermesh_kafka::{Connection, TopicSpec, review_topics};
 use cybermesh_proto::event::Demand;
 use cybermesh_server::home::ProducerPlan;
@@ -12,21 +13,25 @@ use cybermesh_support::TIMEOUT;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::inputs::{POLICY, Role, TENANTS, source};
+use super::attacks::IPV6_START;
+use super::inputs::{POLICY, Role, TENANTS, sensor_log, source};
 use super::{Day, NODES};
 use crate::TestError;
+use crate::error::ensure;
 use crate::machines::{Machines, in_network_of};
 use crate::operator::{administer, path};
 use crate::scenarios::enforce::site::Site;
 use crate::scenarios::enforce::violation;
 use crate::scenarios::gateway_kills::await_random_moment;
 
-/// The forwarder's sink and its topic.
+/// The forwarder's sink.
 pub(super) const SINK: &str = "siem";
 /// The address of the forwarder's metrics. The scenario has a network of its own, so the port is free.
 pub(super) const FORWARDER_METRICS: &str = "127.0.0.1:7490";
 /// The auditor's folder.
 pub(super) const HISTORY: &str = "history";
+/// Starts the auditor's rounds as its timer does. A round ends with the timer.
+const TIMER: &str = r#"while :; do setpriv --pdeathsig KILL "$0" "$@"; sleep 5; done"#;
 /// A list has 100 entries, and each edition replaces 10.
 const LIST_ENTRIES: u64 = 100;
 const LIST_CHANGES: u64 = 10;
@@ -35,6 +40,7 @@ const SYNC_KILL_DELAY_MAX: Duration = Duration::from_millis(150);
 /// The keys that both sources of a gateway share.
 const MAPPING: &str = r#"
 begin = "oldest"
+widen_ipv6 = true
 when = "record.wanted"
 event.type = "${record.kind}"
 event.title = "${record.number}"
@@ -75,6 +81,10 @@ impl Part {
         }
     }
 
+    pub(super) fn audit_round(site: &Site<'_>) -> Cli {
+        site.cluster.cli(format!("audit follow {HISTORY} --records"))
+    }
+
     pub(super) fn start(
         self,
         site: &mut Site<'_>,
@@ -92,7 +102,11 @@ impl Part {
             Self::Forwarder => {
                 format!("forward --config {name}.toml --data {name} --metrics {FORWARDER_METRICS}")
             }
-            Self::Auditor => format!("audit follow {HISTORY} --records --every 5s"),
+            Self::Auditor => {
+                let timer = Self::audit_round(site).through(["sh", "-c", TIMER]);
+                site.programs.spawn(&name, &timer.command(), Signal::KILL);
+                return Ok(());
+            }
             Self::Agent(tenant) => {
                 let agent = site.host_cli("agent").through(on_host_of(machines, tenant));
                 return site.start_agent_as(agent, &format!("{}/{name}", TENANTS[tenant]), &["--nftables"]);
@@ -108,10 +122,11 @@ fn on_host_of(machines: &Machines, tenant: usize) -> [String; 4] {
     in_network_of(machines.namespace(NODES + 1 + tenant as u8))
 }
 
-/// Returns the keys of the genesis. The operator comes first, as [`Site::operate`] expects.
+/// Returns the keys of the genesis.
 pub(super) fn keys() -> Vec<ProducerPlan> {
-    let mut keys = vec![ProducerPlan::operator(TENANTS[0])];
+    let mut keys = Vec::new();
     for (index, tenant) in TENANTS.into_iter().enumerate() {
+        keys.push(ProducerPlan { name: format!("operator-{tenant}"), ..ProducerPlan::operator(tenant) });
         let detector = ProducerPlan::detector(&format!("detector-{tenant}"), tenant);
         keys.push(ProducerPlan { demand: Demand::Ed25519, ..detector });
         keys.push(ProducerPlan::detector(&Part::Gateway(index).name(), tenant));
@@ -125,30 +140,64 @@ pub(super) async fn start_all(
     machines: &Machines,
     connection: &Connection,
 ) -> Result<(), TestError> {
-    let names = TENANTS.into_iter().map(source).chain([SINK.to_owned()]);
-    let topics =
-        names.map(|name| TopicSpec { name, partitions: 1, exact_partitions: true, retain_forever: false });
-    review_topics(connection, &Vec::from_iter(topics), &mut Default::default()).await.map_err(violation)?;
-
+    create_topics(connection, &TENANTS.map(source)).await?;
     site.write("day.yaml", POLICY)?;
     administer(site.cluster, &["policy", "add", &path(site.cluster, "day.yaml")]).await?;
     // Agents and gateways report as often in an hour as they would in a day.
     site.set_periods(25_000).await?;
 
     for tenant in TENANTS {
-        let source = source(tenant);
+        let (source, sensor) = (source(tenant), sensor_log(tenant));
         let settings = format!(
-            "network = 'cybermesh'\ntenant = '{tenant}'\ngroup = 'gateway-{tenant}'
+            "network = 'cybermesh'\ntenant = '{tenant}'\ngroup = 'gateway-{tenant}'\nhome_networks = ['10.77.0.0/24']
              [[source]]\nnumber = 0\ntopic = '{source}'{MAPPING}
-             [[source]]\nnumber = 1\nfile = '{source}.json'{MAPPING}"
+             [[source]]\nnumber = 1\nfile = '{source}.json'{MAPPING}
+             [[source]]\nnumber = 2\nfile = '{sensor}'\npreset = 'suricata'\nbegin = 'oldest'"
         );
         site.write(&format!("gateway-{tenant}.toml"), &settings)?;
         site.write(&format!("{source}.json"), "")?;
+        site.write(&sensor, "")?;
+    }
+    start_on_chain(site, machines, connection, 1).await
+}
+
+async fn create_topics(connection: &Connection, names: &[String]) -> Result<(), TestError> {
+    let topic = |name: &String| TopicSpec {
+        name: name.clone(),
+        partitions: 1,
+        exact_partitions: true,
+        retain_forever: false,
+    };
+    let topics = Vec::from_iter(names.iter().map(topic));
+    review_topics(connection, &topics, &mut Default::default()).await.map(drop).map_err(violation)
+}
+
+/// Returns the topic to which the forwarder sends the records of a chain.
+pub(super) fn sink_topic(chain: u64) -> String {
+    format!("{SINK}-{chain}")
+}
+
+/// Starts every part on the chain with this number. As after a recovery, agents get new tickets, and the auditor a new folder.
+pub(super) async fn start_on_chain(
+    site: &mut Site<'_>,
+    machines: &Machines,
+    connection: &Connection,
+    chain: u64,
+) -> Result<(), TestError> {
+    if chain > 1 {
+        for name in TENANTS.map(|tenant| format!("{tenant}.ticket")).into_iter().chain([HISTORY.into()]) {
+            std::fs::rename(site.file(&name), site.file(&format!("{name}.old")))?;
+        }
+    }
+    for tenant in TENANTS {
         site.ticket(tenant, 1, &[]).await?;
     }
-    let broker = &connection.bootstrap;
-    let sink = format!("[[sink]]\nname = '{SINK}'\nkafka = '{broker}'\nto = '{SINK}'\nenvelope = {ENVELOPE}");
+
+    let (broker, topic) = (&connection.bootstrap, sink_topic(chain));
+    let sink =
+        format!("[[sink]]\nname = '{SINK}'\nkafka = '{broker}'\nto = '{topic}'\nenvelope = {ENVELOPE}");
     site.write("forwarder.toml", &sink)?;
+    create_topics(connection, &[topic]).await?;
 
     Part::all(TENANTS.len()).try_for_each(|part| part.start(site, machines, connection))
 }
@@ -166,12 +215,22 @@ impl Day<'_> {
         let entries = Vec::from_iter(entries.chain([Role::Spared.address(tenant, self.edition)]));
         self.site.write("feed.txt", &entries.join("\n"))?;
         let file = path(self.site.cluster, "feed.txt");
-        Ok(format!("rule sync feed {file} --scope {} --within {}", TENANTS[tenant], TIMEOUT.as_secs()))
+        Ok(format!("rule sync feed {file} --within {}", TIMEOUT.as_secs()))
+    }
+
+    /// Prepares a command of a tenant's operator.
+    pub(super) fn as_operator(&self, tenant: usize, line: &str) -> Cli {
+        self.site.cluster.cli(format!("{line} --key producers/operator-{}.key", TENANTS[tenant]))
+    }
+
+    pub(super) async fn operate(&self, tenant: usize, line: &str) -> Result<(), TestError> {
+        let output = self.as_operator(tenant, line).run_async().await;
+        ensure(output.is_ok(), || format!("`{line}` has failed: {output}"))
     }
 
     pub(super) async fn sync_lists(&self) -> Result<(), TestError> {
         for tenant in 0..TENANTS.len() {
-            self.site.operate(&self.write_list(tenant)?).await?;
+            self.operate(tenant, &self.write_list(tenant)?).await?;
         }
         Ok(())
     }
@@ -180,15 +239,15 @@ impl Day<'_> {
     pub(super) async fn interrupt_sync(&mut self, tenant: usize) -> Result<(), TestError> {
         self.edition += 1;
         let sync = self.write_list(tenant)?;
-        let command = self.site.cluster.cli(format!("{sync} --key producers/operator.key")).command();
+        let command = self.as_operator(tenant, &sync).command();
         self.site.programs.spawn("sync", &command, Signal::KILL);
         await_random_moment(self.site.cluster, SYNC_KILL_DELAY_MAX).await;
         self.site.programs.kill("sync");
-        self.site.operate(&sync).await
+        self.operate(tenant, &sync).await
     }
 
-    /// Returns the elements of all sets in the kernel of a tenant's machine. An element that blocks anything but one IPv4
-    /// address begins with the name of its set.
+    /// Returns the elements of all sets in the kernel of a tenant's machine, except the subnets of the IPv6 attackers.
+    /// An element that blocks anything but one IPv4 address begins with the name of its set.
     pub(super) fn kernel_set(&self, tenant: usize) -> Result<BTreeSet<String>, TestError> {
         let [program, words @ ..] = on_host_of(self.machines, tenant);
         let listed = Command::new(program).args(words).args(["nft", "--json", "list", "ruleset"]).output()?;
@@ -205,6 +264,7 @@ impl Day<'_> {
                 });
             }
         }
+        elements.retain(|element| !element.contains(IPV6_START));
         Ok(elements)
     }
 }
