@@ -101,7 +101,8 @@ impl Tally {
     }
 
     /// Returns the time for which the oldest unfinished record may have waited.
-    pub(crate) fn unread_age_ms(&self) -> u64 {
+    #[must_use]
+    pub fn unread_age_ms(&self) -> u64 {
         now_ms().saturating_sub(self.state().finished_until_ms.unwrap_or(self.started_ms))
     }
 

@@ -342,6 +342,22 @@ fn aborted_source_record_gets_no_event() {
 }
 
 #[test]
+fn gateway_lags_behind_records_that_its_client_does_not_deliver() {
+    needs(&[Need::Broker]);
+    let fixture = Fixture::new("lags");
+    let tally = fixture.settings.sources[0].mapping.tally();
+    let mut member = None;
+    fixture.write(30);
+    fixture.finish(&mut member, 30);
+    fixture.run(&mut member, "awake", || tally.unread_age_ms() < 1000);
+
+    let producer = transaction::begin(&fixture.connection, "lags", br#"{"ip":"192.0.2.1","confidence":1}"#);
+    fixture.run(&mut member, "awake", || tally.unread_age_ms() > 8000);
+    producer.commit_transaction(TIMEOUT).unwrap();
+    fixture.run(&mut member, "awake", || fixture.events() == 28 && tally.unread_age_ms() < 1000);
+}
+
+#[test]
 fn new_source_keeps_its_start_when_the_gateway_restarts_before_the_first_event() {
     needs(&[Need::Broker]);
     let mut fixture = Fixture::new("new");

@@ -80,6 +80,8 @@ pub struct Guard {
     places: BTreeMap<TopicPartition, Place>,
     /// The earliest time of the next look at any partition.
     look_at: Instant,
+    /// The time at which the client must start again, because it may have given up a partition.
+    restart_at: Option<Instant>,
 }
 
 impl Guard {
@@ -90,6 +92,7 @@ impl Guard {
             prober: Prober::new(connection, group, committed_only),
             places: BTreeMap::new(),
             look_at: Instant::now(),
+            restart_at: None,
         }
     }
 
@@ -109,6 +112,7 @@ impl Guard {
     /// Forgets all partitions, after a rebalance.
     pub fn clear(&mut self) {
         self.places.clear();
+        self.restart_at = None;
     }
 
     /// Works like [`Group::pause`].
@@ -136,13 +140,16 @@ impl Guard {
 
     /// Works like [`Group::poll`]. The call takes longer if it must read again.
     pub fn poll(&mut self, group: &Group, wait: Duration) -> Result<Guarded, KafkaError> {
+        if self.restart_at.is_some_and(|at| at <= Instant::now()) {
+            self.restart(group)?;
+        }
         if let Some(skipped) = self.look_at_an_end(group)? {
             return Ok(skipped);
         }
         match group.poll(wait)? {
             polled if group.has_rebalance() => Ok(Guarded::Polled(polled)),
             Polled::Record(tp, record) => self.on_record(group, tp, record),
-            Polled::OutOfRange => self.on_out_of_range(group),
+            Polled::OutOfRange => Ok(Guarded::Polled(self.on_out_of_range())),
             polled => Ok(Guarded::Polled(polled)),
         }
     }
@@ -215,16 +222,20 @@ impl Guard {
         }
     }
 
-    /// The client fetches ahead, so a false offset can lead it beyond the end before the guard sees the record.
-    fn on_out_of_range(&mut self, group: &Group) -> Result<Guarded, KafkaError> {
+    /// The client fetches ahead, so a false offset can lead it beyond the end while the guard's own offsets are valid.
+    fn on_out_of_range(&mut self) -> Polled {
         for (tp, place) in &self.places {
             // A partition without a leader must not stop the others.
             let Some((low, high)) = self.prober.watermarks(tp) else { continue };
             if !(low..=high).contains(&place.next) {
-                return Ok(Guarded::Polled(Polled::OutOfRange));
+                return Polled::OutOfRange;
             }
         }
-        self.read_again(group)
+
+        // This error outlasts a restart, and records do not. An immediate restart could thus drop the forged record
+        // again and again, each time because of the error of the previous read.
+        self.restart_at.get_or_insert_with(|| after(LOOK_INTERVAL));
+        Polled::Empty
     }
 
     /// Compares one partition with its end, if its turn has come, and skips a record at which the client is stuck.
@@ -292,6 +303,7 @@ impl Guard {
 
     /// Makes the client drop what it has fetched, and continue at the guard's own offsets.
     fn restart(&mut self, group: &Group) -> Result<(), KafkaError> {
+        self.restart_at = None;
         let mut former = group.positions()?;
         group.read_from(&self.positions())?;
         for (tp, place) in &mut self.places {

@@ -69,6 +69,8 @@ impl Prober {
         for (property, value) in ONE_BATCH {
             config.set(property, value);
         }
+        // These clients join no group. A short limit that suits the member would contradict their default session.
+        config.remove("max.poll.interval.ms");
         Self { config, kept: None, ends: None }
     }
 

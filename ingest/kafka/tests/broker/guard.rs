@@ -1,9 +1,10 @@
 //! Forged records and true gaps, read through the guard.
 
 use std::collections::BTreeMap;
+use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
-use cybermesh_kafka::{Group, Guard, Guarded, Polled, TopicPartition};
+use cybermesh_kafka::{Connection, Group, Guard, Guarded, Polled, REQUEST_TIMEOUT, TopicPartition};
 use cybermesh_support::raw_kafka::{
     at_delta, unreadable, with_false_offset, with_header, write, write_batch,
 };
@@ -173,6 +174,7 @@ fn topic_that_is_recreated_after_a_transaction_is_no_forgery() {
     cybermesh_support::until("the topic is gone", || group.watermarks(&topic.0).is_err());
     Topic::new("recreated").write_honest("x y z");
     // A member that has missed the deletion sees only that its offset is beyond the end.
+    drop(group);
     let group = join(&connection(), "recreated", false);
     guard.read_from(&group, &guard.positions()).unwrap();
     cybermesh_support::until("the guard reports a position outside the log", || {
@@ -215,4 +217,37 @@ fn row_of_unreadable_records_does_not_starve_another_partition() {
     write(&connection().bootstrap, "starved", 1, &with_header(b"last", b"h"));
     let seen = read_until(&mut guard, &group, "last");
     assert!(seen.split(' ').count() < 100, "{seen}");
+}
+
+#[test]
+fn second_read_without_an_answer_skips_nothing() {
+    let topic = Topic::new("timeout");
+    let group = join(&connection(), "timeout", false);
+    topic.write(&with_false_offset(5));
+    topic.write_honest("last");
+
+    // Only the guard's own clients ask this listener, which never answers.
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let silent = Connection { bootstrap: listener.local_addr().unwrap().to_string(), ..connection() };
+    let mut guard = Guard::new(&silent, "guard", false);
+    guard.read_from(&group, &[(topic.0.clone(), 0)].into()).unwrap();
+    cybermesh_support::until("a second read has waited in vain", || {
+        let began = Instant::now();
+        assert!(matches!(guard.poll(&group, POLL_WAIT).unwrap(), Guarded::Polled(Polled::Empty)));
+        began.elapsed() >= REQUEST_TIMEOUT
+    });
+    assert_eq!(guard.positions()[&topic.0], 0);
+
+    assert_eq!(topic.read(&group, false), "skip@0 last");
+}
+
+#[test]
+fn row_of_offsets_beyond_the_end_is_skipped() {
+    let topic = Topic::new("beyond");
+    let group = join(&connection(), "beyond", false);
+    for _ in 0..4 {
+        topic.write(&with_false_offset(1_000_000));
+    }
+    topic.write_honest("last");
+    assert_eq!(topic.read(&group, false), "skip@0 skip@1 skip@2 skip@3 last");
 }
