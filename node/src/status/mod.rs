@@ -33,6 +33,7 @@ const COLUMNS: [&str; 11] = [
     "supports",
     "note",
 ];
+const UNLISTED: &str = "this validator is missing in endpoints.json";
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
@@ -77,11 +78,13 @@ fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
 
     let furthest = answered().max_by_key(|node| node.newest.as_ref().map(|decision| decision.height));
     let mut lines = Vec::from_iter(cluster.nodes.iter().zip(&replies).map(|(node, reply)| line(node, reply)));
-    let mut removed = Vec::new();
+    let (mut unlisted, mut removed) = (Vec::new(), Vec::new());
     if !nodes.is_single()
         && let Some(furthest) = furthest
     {
-        lines.extend(unlisted(furthest, &cluster.nodes));
+        let names = furthest.validators.iter().map(|validator| validator.name.as_str());
+        unlisted.extend(names.filter(|name| cluster.nodes.iter().all(|node| node.name != *name)));
+        lines.extend(unlisted.iter().map(|name| without_answer(name, "not queried", UNLISTED)));
         removed.extend(
             cluster.nodes.iter().map(|node| node.name.clone()).filter(|name| furthest.removed.contains(name)),
         );
@@ -97,6 +100,8 @@ fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
         replies: Vec::from_iter(counted.map(|(node, reply)| {
             (node.name.as_str(), reply.as_ref().map(|found| &found.status).map_err(ToString::to_string))
         })),
+        denials: replies.iter().filter(|reply| reply.as_ref().is_err_and(ClientError::is_denial)).count(),
+        unlisted,
         validators: furthest.map_or(cluster.nodes.len(), |node| node.validators.n()),
         proven_ms: newest.map(|newest| newest.time_us.ms()),
         certificate: certificates::first_to_expire(),
@@ -115,22 +120,12 @@ fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
         None if has_begun => format!("{count}; no node proves its certified height"),
         None => format!("{count}; nothing is certified yet"),
     };
-    let cause = troubles.first().filter(|trouble| trouble.stops_blocking);
-    let can_block = !has_conflict && cause.is_none();
-    // One lying node could refuse every client.
-    let denials = replies.iter().filter(|reply| reply.as_ref().is_err_and(ClientError::is_denial));
-    let is_refused = denials.count() >= evidence.witnesses().max(1);
-    let withholding = answered().filter(|node| node.status.troubles_withheld);
-    let is_partial = withholding.count() >= evidence.witnesses().max(1);
-    let headline = match cause {
-        _ if has_conflict => {
-            "SAFETY VIOLATION: two decisions are certified at one height; more validators are faulty than the cluster tolerates".into()
-        }
-        _ if is_refused => format!("the nodes refuse this client, so the cluster's state is unknown: {progress}"),
-        Some(cause) => format!("the cluster CANNOT BLOCK ({}): {progress}", cause.check),
-        None if is_partial => format!("the cluster can block, as far as this client may check: {progress}"),
-        None if troubles.is_empty() => format!("the cluster can block: {progress}"),
-        None => format!("the cluster can block, but needs attention: {progress}"),
+    let can_block = !has_conflict && troubles.iter().all(|trouble| !trouble.stops_blocking);
+    let (is_refused, is_partial) = (evidence.is_refused(), evidence.is_partial());
+    let headline = if has_conflict {
+        "SAFETY VIOLATION: two decisions are certified at one height; more validators are faulty than the cluster tolerates".into()
+    } else {
+        format!("{}: {progress}", evidence.sentence(&troubles))
     };
 
     let mut answer = Answer::new(headline).json_field("can_block", can_block && !is_refused);
@@ -171,14 +166,6 @@ fn with_troubles(mut answer: Answer, troubles: &[Trouble]) -> Answer {
 
 fn is_denied<T>(replies: &[Result<T, ClientError>]) -> bool {
     replies.iter().any(|reply| reply.as_ref().is_err_and(ClientError::is_denial))
-}
-
-/// Returns a line for each validator of the newest proven epoch that `endpoints.json` does not name.
-fn unlisted(furthest: &NodeStatus, listed: &[Endpoint]) -> Vec<Line> {
-    let names = furthest.validators.iter().map(|validator| validator.name.as_str());
-    let missing = names.filter(|name| listed.iter().all(|node| node.name != *name));
-    let note = "this validator is missing in endpoints.json: add its `name` and its `grpc` address";
-    missing.map(|name| without_answer(name, "not queried", note)).collect()
 }
 
 fn without_answer(node: &str, state: &str, note: impl ToString) -> Line {

@@ -1,8 +1,8 @@
 //! Answers whether the cluster can block attackers, from the replies of its nodes. The module does no I/O.
 //!
 //! The chain's time and its progress are proven. Everything else is reported by nodes, and up to f of them may lie. A
-//! good verdict therefore needs f + 1 ready nodes, and a bad one that rests on their checks needs f + 1 nodes with some trouble. A trouble of a
-//! single node is always shown, with that node's name.
+//! good verdict therefore needs f + 1 ready nodes, and a bad one that rests on their checks needs f + 1 nodes with some
+//! trouble. A trouble of a single node is always shown, with that node's name.
 
 use cybermesh_api::pb;
 use cybermesh_proto::consensus::faults;
@@ -26,6 +26,10 @@ pub(super) type Reply<'a> = (&'a str, Result<&'a pb::Status, String>);
 pub(super) struct Evidence<'a> {
     /// The replies of the nodes that were asked.
     pub(super) replies: Vec<Reply<'a>>,
+    /// The number of those nodes that have refused this client.
+    pub(super) denials: usize,
+    /// The validators that were not asked, because `endpoints.json` does not name them.
+    pub(super) unlisted: Vec<&'a str>,
     /// The proven number of validators, or else that of the listed nodes.
     pub(super) validators: usize,
     /// The time of the newest proven decision.
@@ -71,13 +75,38 @@ impl Evidence<'_> {
         troubles.extend(self.reported());
         troubles.extend(self.quorum());
         troubles.extend(self.progress());
+        troubles.extend(self.not_asked());
         troubles.sort_by_key(|trouble| !trouble.stops_blocking);
         troubles
     }
 
+    /// Returns whether an honest node has refused this client. One lying node could refuse every client.
+    pub(super) fn is_refused(&self) -> bool {
+        self.denials >= self.witnesses()
+    }
+
+    /// Returns whether an honest node has withheld its checks from this client.
+    pub(super) fn is_partial(&self) -> bool {
+        let answers = self.replies.iter().flat_map(|(_, reply)| reply);
+        answers.filter(|status| status.troubles_withheld).count() >= self.witnesses()
+    }
+
+    /// Returns the verdict in words.
+    pub(super) fn sentence(&self, troubles: &[Trouble]) -> String {
+        match troubles.first() {
+            _ if self.is_refused() => {
+                "the nodes refuse this client, so the cluster's state is unknown".into()
+            }
+            Some(cause) if cause.stops_blocking => format!("the cluster CANNOT BLOCK ({})", cause.check),
+            _ if self.is_partial() => "the cluster can block, as far as this client may check".into(),
+            Some(_) => "the cluster can block, but needs attention".into(),
+            None => "the cluster can block".into(),
+        }
+    }
+
     /// Returns the number of nodes among which one is honest. A user who asks fewer nodes trusts them.
-    pub(super) fn witnesses(&self) -> usize {
-        (faults(self.validators) + 1).min(self.replies.len())
+    fn witnesses(&self) -> usize {
+        (faults(self.validators) + 1).min(self.replies.len()).max(1)
     }
 
     fn not_ready(&self) -> Vec<&str> {
@@ -115,6 +144,15 @@ impl Evidence<'_> {
             "read the node's note below, or run `cybermesh node doctor` there; see {RUNBOOKS}#nodedown"
         );
         Some(Trouble::own("quorum", seen, next, self.lacks_quorum()))
+    }
+
+    fn not_asked(&self) -> Option<Trouble> {
+        if self.unlisted.is_empty() {
+            return None;
+        }
+        let seen = format!("this computer has no address of {}", self.unlisted.join(", "));
+        let next = "add each validator's `name` and its `grpc` address to endpoints.json".into();
+        Some(Trouble::own("endpoints", seen, next, false))
     }
 
     fn chain_ahead(&self) -> Option<Trouble> {
@@ -242,18 +280,27 @@ mod tests {
         node(pb::NodeState::Ready, checks)
     }
 
-    /// Returns each trouble, with `!` before a reason why the cluster cannot block.
-    fn troubles(nodes: &[Option<pb::Status>], proven_ms: u64) -> Vec<String> {
+    fn evidence(nodes: &[Option<pb::Status>]) -> Evidence<'_> {
         let replies =
             nodes.iter().map(|status| status.as_ref().ok_or_else(|| "connection refused".to_owned()));
-        let replies = NAMES.into_iter().zip(replies).collect();
-        let evidence = Evidence {
-            replies,
+        Evidence {
+            replies: NAMES.into_iter().zip(replies).collect(),
+            denials: 0,
+            unlisted: Vec::new(),
             validators: 4,
-            proven_ms: Some(proven_ms),
+            proven_ms: Some(NOW_MS),
             certificate: None,
             now_ms: NOW_MS,
-        };
+        }
+    }
+
+    fn sentence(evidence: &Evidence<'_>) -> String {
+        evidence.sentence(&evidence.troubles())
+    }
+
+    /// Returns each trouble, with `!` before a reason why the cluster cannot block.
+    fn troubles(nodes: &[Option<pb::Status>], proven_ms: u64) -> Vec<String> {
+        let evidence = Evidence { proven_ms: Some(proven_ms), ..evidence(nodes) };
         let line =
             |found: &Trouble| format!("{}{}", if found.stops_blocking { "! " } else { "" }, found.said());
         evidence.troubles().iter().map(line).collect()
@@ -299,6 +346,34 @@ mod tests {
     #[test]
     fn nodes_that_only_this_computer_misses_are_a_warning() {
         assert_eq!(troubles(&[ready(&[]), ready(&[]), None, None], NOW_MS), ["node-3, node-4 are not ready"]);
+    }
+
+    #[test]
+    fn one_liar_cannot_replace_the_verdict_by_a_refusal() {
+        let one = [ready(&[]), ready(&[]), ready(&[]), None];
+        let refused = Evidence { denials: 1, ..evidence(&one) };
+        assert_eq!(sentence(&refused), "the cluster can block, but needs attention");
+
+        let two = [ready(&[]), ready(&[]), None, None];
+        let refused = Evidence { denials: 2, ..evidence(&two) };
+        assert_eq!(sentence(&refused), "the nodes refuse this client, so the cluster's state is unknown");
+    }
+
+    #[test]
+    fn withheld_checks_limit_the_verdict_unless_one_node_alone_withholds_them() {
+        let silent = || ready(&[]).map(|status| pb::Status { troubles_withheld: true, ..status });
+        let one = [silent(), ready(&[]), ready(&[]), ready(&[])];
+        assert_eq!(sentence(&evidence(&one)), "the cluster can block");
+        let three = [silent(), silent(), silent(), ready(&[])];
+        assert_eq!(sentence(&evidence(&three)), "the cluster can block, as far as this client may check");
+    }
+
+    #[test]
+    fn validator_without_an_address_is_a_warning() {
+        let four = [ready(&[]), ready(&[]), ready(&[]), ready(&[])];
+        let evidence = Evidence { unlisted: vec!["node-5"], validators: 5, ..evidence(&four) };
+        assert_eq!(sentence(&evidence), "the cluster can block, but needs attention");
+        assert_eq!(evidence.troubles()[0].said(), "this computer has no address of node-5");
     }
 
     #[test]

@@ -203,13 +203,15 @@ async fn status_does_not_wait_for_a_frozen_node() {
     the cluster CANNOT BLOCK (quorum): 1 of 4 nodes ready; nothing is certified yet
       FAILED  quorum: node-2 is not ready
       do  read the node's note below, or run `cybermesh node doctor` there; see docs/operating/runbooks.md#nodedown
+      warning  endpoints: this computer has no address of node-3, node-4
+      do  add each validator's `name` and its `grpc` address to endpoints.json
       chain  [ID]
 
       node  state  certified  applied  epoch  view  waiting  links  build  supports  note
       node-1  ready  0  0  0  0  0  1 of 3  [BUILD]  1
       node-2  unreachable  –  –  –  –  –  –  –  –  node-2 is unreachable: no answer came in time
-      node-3  not queried  –  –  –  –  –  –  –  –  this validator is missing in endpoints.json: add its `name` and its `grpc` address
-      node-4  not queried  –  –  –  –  –  –  –  –  this validator is missing in endpoints.json: add its `name` and its `grpc` address
+      node-3  not queried  –  –  –  –  –  –  –  –  this validator is missing in endpoints.json
+      node-4  not queried  –  –  –  –  –  –  –  –  this validator is missing in endpoints.json
     --- exit code 3
     ");
 }

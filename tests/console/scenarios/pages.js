@@ -135,8 +135,11 @@ export const tests = {
     const cluster = await ownCluster(t, '--operator');
     const keys = ['--key', 'administrators/admin-1.key', '--key', 'administrators/admin-2.key'];
     await cluster.ask('auth', 'register', 'viewer', '--role', 'viewer', '--tenant', 'globex', ...keys);
-    for (const tenant of ['acme', 'globex'])
-      await cluster.ask('rule', 'deny', DENIED, '--reason', REASON, '--scope', tenant);
+    await cluster.ask('key', 'create', 'theirs.key', '--role', 'producer', '--open-keys');
+    const terms = ['--tenant', 'globex', '--owner', 'theirs', '--type', 'Rule.*'];
+    await cluster.ask('key', 'register', 'theirs.key.pub', ...terms, ...keys);
+    await cluster.ask('rule', 'deny', DENIED, '--reason', REASON, '--key', 'theirs.key');
+    await cluster.ask('rule', 'deny', DENIED, '--reason', REASON);
     const tab = await openConsole(cluster.origin, cluster.genesis);
     await eventually(async () => assert.equal((await cluster.get('/v1/rules')).rules.length, 2));
     await tab.visit(`/subject/ip/${DENIED}`);

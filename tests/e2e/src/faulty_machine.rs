@@ -28,9 +28,13 @@ const LIBRARY: &str = r#"
 static long fault(const char *what) { return getenv(what) ? atol(getenv(what)) : 0; }
 
 int clock_gettime(clockid_t clock, struct timespec *now) {
-    /* The allocator reads the clock, and dlsym may allocate. */
-    int result = (int)syscall(SYS_clock_gettime, clock, now);
-    if (result == 0 && clock == CLOCK_REALTIME) now->tv_sec += fault("CLOCK_AHEAD");
+    /* The allocator reads a monotonic clock while it starts, and dlsym may allocate. */
+    if (clock != CLOCK_REALTIME) return (int)syscall(SYS_clock_gettime, clock, now);
+
+    static int (*_Atomic real)(clockid_t, struct timespec *);
+    if (!real) real = dlsym(RTLD_NEXT, "clock_gettime");
+    int result = real(clock, now);
+    if (result == 0) now->tv_sec += fault("CLOCK_AHEAD");
     return result;
 }
 

@@ -3,7 +3,7 @@
 use cybermesh_client::{Channels, Cluster, Endpoint, Nodes};
 use cybermesh_effects::{Account, items};
 use cybermesh_kafka::source::parse_dead_letter;
-use cybermesh_kafka::{Group, read_at};
+use cybermesh_kafka::{Committed, Group, read_at};
 use cybermesh_proto::{ChainId, Digest};
 use cybermesh_support::{TIMEOUT, Wait};
 use prometheus::core::Collector as _;
@@ -270,6 +270,25 @@ async fn offset_passes_stored_dead_letters_and_stops_at_an_undecided_bundle() {
     let mut sources = [0, 1, 2].map(|offset| parse_dead_letter(letter(offset)).unwrap().record.offset);
     sources.sort_unstable();
     assert_eq!(sources, [0, 1, 3]);
+}
+
+#[tokio::test]
+async fn letter_of_a_forged_record_does_not_finish_the_honest_record_at_its_offset() {
+    let bus = Bus::new();
+    let bridge = bus.bridge();
+    let ends = Arc::new(Reader::new(&bus.settings.connection, "test", false).unwrap());
+    let places = [(tp(0), Committed::default())].into();
+    let mut work =
+        Assignment::new(&bridge, &ends, watch::Sender::new(Progress { places, ..Progress::default() }));
+
+    let producer = Account::producer("det-1", "acme");
+    let bundle = items::signed(&producer, &items::event(&producer, 0, 1, 1, "user", "ann"));
+    work.on_record(tp(0), Record { value: Some(bundle.bytes().to_vec()), ..Record::default() });
+    work.on_skipped(tp(0), &Record::default(), &Refusal::new(Code::SourceForged, ""));
+    let [letter] = std::mem::take(&mut work.letters).try_into().ok().unwrap();
+    work.on_written(vec![(letter, Ok(()))]);
+
+    assert_eq!(work.backlog.offset(&tp(0)), Some(0));
 }
 
 #[test]

@@ -72,3 +72,36 @@ fn count<R: Row>(
     }
     Some(SILENT.into_iter().filter_map(|name| counts.get(&Some(name))).sum())
 }
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_proto::message::EnforcementFailure;
+    use cybermesh_proto::wire::List;
+
+    use super::*;
+
+    /// Returns the report of an agent with two outputs. A failure is an output and a subject.
+    fn report(failures: &[(&str, &str)]) -> Enforcement {
+        let failure = |(output, value): &(&str, &str)| EnforcementFailure {
+            output: Text::new(output).unwrap(),
+            kind: Text::default(),
+            value: Text::new(value).unwrap(),
+            reason: Text::default(),
+        };
+        Enforcement {
+            outputs: List::new(["nftables", "file"].map(|name| Text::new(name).unwrap()).into()).unwrap(),
+            failed: failures.len().try_into().unwrap(),
+            failures: List::new(failures.iter().map(failure).collect()).unwrap(),
+            ..Enforcement::default()
+        }
+    }
+
+    #[test]
+    fn agent_enforces_unless_it_is_paused_or_all_its_outputs_have_failed() {
+        assert!(enforces(&report(&[])));
+        assert!(enforces(&report(&[("nftables", "")])));
+        assert!(enforces(&report(&[("nftables", ""), ("file", "192.0.2.1")])));
+        assert!(!enforces(&report(&[("nftables", ""), ("file", "")])));
+        assert!(!enforces(&Enforcement { paused_until_ms: 1, ..report(&[]) }));
+    }
+}

@@ -43,6 +43,7 @@ fn administrators_manage_credentials_roles_and_grants() {
     agent_reads_rules_without_their_events(&cluster);
     ticket_takes_an_agent_through_tls(&cluster);
     api_key_is_renewed_and_revoked(&cluster);
+    round_of_a_revoked_auditor_fails(&cluster);
     client_that_replaces_its_own_key_keeps_the_new_one(&cluster);
     certificate_is_revoked_and_renewed_at_once(&cluster);
     check_names_the_deciding_or_the_missing_grant(&cluster);
@@ -181,6 +182,16 @@ fn api_key_is_renewed_and_revoked(cluster: &Cluster) {
     assert!(!accepted("third"), "no other change restores a revoked key");
     cluster.govern("auth renew det --out fourth");
     assert!(!accepted("third") && accepted("fourth"));
+}
+
+/// One administrator can shut the auditor out. Its owner learns of that only from the failed unit.
+fn round_of_a_revoked_auditor_fails(cluster: &Cluster) {
+    cluster.govern("auth register watch --role auditor --tenant * --clearance any");
+    let round = cluster.cli("audit follow history --token-file watch/client.token");
+    round.clone().ok();
+
+    cluster.cli(format!("auth revoke watch {ONE_KEY}")).ok();
+    assert_denied(&round, "authn.deny.api_key");
 }
 
 fn client_that_replaces_its_own_key_keeps_the_new_one(cluster: &Cluster) {

@@ -184,16 +184,14 @@ fn priority_and_scope_decide_between_rules(dev: &Dev) {
     ");
     assert_eq!(status_of(dev, "203.0.113.66 --scope globex"), "ip 203.0.113.66 is not blocked");
     assert_snapshot!(dev.cli("rule deny 203.0.113.66 --scope globex --priority 1 --reason theirs").run().masked_with(VOLATILE), @"
-    rule created: deny ip 203.0.113.66, for tenant globex, expires in 60 min
-      outcome  event.applied
-      meaning  The event was decided and applied.
-      height  [N]
-      position  [N] in its block
-      time  [TIME]
-      proven by  the certificate of height [N]
-      event id  [ID]
-      warning  the scope globex binds no agent; compare it with `cybermesh agent list`
+    --- stderr
+    error: the key belongs to the tenant acme, and cannot act for globex
+      do  use an operator's key of globex; nothing was signed
+    --- exit code 2
     ");
+    dev.cli("key create theirs.key --role producer --open-keys").ok();
+    dev.govern("key register theirs.key.pub --tenant globex --owner theirs --type Rule.*");
+    dev.cli("rule deny 203.0.113.66 --priority 1 --reason theirs --key theirs.key").ok();
     assert_eq!(status_of(dev, "203.0.113.66"), "ip 203.0.113.66 is allowed, but not for globex");
     assert_eq!(status_of(dev, "203.0.113.66 --scope globex"), "ip 203.0.113.66 is blocked");
     assert_snapshot!(dev.cli("rule lift 203.0.113.66 --reason done").run().masked_with(VOLATILE), @"

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use cybermesh_harness::{Dev, Process, TWO_KEYS, Wait};
+use cybermesh_harness::{Dev, Process, TWO_KEYS, Wait, until};
 use insta::assert_snapshot;
 use serde_json::json;
 
@@ -264,7 +264,12 @@ fn kill_switch_suspends_automatic_rules_of_its_scope(dev: &Dev) {
 }
 
 fn kill_switches_are_lifted_one_by_one(dev: &Dev) {
+    let said = || dev.cli("status").run().stdout;
+    until("`status` warns of the switch", || {
+        said().contains("a kill switch suspends automatic rules; scopes: 1")
+    });
     dev.cli("rule suspend --scope * --reason everywhere --node node-1").ok();
+    until("`status` blames the switch", || said().starts_with("the cluster CANNOT BLOCK (kill switch)"));
     assert_snapshot!(dev.cli("rule resume --scope acme/edge").run().masked_with(VOLATILE), @"
     kill switch lifted for scope acme/edge
       outcome  event.applied
@@ -339,7 +344,7 @@ fn one_administrator_removes_agents_and_tickets(dev: &Dev) {
     applied: remove the agent acme/dev
       key  [ID]
       reason  not given
-      submit by  height [N]
+      submit by  [TIME]
       chain  [ID]
       id  [ID]
       signed by  [ID]

@@ -89,6 +89,8 @@ fn node_exports_every_metric_of_the_dashboards_and_alerts(dev: &Dev) {
     let names = words.filter(|word| word.starts_with("cybermesh_") || word.starts_with("process_"));
     // The tests of the other programs cover their metrics.
     let others = ["cybermesh_bridge_", "cybermesh_forward_", "cybermesh_gateway_", "cybermesh_backup_"];
+    // This node has no certificate. The scenario `three-years` sees the alert about one.
+    let names = names.filter(|name| *name != "cybermesh_certificate_seconds_left");
     let names = names.filter(|name| !others.iter().any(|prefix| name.starts_with(prefix)));
     let unknown: Vec<_> =
         names.filter(|name| !measured(&format!("{name} ")) && !measured(&format!("{name}{{"))).collect();

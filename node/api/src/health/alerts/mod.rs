@@ -399,7 +399,7 @@ const ALERTS: &[Alert] = &[
             "no kill switch is on",
             "the kill switch is on for all tenants, so no automatic rule is enforced",
         ],
-        remedy: "end the kill switch when its cause is mended",
+        remedy: "end the kill switch when its cause is fixed",
         command: "cybermesh rule list",
     },
     Alert {
@@ -409,7 +409,7 @@ const ALERTS: &[Alert] = &[
         for_s: 0,
         severity: Severity::Warning,
         seen: ["no kill switch is on", "a kill switch suspends automatic rules; scopes: {}"],
-        remedy: "end the kill switch when its cause is mended",
+        remedy: "end the kill switch when its cause is fixed",
         command: "cybermesh rule list",
     },
     Alert {

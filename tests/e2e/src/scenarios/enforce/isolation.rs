@@ -24,7 +24,7 @@ const TICKETS: [(&str, &[&str]); 3] =
 
 /// Gives every scope one rule, and checks what each agent gets and what it is refused.
 pub async fn run(plan: &Plan) -> Result<Table, TestError> {
-    site::run(plan, async |site| {
+    site::run(&Plan { keys: vec![site::operator_of("globex")], ..plan.clone() }, async |site| {
         let nodes = site.cluster.local.endpoints().nodes;
         let [node, other_node, ..] = nodes.as_slice() else { return Err(violation("too few nodes")) };
         let mut agents = Vec::new();
@@ -46,7 +46,11 @@ pub async fn run(plan: &Plan) -> Result<Table, TestError> {
         scopes.dedup();
         // The rule for `*` comes last, so it ends every stream's part of the test.
         for (number, scope) in (0..).zip(scopes.iter().rev().cloned()) {
-            site.apply(1, move |_| request(RuleAction::Deny, address(number), &scope, DAY_MS)).await?;
+            if scope.starts_with("globex") {
+                site.rule_of("globex", &format!("deny {} --scope {scope}", address(number))).await?;
+            } else {
+                site.apply(1, move |_| request(RuleAction::Deny, address(number), &scope, DAY_MS)).await?;
+            }
         }
         await_level(site).await?;
 

@@ -20,7 +20,8 @@ const CLAUSE: &str =
 
 /// The sources share with `acme`, whose agent protects this host. `globex` asks for their blocks too, without their consent.
 pub async fn run(plan: &Plan) -> Result<Table, TestError> {
-    let keys = SOURCES.map(|tenant| ProducerPlan::detector(tenant, tenant).in_groups(&["sshd"])).into();
+    let mut keys = SOURCES.map(|tenant| ProducerPlan::detector(tenant, tenant).in_groups(&["sshd"])).to_vec();
+    keys.push(site::operator_of("hooli"));
     site::run(&Plan { keys, ..plan.clone() }, async |site| {
         site.set_periods(LONG_QUIET_MS).await?;
         site.enrol(&["--nftables"]).await?;
@@ -64,7 +65,7 @@ pub async fn run(plan: &Plan) -> Result<Table, TestError> {
             run_cli(site.cluster, &["rule", "explain", &attacker.to_string(), "--scope", "acme"]).await?;
         ensure(explained.contains("blocked by hooli, initech"), || format!("no partners in: {explained}"))?;
 
-        site.rule(&format!("lift {attacker} --scope hooli")).await?;
+        site.rule_of("hooli", &format!("lift {attacker}")).await?;
         site.until("a source's lift lets the address in", async |site| site.network.all(true, &[attacker]))
             .await?;
         Ok(Vec::new())

@@ -74,6 +74,11 @@ pub(super) async fn run<T>(
     TestCluster::run(plan, async |cluster| scenario(&mut Site::new(cluster, network)).await).await
 }
 
+/// Returns the key of a tenant's own operator.
+pub(super) fn operator_of(tenant: &str) -> ProducerPlan {
+    ProducerPlan { name: format!("operator-{tenant}"), ..ProducerPlan::operator(tenant) }
+}
+
 /// Returns the request for a rule about an address or a prefix. A `ttl_ms` of 0 lifts the rule.
 pub(super) fn request(action: RuleAction, subject: impl Display, scope: &str, ttl_ms: u64) -> Event {
     let event_type = match action {
@@ -218,6 +223,12 @@ impl<'a> Site<'a> {
     pub(super) async fn operate(&self, line: &str) -> Result<(), TestError> {
         let key = self.key_file(0)?.display().to_string();
         run_cli(self.cluster, &Vec::from_iter(line.split(' ').chain(["--key", &key]))).await.map(drop)
+    }
+
+    /// Works like [`Self::rule`], as the operator of another tenant, whose key is [`operator_of`] that tenant.
+    pub(super) async fn rule_of(&self, tenant: &str, words: &str) -> Result<(), TestError> {
+        let line = format!("rule {words} --reason test --key producers/operator-{tenant}.key");
+        run_cli(self.cluster, &Vec::from_iter(line.split(' '))).await.map(drop)
     }
 
     /// Waits until `cybermesh rule explain --coverage` names the agent [`PATH`] with this state, and returns its coverage.

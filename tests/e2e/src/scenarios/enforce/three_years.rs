@@ -19,6 +19,7 @@ use tempfile::TempDir;
 use super::Table;
 use super::site::{self, AGENT, GROUP, PATH, Site};
 use crate::error::ensure;
+use crate::faulty_machine::FaultyMachines;
 use crate::operator::{administer, certify_node, install_certificate, run_cli, verdict};
 use crate::prometheus::Prometheus;
 use crate::{Plan, TestError, runbook};
@@ -37,21 +38,27 @@ struct Calendar {
     plan: Plan,
     file: PathBuf,
     _folder: TempDir,
+    _faulty: FaultyMachines,
 }
 
 impl Calendar {
     fn new(plan: &Plan) -> Result<Self, TestError> {
         let folder = TempDir::new()?;
         let [file, program] = ["offset", "cybermesh.sh"].map(|name| folder.path().join(name));
+        // libfaketime and jemalloc each call the other while they start. The first library keeps jemalloc away from it.
+        let faulty = FaultyMachines::new(plan)?;
         let script = format!(
-            "#!/bin/sh\nexport LD_PRELOAD='/usr/$LIB/faketime/libfaketimeMT.so.1' FAKETIME_TIMESTAMP_FILE='{}'\n\
-             export FAKETIME_CACHE_DURATION=1 FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1\nexec '{}' \"$@\"\n",
+            "#!/bin/sh\nexport LD_PRELOAD='{} /usr/$LIB/faketime/libfaketimeMT.so.1' FAKETIME_TIMESTAMP_FILE='{}'\n\
+             export FAKETIME_CACHE_DURATION=1 FAKETIME_DONT_FAKE_MONOTONIC=1 FAKETIME_FORCE_MONOTONIC_FIX=0\n\
+             export NO_FAKE_STAT=1\nexec '{}' \"$@\"\n",
+            faulty.library.display(),
             file.display(),
             plan.program.display()
         );
         fs::write(&program, script)?;
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
-        let calendar = Self { plan: Plan { program, ..plan.clone() }, file, _folder: folder };
+        let calendar =
+            Self { plan: Plan { program, ..plan.clone() }, file, _folder: folder, _faulty: faulty };
         calendar.turn_to(0)?;
         Ok(calendar)
     }

@@ -20,7 +20,7 @@ use crate::TestError;
 use crate::error::ensure;
 use crate::machines::{Machines, in_network_of};
 use crate::operator::{administer, path};
-use crate::scenarios::enforce::site::Site;
+use crate::scenarios::enforce::site::{Site, operator_of};
 use crate::scenarios::enforce::violation;
 use crate::scenarios::gateway_kills::await_random_moment;
 
@@ -126,7 +126,7 @@ fn on_host_of(machines: &Machines, tenant: usize) -> [String; 4] {
 pub(super) fn keys() -> Vec<ProducerPlan> {
     let mut keys = Vec::new();
     for (index, tenant) in TENANTS.into_iter().enumerate() {
-        keys.push(ProducerPlan { name: format!("operator-{tenant}"), ..ProducerPlan::operator(tenant) });
+        keys.push(operator_of(tenant));
         let detector = ProducerPlan::detector(&format!("detector-{tenant}"), tenant);
         keys.push(ProducerPlan { demand: Demand::Ed25519, ..detector });
         keys.push(ProducerPlan::detector(&Part::Gateway(index).name(), tenant));
