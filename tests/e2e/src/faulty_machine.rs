@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use tempfile::TempDir;
@@ -28,13 +28,9 @@ const LIBRARY: &str = r#"
 static long fault(const char *what) { return getenv(what) ? atol(getenv(what)) : 0; }
 
 int clock_gettime(clockid_t clock, struct timespec *now) {
-    /* The allocator reads a monotonic clock while it starts, and dlsym may allocate. */
-    if (clock != CLOCK_REALTIME) return (int)syscall(SYS_clock_gettime, clock, now);
-
-    static int (*_Atomic real)(clockid_t, struct timespec *);
-    if (!real) real = dlsym(RTLD_NEXT, "clock_gettime");
-    int result = real(clock, now);
-    if (result == 0) now->tv_sec += fault("CLOCK_AHEAD");
+    /* The allocator reads the clock, and dlsym may allocate. */
+    int result = (int)syscall(SYS_clock_gettime, clock, now);
+    if (result == 0 && clock == CLOCK_REALTIME) now->tv_sec += fault("CLOCK_AHEAD");
     return result;
 }
 
@@ -59,12 +55,8 @@ pub(crate) struct FaultyMachines {
 impl FaultyMachines {
     pub(crate) fn new(plan: &Plan) -> Result<Self, TestError> {
         let folder = TempDir::new()?;
-        let [source, library, program] =
-            ["fault.c", "fault.so", "node.sh"].map(|name| folder.path().join(name));
-        fs::write(&source, LIBRARY)?;
-        let compiler = ["-shared", "-fPIC", "-o"];
-        let compiled = Command::new("cc").args(compiler).args([&library, &source]).arg("-ldl").status()?;
-        ensure(compiled.success(), || "the fault injection library does not compile".into())?;
+        let [library, program] = ["fault.so", "node.sh"].map(|name| folder.path().join(name));
+        compile_library(LIBRARY, &library)?;
         // `$4` is the home directory in `start --with-parent --home HOME`.
         let text = format!(
             "#!/bin/sh\nif [ -e \"$4/{FILE}\" ]; then export \"$(cat \"$4/{FILE}\")\" LD_PRELOAD='{}'; fi\nexec '{}' \"$@\"\n",
@@ -75,6 +67,15 @@ impl FaultyMachines {
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
         Ok(Self { plan: Plan { program, ..plan.clone() }, library, _folder: folder })
     }
+}
+
+/// Compiles C code into a library that a program can preload.
+pub(crate) fn compile_library(code: &str, library: &Path) -> Result<(), TestError> {
+    let source = library.with_extension("c");
+    fs::write(&source, code)?;
+    let compiler = ["-shared", "-fPIC", "-o"];
+    let compiled = Command::new("cc").args(compiler).args([library, &source]).arg("-ldl").status()?;
+    ensure(compiled.success(), || format!("{} does not compile", source.display()))
 }
 
 /// Injects a fault, which takes effect at the node's next start.

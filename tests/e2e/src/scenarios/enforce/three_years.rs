@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use super::Table;
 use super::site::{self, AGENT, GROUP, PATH, Site};
 use crate::error::ensure;
-use crate::faulty_machine::FaultyMachines;
+use crate::faulty_machine::compile_library;
 use crate::operator::{administer, certify_node, install_certificate, run_cli, verdict};
 use crate::prometheus::Prometheus;
 use crate::{Plan, TestError, runbook};
@@ -32,33 +32,58 @@ const THEFT_DAY: u32 = 900;
 const LAST_DAY: u32 = 3 * 365;
 const OLD_AUTHORITY: &str = "administrators/ca.key";
 const NEW_AUTHORITY: &str = "new-ca/ca.key";
+/// libfaketime allocates while it starts, and jemalloc makes these two calls while it starts, so each would wait for the
+/// other. This library answers them before they reach libfaketime, which changes neither.
+const BYPASS: &str = r#"
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <pthread.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+
+int clock_gettime(clockid_t clock, struct timespec *now) {
+    if (clock != CLOCK_REALTIME) return (int)syscall(SYS_clock_gettime, clock, now);
+
+    static int (*_Atomic next)(clockid_t, struct timespec *);
+    if (!next) next = dlsym(RTLD_NEXT, "clock_gettime");
+    return next(clock, now);
+}
+
+int pthread_cond_init(pthread_cond_t *condition, const pthread_condattr_t *attributes) {
+    if (!attributes) {
+        *condition = (pthread_cond_t)PTHREAD_COND_INITIALIZER;
+        return 0;
+    }
+    int (*next)(pthread_cond_t *, const pthread_condattr_t *) = dlsym(RTLD_NEXT, "pthread_cond_init");
+    return next(condition, attributes);
+}
+"#;
 
 /// The clocks of all programs.
 struct Calendar {
     plan: Plan,
     file: PathBuf,
     _folder: TempDir,
-    _faulty: FaultyMachines,
 }
 
 impl Calendar {
     fn new(plan: &Plan) -> Result<Self, TestError> {
         let folder = TempDir::new()?;
-        let [file, program] = ["offset", "cybermesh.sh"].map(|name| folder.path().join(name));
-        // libfaketime and jemalloc each call the other while they start. The first library keeps jemalloc away from it.
-        let faulty = FaultyMachines::new(plan)?;
+        let [file, bypass, program] =
+            ["offset", "bypass.so", "cybermesh.sh"].map(|name| folder.path().join(name));
+        compile_library(BYPASS, &bypass)?;
         let script = format!(
             "#!/bin/sh\nexport LD_PRELOAD='{} /usr/$LIB/faketime/libfaketimeMT.so.1' FAKETIME_TIMESTAMP_FILE='{}'\n\
              export FAKETIME_CACHE_DURATION=1 FAKETIME_DONT_FAKE_MONOTONIC=1 FAKETIME_FORCE_MONOTONIC_FIX=0\n\
              export NO_FAKE_STAT=1\nexec '{}' \"$@\"\n",
-            faulty.library.display(),
+            bypass.display(),
             file.display(),
             plan.program.display()
         );
         fs::write(&program, script)?;
         fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
-        let calendar =
-            Self { plan: Plan { program, ..plan.clone() }, file, _folder: folder, _faulty: faulty };
+        let calendar = Self { plan: Plan { program, ..plan.clone() }, file, _folder: folder };
         calendar.turn_to(0)?;
         Ok(calendar)
     }
