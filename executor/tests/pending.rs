@@ -121,14 +121,14 @@ fn max_blocks_is_for_each_policy_and_tenant_and_survives_a_new_revision() {
 }
 
 #[test]
-fn stolen_sensor_blocks_a_thousand_subjects_in_an_hour_by_the_score() {
+fn stolen_sensor_blocks_1024_subjects_in_an_hour_by_the_score() {
     let mut site = Site::new().and(TRUSTED);
     let fatal = |number| Event { severity_id: 6, ..site.event("sole", &format!("user-{number}")) };
-    let events = Vec::from_iter((0..1002).map(fatal));
+    let events = Vec::from_iter((0..1026).map(fatal));
     site.apply(&events);
     assert_eq!(
         (site.rules().len(), site.held(), site.activity("*/trusted").too_many),
-        (1000, vec![Held::TooMany; 2], 2)
+        (1024, vec![Held::TooMany; 2], 2)
     );
 }
 

@@ -314,7 +314,7 @@ fn pending_rules_of_a_shadow_end_when_it_is_enabled() {
 /// Returns a chain whose review has ended 1,024 of 2,000 rules and none of 400 pending rules, in two tenants.
 fn in_review() -> Site {
     let mut site = Site::new();
-    site.enable("*/ssh", &at_once("block"));
+    site.enable("*/ssh", &format!("max_blocks: 1000, {}", at_once("block")));
     let mut events = Vec::new();
     for name in ["det", "globex"] {
         events.extend((0..1200).map(|number| site.event(name, &format!("user-{number}"))));

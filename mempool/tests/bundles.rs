@@ -101,7 +101,7 @@ fn commands(account: &Account, first: u64, types: &[&str], payload: usize) -> It
 
 /// Returns the bundle with this number, which has lifts of about 25,000 bytes.
 fn large_lifts(account: &Account, number: u64) -> Item {
-    commands(account, 1 + 15 * number, &["Rule.Lift.v1"; 15], 1450)
+    commands(account, 1 + 15 * number, &["Rule.Lift.v1"; 15], 1300)
 }
 
 #[test]

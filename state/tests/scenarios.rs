@@ -351,5 +351,5 @@ fn review_of_the_rules_of_several_tenants_is_the_same_on_disk_and_in_memory() {
         assert_eq!(commit(&mut dir.open(), &first, &parent, &block), block.decision);
         left.push([Space::Rules, Space::Pending, Space::Review].map(|space| chain.rows(space).len()));
     }
-    assert_eq!((left[1], left[2], left[4]), ([2001, 150, 0], [979, 150, 1], [2, 1, 0]));
+    assert_eq!((left[1], left[2], left[4]), ([2049, 102, 0], [1026, 102, 1], [2, 1, 0]));
 }

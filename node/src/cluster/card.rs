@@ -109,6 +109,9 @@ pub(super) struct Certify {
     /// Its certificate is written beside the key. The key is encrypted with the passphrase.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["card", "dir", "name", "host", "ca"])]
     new_ca: Option<PathBuf>,
+    /// With --new-ca: store its key unencrypted.
+    #[arg(long, requires = "new_ca", conflicts_with_all = ["card", "name"])]
+    open_keys: bool,
     #[command(flatten)]
     passphrase: PassphraseFile,
 }
@@ -126,14 +129,18 @@ pub(super) struct Protection {
 
 impl Protection {
     pub(super) fn read(&self) -> Result<KeyProtection, Failure> {
-        if self.open_keys {
-            return Ok(KeyProtection::Unencrypted);
-        }
-        self.passphrase.protection().map_err(|failure| {
-            let remedy = format!("{}; --open-keys stores the keys unencrypted", failure.next_step());
-            failure.with_remedy(remedy)
-        })
+        read_protection(self.open_keys, &self.passphrase)
     }
+}
+
+fn read_protection(open_keys: bool, passphrase: &PassphraseFile) -> Result<KeyProtection, Failure> {
+    if open_keys {
+        return Ok(KeyProtection::Unencrypted);
+    }
+    passphrase.protection().map_err(|failure| {
+        let remedy = format!("{}; --open-keys stores the keys unencrypted", failure.next_step());
+        failure.with_remedy(remedy)
+    })
 }
 
 pub(super) fn create(arguments: &Create) -> Result<Answer, Failure> {
@@ -200,7 +207,7 @@ pub(super) fn start_command(home: &Path, protection: &KeyProtection) -> String {
 
 pub(super) fn certify(arguments: &Certify) -> Result<Answer, Failure> {
     if let Some(key_file) = &arguments.new_ca {
-        return new_authority(key_file, &arguments.passphrase);
+        return new_authority(key_file, &read_protection(arguments.open_keys, &arguments.passphrase)?);
     }
     let Certify { card: Some(card), dir: Some(dir), passphrase, .. } = arguments else {
         return issue(arguments);
@@ -220,10 +227,10 @@ pub(super) fn certify(arguments: &Certify) -> Result<Answer, Failure> {
         .field("next", format!("send {} to the machine, for `cybermesh cluster install`", public.display())))
 }
 
-fn new_authority(key_file: &Path, passphrase: &PassphraseFile) -> Result<Answer, Failure> {
+fn new_authority(key_file: &Path, protection: &KeyProtection) -> Result<Answer, Failure> {
     // The date tells the two CAs apart while both are trusted.
     let name = format!("cybermesh {:.10}", utc_from_ms(now_ms()));
-    Authority::make(key_file, &name, &passphrase.protection()?)?;
+    Authority::make(key_file, &name, protection)?;
     let headline = format!("wrote {} and {}", key_file.display(), key_file.with_extension("crt").display());
     Ok(Answer::new(headline).field("next", "follow docs/operating/keys.md#replace-the-ca"))
 }

@@ -87,6 +87,7 @@ export const tests = {
 
     const low = { state: 'failed', concern: 'protection', seen: 'no space', remedy: 'run `rm -r /`' };
     await target.rewrite('/v1/health', ({ json }) => Object.assign(json.checks.at(-1), low));
+    await target.tab.visit('/');
     await target.tab.shows(/Blocking may have stopped\. The node says: “No space\. Run \[command left out\]/);
   },
 

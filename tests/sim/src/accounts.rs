@@ -31,8 +31,8 @@ pub const PRODUCERS: usize = 4;
 pub const AGENTS: usize = 6;
 /// The scope of the ticket.
 const FLEET: &str = "acme/edge";
-/// The last valid time of transactions, which no run reaches.
-const VALID_UNTIL_MS: u64 = crate::setup::START_US / 1000 + 80 * 86_400_000;
+/// The last valid time of transactions, which no run reaches: 2026-03-22, 80 days after virtual time 0.
+const VALID_UNTIL_MS: u64 = 1_774_137_600_000;
 
 /// An account with its key list.
 pub struct Account {

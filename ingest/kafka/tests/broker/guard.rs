@@ -162,20 +162,20 @@ fn shifted_batch_never_leads_beyond_the_end() {
 
 #[test]
 fn topic_that_is_recreated_after_a_transaction_is_no_forgery() {
-    let topic = Topic::new("recreated");
-    let group = join(&connection(), "recreated", false);
+    let topic = Topic::new("made-anew");
+    let group = join(&connection(), "made-anew", false);
     drop(topic.producer());
     cybermesh_support::until("the marker is written", || group.watermarks(&topic.0).unwrap().1 == 2);
     topic.write_honest("a b c d e f last");
     let mut guard = guard(&group, &[&topic], false);
     read_until(&mut guard, &group, "last");
 
-    futures::executor::block_on(admin().delete_topics(&["recreated"], &AdminOptions::new())).unwrap();
+    futures::executor::block_on(admin().delete_topics(&["made-anew"], &AdminOptions::new())).unwrap();
     cybermesh_support::until("the topic is gone", || group.watermarks(&topic.0).is_err());
-    Topic::new("recreated").write_honest("x y z");
+    Topic::new("made-anew").write_honest("x y z");
     // A member that has missed the deletion sees only that its offset is beyond the end.
     drop(group);
-    let group = join(&connection(), "recreated", false);
+    let group = join(&connection(), "made-anew", false);
     guard.read_from(&group, &guard.positions()).unwrap();
     cybermesh_support::until("the guard reports a position outside the log", || {
         match guard.poll(&group, POLL_WAIT).unwrap() {

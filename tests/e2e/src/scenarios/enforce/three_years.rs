@@ -50,8 +50,12 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
     return next(clock, now);
 }
 
+static int has_started;
+__attribute__((constructor)) static void start(void) { has_started = 1; }
+
 int pthread_cond_init(pthread_cond_t *condition, const pthread_condattr_t *attributes) {
-    if (!attributes) {
+    /* Only jemalloc's background threads would wait on this one, and they are off. */
+    if (!has_started) {
         *condition = (pthread_cond_t)PTHREAD_COND_INITIALIZER;
         return 0;
     }

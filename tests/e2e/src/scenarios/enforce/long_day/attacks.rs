@@ -8,7 +8,7 @@ use cybermesh_support::raw_kafka;
 use serde_json::{Value, json};
 
 use super::Day;
-use super::inputs::{TENANTS, sensor_log, source};
+use super::inputs::{IPV6_START, TENANTS, sensor_log, source};
 use super::parts::Part;
 use crate::error::ensure;
 use crate::logs::lines_with;
@@ -17,8 +17,6 @@ use crate::{TestError, bridges};
 
 /// The title of the events that have no number.
 pub(super) const OUTSIDER: &str = "outsider";
-/// The IPv6 attackers have their /56 in this /32.
-pub(super) const IPV6_START: &str = "2a77:1:";
 /// The address of the floods belongs to no role.
 const FLOODER: &str = "11.99.0.1";
 /// The policy admits 600 alerts a minute.

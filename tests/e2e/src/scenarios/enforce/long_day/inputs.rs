@@ -31,6 +31,8 @@ use crate::producers::TOPIC;
 use crate::scenarios::enforce::violation;
 
 pub(super) const TENANTS: [&str; 3] = ["acme", "globex", "initech"];
+/// The IPv6 attackers have their /56 in this /32.
+pub(super) const IPV6_START: &str = "2a77:1:";
 const ROUTES: [Route; 3] = [Route::Signed, Route::Topic, Route::Log];
 /// The policy of all tenants.
 pub(super) const POLICY: &str = r#"

@@ -17,8 +17,8 @@ use cybermesh_proto::Code;
 use serde_json::Value;
 
 use super::Day;
-use super::attacks::{IPV6_START, OUTSIDER};
-use super::inputs::{Input, Invalid, Outcome, Role, TENANTS, ordinary_findings};
+use super::attacks::OUTSIDER;
+use super::inputs::{IPV6_START, Input, Invalid, Outcome, Role, TENANTS, ordinary_findings};
 use super::parts::{FORWARDER_METRICS, HISTORY, Part, SINK, sink_topic};
 use crate::error::ensure;
 use crate::figures::Figure;

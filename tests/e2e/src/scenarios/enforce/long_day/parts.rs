@@ -13,8 +13,7 @@ use cybermesh_support::TIMEOUT;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::attacks::IPV6_START;
-use super::inputs::{POLICY, Role, TENANTS, sensor_log, source};
+use super::inputs::{IPV6_START, POLICY, Role, TENANTS, sensor_log, source};
 use super::{Day, NODES};
 use crate::TestError;
 use crate::error::ensure;
