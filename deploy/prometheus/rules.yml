@@ -301,10 +301,15 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }}: a tenant has reached scores_max or score_bytes_max, so it forgets attackers within an hour; subjects lost in five minutes: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#subjectsforgotten}
       - alert: RulesHeldBack
-        expr: increase(cybermesh_policy_held_back_total[5m]) > 0
+        expr: cybermesh_rules_held_back > 0
         for: 0s
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.node }}: automatic rules were too wide or beyond max_blocks, and are only proposed; rules in five minutes: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#rulesheldback}
+        annotations: {summary: "{{ $labels.node }}: automatic rules were too wide or beyond max_blocks, and block nothing until they are approved; rules: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#rulesheldback}
+      - alert: NoPolicyActs
+        expr: cybermesh_sources_reporting > 0 and cybermesh_policies_acting == 0
+        for: 0s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: no enabled policy can make a rule, so the sources' findings block nobody; sources: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#nopolicyacts}
       - alert: DetectorDoubted
         expr: cybermesh_policy_doubted_keys > 0
         for: 0s

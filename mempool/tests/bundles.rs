@@ -99,9 +99,9 @@ fn commands(account: &Account, first: u64, types: &[&str], payload: usize) -> It
     bundle(account, &Vec::from_iter(events))
 }
 
-/// Returns the bundle with this number, which has lifts of about 25,000 bytes.
+/// Returns the bundle with this number, whose lifts take over a third of a tenant's part of the first lane.
 fn large_lifts(account: &Account, number: u64) -> Item {
-    commands(account, 1 + 15 * number, &["Rule.Lift.v1"; 15], 1300)
+    commands(account, 1 + 15 * number, &["Rule.Lift.v1"; 15], 500)
 }
 
 #[test]

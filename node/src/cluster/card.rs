@@ -249,8 +249,9 @@ fn issue(Certify { name, host, ca, dir, passphrase, .. }: &Certify) -> Result<An
 
     let answer = Answer::new(format!("issued a certificate for {name} in {}", folder.display()));
     Ok(if host.is_empty() {
-        let rights = format!("only those that `cybermesh authz grant cert:{name}` gives");
-        let next = "copy the folder to the client, and set `tls` in its endpoints.json to that folder";
+        let rights =
+            format!("those of cert:{name}; a new name gets them from `cybermesh authz grant cert:{name}`");
+        let next = "copy the files into the folder that `tls` names in the client's endpoints.json";
         answer.field("rights", rights).field("next", next)
     } else {
         answer.field("next", "replace tls/ in the node's home with this folder, and restart the node")

@@ -117,6 +117,7 @@ fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
     let count = format!("{} of {} nodes ready", ready.count(), lines.len() - removed.len());
     let progress = match newest {
         Some(newest) => format!("{count}; certified up to height {}", newest.height),
+        None if answered().next().is_none() => count,
         None if has_begun => format!("{count}; no node proves its certified height"),
         None => format!("{count}; nothing is certified yet"),
     };

@@ -17,6 +17,8 @@ const AGE_MS_MAX: u64 = 90_000;
 /// One node adds at most 16 troubles, each with texts of 240 characters, so that a liar cannot bury those of the others.
 const REPORTED_MAX: usize = 16;
 const TEXT_CHARS_MAX: usize = 240;
+/// The check that fails when no node gives any answer.
+const NO_ANSWER: &str = "connection";
 const RUNBOOKS: &str = "docs/operating/runbooks.md";
 
 /// The reply of one node, or the reason why it gave none.
@@ -97,6 +99,9 @@ impl Evidence<'_> {
             _ if self.is_refused() => {
                 "the nodes refuse this client, so the cluster's state is unknown".into()
             }
+            Some(cause) if cause.check == NO_ANSWER && cause.reported_by.is_empty() => {
+                "no node answers this computer, so the cluster is down or out of reach".into()
+            }
             Some(cause) if cause.stops_blocking => format!("the cluster CANNOT BLOCK ({})", cause.check),
             _ if self.is_partial() => "the cluster can block, as far as this client may check".into(),
             Some(_) => "the cluster can block, but needs attention".into(),
@@ -107,6 +112,13 @@ impl Evidence<'_> {
     /// Returns the number of nodes among which one is honest. A user who asks fewer nodes trusts them.
     fn witnesses(&self) -> usize {
         (faults(self.validators) + 1).min(self.replies.len()).max(1)
+    }
+
+    /// Returns whether an honest node has trouble with this check, or may have and does not tell.
+    fn is_reported(&self, check: &str) -> bool {
+        let answers = self.replies.iter().flat_map(|(_, reply)| reply);
+        let troubled = answers.filter(|status| status.troubles.iter().any(|trouble| trouble.check == check));
+        troubled.count() >= self.witnesses() || self.is_partial()
     }
 
     fn not_ready(&self) -> Vec<&str> {
@@ -134,12 +146,30 @@ impl Evidence<'_> {
     }
 
     fn quorum(&self) -> Option<Trouble> {
+        if self.is_refused() {
+            return None;
+        }
+        let errors = Vec::from_iter(
+            self.replies.iter().filter_map(|(name, reply)| Some((*name, reply.as_ref().err()?))),
+        );
+        if let Some((name, error)) = errors.first().filter(|_| errors.len() == self.replies.len()) {
+            let next = format!(
+                "check this computer's network, certificate and genesis hash, and then the nodes; see {RUNBOOKS}#nodedown"
+            );
+            return Some(Trouble::own(NO_ANSWER, format!("{name}: {}", clipped(error)), next, true));
+        }
+
         let missing = self.not_ready();
-        let seen = match missing.as_slice() {
+        let mut seen = match missing.as_slice() {
             [] => return None,
             [node] => format!("{node} is not ready"),
             nodes => format!("{} are not ready", nodes.join(", ")),
         };
+        // The nodes that answer may only be waiting for the others.
+        if !errors.is_empty() && errors.len() < missing.len() {
+            let names = Vec::from_iter(errors.iter().map(|(name, _)| *name));
+            seen = format!("{seen}; no answer from {}", names.join(", "));
+        }
         let next = format!(
             "read the node's note below, or run `cybermesh node doctor` there; see {RUNBOOKS}#nodedown"
         );
@@ -160,9 +190,12 @@ impl Evidence<'_> {
             self.proven_ms?.checked_sub(self.now_ms).filter(|ahead_ms| *ahead_ms > AHEAD_MS_MAX)?;
         let seen =
             format!("the chain's time is {} ahead of this computer's clock", format_duration(ahead_ms));
-        let next = format!(
-            "correct the wrong clocks, and then wait or recover the chain; see {RUNBOOKS}#chainahead"
-        );
+        let step = if self.is_reported("chain time") {
+            "correct the wrong clocks, and then wait or recover the chain"
+        } else {
+            "no node sees this, so check this computer's clock first; if it is right, all nodes' clocks are wrong"
+        };
+        let next = format!("{step}; see {RUNBOOKS}#chainahead");
         Some(Trouble::own("chain time", seen, next, true))
     }
 
@@ -173,7 +206,12 @@ impl Evidence<'_> {
             None if self.lacks_quorum() => return None,
             None => "no node proves a decision".into(),
         };
-        let next = format!("check the nodes' links, and all clocks; see {RUNBOOKS}#nothingdecided");
+        let step = if self.proven_ms.is_some() && self.not_ready().is_empty() && !self.is_reported("node") {
+            "all nodes say that they decide, so check this computer's clock first, and then theirs"
+        } else {
+            "check the nodes' links, and all clocks"
+        };
+        let next = format!("{step}; see {RUNBOOKS}#nothingdecided");
         Some(Trouble::own("decisions", seen, next, true))
     }
 
@@ -329,7 +367,7 @@ mod tests {
         let waiting = node(pb::NodeState::Waiting, &[("node", false)]);
         assert_eq!(
             troubles(&[ready(&[]), waiting, None, None], NOW_MS),
-            ["! node-2, node-3, node-4 are not ready"]
+            ["! node-2, node-3, node-4 are not ready; no answer from node-3, node-4"]
         );
     }
 
@@ -374,6 +412,32 @@ mod tests {
         let evidence = Evidence { unlisted: vec!["node-5"], validators: 5, ..evidence(&four) };
         assert_eq!(sentence(&evidence), "the cluster can block, but needs attention");
         assert_eq!(evidence.troubles()[0].said(), "this computer has no address of node-5");
+    }
+
+    #[test]
+    fn silence_of_all_nodes_is_no_verdict_on_the_quorum() {
+        let evidence = Evidence { proven_ms: None, ..evidence(&[None, None, None, None]) };
+        assert_eq!(
+            sentence(&evidence),
+            "no node answers this computer, so the cluster is down or out of reach"
+        );
+        assert_eq!(evidence.troubles()[0].said(), "node-1: connection refused");
+        assert!(evidence.troubles()[0].stops_blocking);
+    }
+
+    #[test]
+    fn recovery_is_advised_only_if_the_nodes_see_the_leap() {
+        let next = |nodes: &[_], proven_ms| {
+            Evidence { proven_ms: Some(proven_ms), ..evidence(nodes) }.troubles().remove(0).next
+        };
+        let ahead = || ready(&[("chain time", true)]);
+        assert!(
+            next(&[ahead(), ahead(), ready(&[]), ready(&[])], NOW_MS + 600_000).contains("recover the chain")
+        );
+
+        let one_liar = [ahead(), ready(&[]), ready(&[]), ready(&[])];
+        assert!(next(&one_liar, NOW_MS + 600_000).contains("this computer's clock first"));
+        assert!(next(&one_liar, NOW_MS - 600_000).contains("this computer's clock first"));
     }
 
     #[test]

@@ -20,7 +20,6 @@ struct Topic(TopicPartition);
 
 impl Topic {
     fn new(name: &str) -> Self {
-        needs(&[Need::Broker]);
         create(&[(name.to_owned(), 1)]);
         Self(TopicPartition { topic: name.into(), partition: 0 })
     }
@@ -89,6 +88,7 @@ fn read_until(guard: &mut Guard, group: &Group, last: &str) -> String {
 
 #[test]
 fn false_offsets_and_an_unreadable_record_hide_no_honest_record() {
+    needs(&[Need::Broker]);
     let topic = Topic::new("forged");
     let group = join(&connection(), "forged", false);
     topic.write_honest("a");
@@ -104,6 +104,7 @@ fn false_offsets_and_an_unreadable_record_hide_no_honest_record() {
 
 #[test]
 fn markers_and_aborted_transactions_are_no_forgeries_and_hide_none() {
+    needs(&[Need::Broker]);
     for (name, committed_only, expected) in [
         ("uncommitted", false, "first x y z a skip@8 b c d last"),
         ("committed", true, "first a skip@8 b c d last"),
@@ -124,6 +125,7 @@ fn markers_and_aborted_transactions_are_no_forgeries_and_hide_none() {
 /// Each transaction leaves a gap, and each gap costs a second read.
 #[test]
 fn guard_reads_small_transactions_at_least_half_as_fast_as_a_producer_commits_them() {
+    needs(&[Need::Broker]);
     let topic = Topic::new("small-transactions");
     let group = join(&connection(), "small-transactions", false);
     let producer = topic.producer();
@@ -143,6 +145,7 @@ fn guard_reads_small_transactions_at_least_half_as_fast_as_a_producer_commits_th
 
 #[test]
 fn shifted_batch_never_leads_beyond_the_end() {
+    needs(&[Need::Broker]);
     let topic = Topic::new("shifted");
     let group = join(&connection(), "shifted", false);
     topic.write_honest("a");
@@ -162,6 +165,7 @@ fn shifted_batch_never_leads_beyond_the_end() {
 
 #[test]
 fn topic_that_is_recreated_after_a_transaction_is_no_forgery() {
+    needs(&[Need::Broker]);
     let topic = Topic::new("made-anew");
     let group = join(&connection(), "made-anew", false);
     drop(topic.producer());
@@ -187,6 +191,7 @@ fn topic_that_is_recreated_after_a_transaction_is_no_forgery() {
 
 #[test]
 fn open_transaction_makes_the_reader_lag_and_is_never_skipped() {
+    needs(&[Need::Broker]);
     let topic = Topic::new("left-open");
     let group = join(&connection(), "left-open", true);
     let producer = transaction::begin(&connection(), "left-open", b"first");
@@ -221,6 +226,7 @@ fn row_of_unreadable_records_does_not_starve_another_partition() {
 
 #[test]
 fn second_read_without_an_answer_skips_nothing() {
+    needs(&[Need::Broker]);
     let topic = Topic::new("timeout");
     let group = join(&connection(), "timeout", false);
     topic.write(&with_false_offset(5));
@@ -243,6 +249,7 @@ fn second_read_without_an_answer_skips_nothing() {
 
 #[test]
 fn row_of_offsets_beyond_the_end_is_skipped() {
+    needs(&[Need::Broker]);
     let topic = Topic::new("beyond");
     let group = join(&connection(), "beyond", false);
     for _ in 0..4 {

@@ -29,7 +29,11 @@ pub(crate) const SOURCES_BEHIND: &str = r#"cybermesh_sources{state="behind"}"#;
 /// The metric of readers whose keys end soon.
 pub const ENDING_READERS: &str = "cybermesh_readers_ending";
 /// The metric of rules that a budget has held back.
-pub const HELD_BACK: &str = "cybermesh_policy_held_back_total";
+pub const HELD_BACK: &str = "cybermesh_rules_held_back";
+/// The gauge of the enabled policies that can make a rule.
+pub const ACTING_POLICIES: &str = "cybermesh_policies_acting";
+/// The gauge of the sources that report.
+pub const REPORTING_SOURCES: &str = "cybermesh_sources_reporting";
 /// The metric of keys whose conduct is too low for a policy.
 pub const DOUBTED_KEYS: &str = "cybermesh_policy_doubted_keys";
 /// The metric of the fullest quota.

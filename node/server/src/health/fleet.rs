@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use cybermesh_model::rows::{AgentRow, Row, SourceRow};
-use cybermesh_node_api::health::sample::{ENFORCING_AGENTS, FAILING_AGENTS, SILENT_AGENTS, SILENT_SOURCES};
+use cybermesh_node_api::health::sample::{
+    ENFORCING_AGENTS, FAILING_AGENTS, REPORTING_SOURCES, SILENT_AGENTS, SILENT_SOURCES,
+};
 use cybermesh_proto::audit::Reachability;
 use cybermesh_proto::message::Enforcement;
 use cybermesh_proto::wire::Text;
@@ -13,36 +15,44 @@ use prometheus::IntGaugeVec;
 use super::memory::for_each_row;
 
 const SILENT: [&str; 2] = ["stale", "unreachable"];
+/// An agent acknowledges within a minute of its enrolment. One that has not, as after a recovery, follows no rule.
+const FIRST_REPORT_MS: u64 = 60_000;
 
 cybermesh_metrics::metrics! {
     pub(super) struct Gauges("") {
         agents: IntGaugeVec = "cybermesh_agents" by ["reachability"], "Enrolled agents";
-        silent_agents: IntGauge = SILENT_AGENTS, "Agents that are stale or unreachable";
+        silent_agents: IntGauge = SILENT_AGENTS, "Agents that are stale or unreachable, or were never heard on this chain";
         failing_agents: IntGauge = FAILING_AGENTS, "Healthy agents that are paused, or report a failure";
         enforcing_agents: IntGauge = ENFORCING_AGENTS, "Healthy agents that are not paused, and have an output that works";
         sources: IntGaugeVec = "cybermesh_sources" by ["state"], "Sources of gateways";
         silent_sources: IntGauge = SILENT_SOURCES, "Sources that are stale or unreachable";
+        reporting_sources: IntGauge = REPORTING_SOURCES, "Sources that are healthy or behind";
     }
 }
 
 impl Gauges {
-    pub(super) fn update(&self, version: &Version) {
-        let (mut failing, mut enforcing) = (0, 0);
+    /// `chain_ms` is the time of the newest block.
+    pub(super) fn update(&self, version: &Version, chain_ms: u64) {
+        let (mut failing, mut enforcing, mut unheard) = (0, 0, 0);
         let reachability = |agent: &AgentRow| {
-            if agent.reachability == Reachability::Healthy {
-                let report = agent.last.as_ref().map(|last| &last.enforcement);
-                failing +=
-                    i64::from(report.is_some_and(|report| report.failed > 0 || report.paused_until_ms > 0));
-                enforcing += i64::from(report.is_none_or(enforces));
+            match agent.last.as_ref().map(|last| &last.enforcement) {
+                _ if agent.reachability != Reachability::Healthy => {}
+                Some(report) => {
+                    failing += i64::from(report.failed > 0 || report.paused_until_ms > 0);
+                    enforcing += i64::from(enforces(report));
+                }
+                None => unheard += i64::from(chain_ms.saturating_sub(agent.enrolled_ms) > FIRST_REPORT_MS),
             }
             Some(agent.reachability.name())
         };
-        if let Some(silent) = count(version, &self.agents, &["healthy"], reachability) {
-            self.silent_agents.set(silent);
+        if let Some([_, silent]) = count(version, &self.agents, &["healthy"], reachability) {
+            self.silent_agents.set(silent + unheard);
             self.failing_agents.set(failing);
             self.enforcing_agents.set(enforcing);
         }
-        if let Some(silent) = count(version, &self.sources, &["healthy", "behind"], SourceRow::state) {
+        if let Some([alive, silent]) = count(version, &self.sources, &["healthy", "behind"], SourceRow::state)
+        {
+            self.reporting_sources.set(alive);
             self.silent_sources.set(silent);
         }
     }
@@ -57,20 +67,20 @@ fn enforces(report: &Enforcement) -> bool {
     report.paused_until_ms == 0 && !is_broken
 }
 
-/// Sets the gauges of the `alive` and of the silent states, and returns the number of silent rows.
+/// Sets the gauges of the `alive` and of the silent states, and returns the numbers of rows in both.
 fn count<R: Row>(
     version: &Version,
     by_state: &IntGaugeVec,
     alive: &[&'static str],
     mut state_of: impl FnMut(&R) -> Option<&'static str>,
-) -> Option<i64> {
+) -> Option<[i64; 2]> {
     let mut counts = BTreeMap::<_, i64>::new();
     for_each_row(version, |_, row: R| *counts.entry(state_of(&row)).or_default() += 1).ok()?;
 
     for name in alive.iter().copied().chain(SILENT) {
         by_state.with_label_values(&[name]).set(counts.get(&Some(name)).copied().unwrap_or(0));
     }
-    Some(SILENT.into_iter().filter_map(|name| counts.get(&Some(name))).sum())
+    Some([alive, &SILENT].map(|names| names.iter().filter_map(|name| counts.get(&Some(*name))).sum()))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Turns the chain's rows about policies and quotas into metrics, for the alerts `RulesHeldBack`, `DetectorDoubted` and
+//! Turns the chain's rows about policies and quotas into metrics, for the alerts `NoPolicyActs`, `DetectorDoubted` and
 //! `QuotaNearlyUsed`.
 //!
 //! All nodes show the same numbers. Only the tenants of [`TenantLabels`] have series, and no label names a producer.
@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use cybermesh_answers::DOUBTED_BELOW_BP;
 use cybermesh_executor::tree::TreeView;
 use cybermesh_metrics::clamped;
-use cybermesh_model::policy::PolicyId;
+use cybermesh_model::policy::{Action, PolicyId};
 use cybermesh_model::rows::{
     Activity, Conduct, KeyRow, Mode, Policies, Revision, Space, Usage, decode, keys, read,
 };
 use cybermesh_model::view::ViewError;
-use cybermesh_node_api::health::sample::{DOUBTED_KEYS, HELD_BACK, QUOTA_USED};
+use cybermesh_node_api::health::sample::{ACTING_POLICIES, DOUBTED_KEYS, QUOTA_USED};
 use cybermesh_proto::Digest;
 use cybermesh_state::store::Version;
 use prometheus::IntGaugeVec;
@@ -31,7 +31,7 @@ cybermesh_metrics::metrics! {
             "The usage of a quota by its busiest producer";
         usage_max: IntGauge = QUOTA_USED, "The highest usage of all quotas";
         doubted: IntGauge = DOUBTED_KEYS, "Keys with over a third of their recent rules refuted";
-        held_back: IntCounter = HELD_BACK, "Automatic rules that a limit left pending";
+        acting: IntGauge = ACTING_POLICIES, "Enabled policies with a clause that makes or proposes a rule";
     }
 }
 
@@ -82,17 +82,13 @@ impl Rows {
 }
 
 impl Gauges {
-    /// `held_back_before` keeps the chain's count at the first reading, so that a restart raises no alert.
-    pub(super) fn set(&self, rows: &Rows, now_ms: u64, held_back_before: &mut Option<u64>) {
+    pub(super) fn set(&self, rows: &Rows, now_ms: u64) {
         for list in [&self.matches, &self.rules, &self.usage] {
             list.reset();
         }
 
-        let mut held_back = 0_u64;
         for (tenant, activity) in &rows.activity {
             let Activity { blocks, late, too_wide, too_many, .. } = *activity;
-            held_back = held_back.saturating_add(too_wide).saturating_add(too_many);
-
             let Some(current) = rows.policies.get(&activity.policy) else { continue };
             let policy = activity.policy.to_string();
             for (result, count) in
@@ -109,8 +105,7 @@ impl Gauges {
 
         self.doubted
             .set(rows.conduct.iter().filter(|conduct| conduct.bp(now_ms) < DOUBTED_BELOW_BP).count() as i64);
-        let since_start = held_back.saturating_sub(*held_back_before.get_or_insert(held_back));
-        self.held_back.inc_by(since_start.saturating_sub(self.held_back.get()));
+        self.acting.set(rows.policies.values().filter(|revision| acts(revision)).count() as i64);
         self.usage_max.set(self.set_usage(rows, now_ms));
     }
 
@@ -131,6 +126,13 @@ impl Gauges {
         }
         highest
     }
+}
+
+/// Returns whether a policy can turn a finding into a rule.
+fn acts(revision: &Revision) -> bool {
+    let mut actions = revision.policy.clauses.iter().map(|clause| clause.action);
+    revision.mode == Mode::Enabled
+        && actions.any(|action| matches!(action, Action::Block | Action::Quarantine | Action::Propose))
 }
 
 #[cfg(test)]

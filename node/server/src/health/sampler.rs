@@ -60,19 +60,18 @@ pub(crate) fn count_rows(
 
     let state = state.clone();
     let mut rules_due = Instant::now();
-    let mut held_back_before = None;
     // After a failed read the gauges keep their values. The engine handles failed stores.
     repeat(ROWS_INTERVAL, stopped, move || {
         if let Ok(time) = state.time_of(state.newest().height) {
             ahead.set((time.ms().saturating_sub(now_ms()) / 1000).cast_signed());
+            fleet.update(&state.current(), time.ms());
         }
-        fleet.update(&state.current());
         if Instant::now() >= rules_due {
             rules_due = rules.update(&state.current());
         }
         readers.update(&state.current(), now_ms());
         if let Ok(rows) = Rows::read(&state.current()) {
-            policies.set(&rows, now_ms(), &mut held_back_before);
+            policies.set(&rows, now_ms());
         }
     })
 }

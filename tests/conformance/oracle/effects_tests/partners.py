@@ -85,7 +85,7 @@ def offers_from_before_the_lift_of_the_receiver_do_not_count():
     fixture = sharing(2)
     fixture.submit("a1")
     fixture.submit("b1")
-    assert_equal(lift(fixture.at(1), "b2", 1), "event.applied")
+    assert_equal(lift(fixture.at(1), "b2", 1, tenant="cask"), "event.applied")
     request_rule(fixture.at(2), "bob")
     assert_equal(partners_at(fixture, 3), None)
 

@@ -18,8 +18,9 @@ def payload(**changed) -> bytes:
 
 
 def request_rule(fixture, name, action_name="Deny", about=IP, **changed) -> str:
-    """Requests a rule. `data`, `content_type` and `encrypted` go to the event, and other arguments to the request."""
-    event = {field: changed.pop(field) for field in ("content_type", "encrypted", "data") if field in changed}
+    """Requests a rule. The arguments that name a field of the event go there, and the others to the request."""
+    of_event = ("tenant", "content_type", "encrypted", "data")
+    event = {field: changed.pop(field) for field in of_event if field in changed}
     data = event.pop("data", None)
     event = {"content_type": MEDIA_TYPE, "payload": payload(**changed) if data is None else data} | event
     return fixture.submit(name, about, type=f"Rule.{action_name}.v1", **event)

@@ -3,87 +3,16 @@
 //! `make bless` writes the same alerts into `deploy/prometheus/rules.yml`, and a test keeps that file current. Related
 //! alerts share the name of a check, so the answer shows only the worst of them.
 
+mod condition;
+
 use std::collections::BTreeMap;
 
+use self::condition::Condition;
 use super::checks::{Check, Concern, DEBUG_REPORT, FREE_SPACE, SETTINGS, STATUS, Severity};
 use super::sample::{
-    CHAIN_AHEAD, DAY_MS, DOUBTED_KEYS, ENDING_READERS, ENFORCING_AGENTS, EVENTS_KEPT, FAILING_AGENTS,
-    GLOBAL_KILL_SWITCHES, HEIGHT, HELD_BACK, KILL_SWITCHES, MINUTE_MS, OLDEST_WAITING, QUOTA_USED,
-    SILENT_AGENTS, SILENT_SOURCES, SOURCES_BEHIND, STORED, Samples, WINDOW_MS,
+    CHAIN_AHEAD, DOUBTED_KEYS, ENDING_READERS, FAILING_AGENTS, GLOBAL_KILL_SWITCHES, HELD_BACK,
+    KILL_SWITCHES, OLDEST_WAITING, QUOTA_USED, SILENT_AGENTS, SILENT_SOURCES, SOURCES_BEHIND, Samples,
 };
-
-const RECORD_SYNC: &str = "cybermesh_engine_record_sync_seconds";
-const DISK_RESERVE: &str = "cybermesh_disk_reserve_bytes";
-const STORED_MAX: &str = "cybermesh_storage_max_bytes";
-const MIB: f64 = 1024.0 * 1024.0;
-/// The prediction of the free space looks 3 days ahead.
-const AHEAD_DAYS: u64 = 3;
-
-/// The expression of an alert.
-#[derive(Clone, Copy)]
-enum Condition {
-    /// A gauge exceeds a limit.
-    Above(&'static str, f64),
-    /// A gauge has reached a level.
-    AtLeast(&'static str, f64),
-    /// A counter has grown by more than a limit within five minutes.
-    Increase(&'static str, f64),
-    /// The certified height equals the height of a minute ago.
-    Stalled,
-    /// The 99th percentile of the safety record's sync exceeds a limit in seconds.
-    SlowSync(f64),
-    /// Some agents are silent or fail, and none enforces.
-    NoEnforcingAgent,
-    /// The trend of the free space falls below the reserve, although the stores stop at their limit.
-    FillsSoon,
-    /// The stores exceed their size limit.
-    AboveSizeLimit,
-    /// The node keeps events for less than half of its longest time.
-    EventsHalved,
-}
-
-impl Condition {
-    /// Returns whether the condition is met, and the number to show. The result is `None` if the node lacks the metric.
-    fn evaluate(self, samples: &Samples) -> Option<(bool, f64)> {
-        let now = &samples.newest;
-        let above = |value: f64, limit: f64| (value > limit, value);
-        match self {
-            Self::Above(gauge, limit) => Some(above(now.value(gauge)?, limit)),
-            Self::AtLeast(gauge, level) => now.value(gauge).map(|value| (value >= level, value)),
-            Self::Increase(counter, limit) => {
-                Some(above(now.increase(counter, samples.ago(WINDOW_MS))?, limit))
-            }
-            Self::Stalled => {
-                let height = now.value(HEIGHT)?;
-                Some((samples.ago(MINUTE_MS).value(HEIGHT) == Some(height), height))
-            }
-            Self::SlowSync(limit) => {
-                let seconds = now.quantile(RECORD_SYNC, 0.99, samples.ago(WINDOW_MS))?;
-                Some((seconds > limit, seconds * 1000.0))
-            }
-            Self::NoEnforcingAgent => {
-                let idle = now.value(SILENT_AGENTS)? + now.value(FAILING_AGENTS)?;
-                Some((idle > 0.0 && now.value(ENFORCING_AGENTS)? == 0.0, idle))
-            }
-            Self::FillsSoon => {
-                let mut free = samples.predict_free(AHEAD_DAYS * DAY_MS)?;
-                if let Some(limit) = now.value(STORED_MAX).filter(|limit| *limit > 0.0) {
-                    free += (samples.predict_stored(AHEAD_DAYS * DAY_MS)? - limit).max(0.0);
-                }
-                Some((free < now.value(DISK_RESERVE)?, free / MIB))
-            }
-            Self::AboveSizeLimit => {
-                let bytes = now.value(STORED)?;
-                let limit = now.value(STORED_MAX)?;
-                Some((limit > 0.0 && bytes > limit, bytes / MIB))
-            }
-            Self::EventsHalved => {
-                let kept = now.value(EVENTS_KEPT)?;
-                Some((kept < samples.events_kept_max() / 2.0, kept / 3600.0))
-            }
-        }
-    }
-}
 
 struct Alert {
     /// The name in `rules.yml`, which is also the heading of the runbook.
@@ -323,15 +252,28 @@ const ALERTS: &[Alert] = &[
     Alert {
         name: "RulesHeldBack",
         check: "rules",
-        condition: Condition::Increase(HELD_BACK, 0.0),
+        condition: Condition::Above(HELD_BACK, 0.0),
         for_s: 0,
         severity: Severity::Warning,
         seen: [
-            "no limit held an automatic rule back",
-            "automatic rules were too wide or beyond max_blocks, and are only proposed; rules in five minutes: {}",
+            "no limit holds an automatic rule back",
+            "automatic rules were too wide or beyond max_blocks, and block nothing until they are approved; rules: {}",
         ],
-        remedy: "approve the right pending rules, and check the producer behind the others",
+        remedy: "approve or reject the pending rules, and check the producer behind them",
         command: "cybermesh rule list --pending",
+    },
+    Alert {
+        name: "NoPolicyActs",
+        check: "policies",
+        condition: Condition::NoActingPolicy,
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: [
+            "no source lacks a policy",
+            "no enabled policy can make a rule, so the sources' findings block nobody; sources: {}",
+        ],
+        remedy: "add or enable the policy of each source",
+        command: "cybermesh policy list",
     },
     Alert {
         name: "DetectorDoubted",
@@ -366,7 +308,7 @@ const ALERTS: &[Alert] = &[
             "no agent is silent",
             "every agent is silent, paused or failing, so no host is known to enforce new rules; agents: {}",
         ],
-        remedy: "check the agents' reports, their way to the nodes, and the nodes' certificates",
+        remedy: "check the agents' way to the nodes and the certificates; after a recovery, give them new tickets",
         command: "cybermesh agent list",
     },
     Alert {
@@ -399,7 +341,7 @@ const ALERTS: &[Alert] = &[
             "no kill switch is on",
             "the kill switch is on for all tenants, so no automatic rule is enforced",
         ],
-        remedy: "end the kill switch when its cause is fixed",
+        remedy: "when its cause is fixed, end it with `cybermesh rule resume --scope SCOPE`",
         command: "cybermesh rule list",
     },
     Alert {
@@ -409,7 +351,7 @@ const ALERTS: &[Alert] = &[
         for_s: 0,
         severity: Severity::Warning,
         seen: ["no kill switch is on", "a kill switch suspends automatic rules; scopes: {}"],
-        remedy: "end the kill switch when its cause is fixed",
+        remedy: "when its cause is fixed, end it with `cybermesh rule resume --scope SCOPE`",
         command: "cybermesh rule list",
     },
     Alert {

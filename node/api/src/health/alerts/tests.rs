@@ -1,8 +1,12 @@
 //! Writes the alerts into `rules.yml`, and lets them fire and clear.
 
+use super::condition::{AHEAD_DAYS, DISK_RESERVE, MIB, RECORD_SYNC, STORED_MAX};
 use super::*;
 use crate::health::checks::merge;
-use crate::health::sample::{DISK_FREE, HOUR_MS, PEAK_MS, Sample, TREND_MS};
+use crate::health::sample::{
+    ACTING_POLICIES, DAY_MS, DISK_FREE, ENFORCING_AGENTS, EVENTS_KEPT, HEIGHT, HOUR_MS, MINUTE_MS, PEAK_MS,
+    REPORTING_SOURCES, STORED, Sample, TREND_MS, WINDOW_MS,
+};
 
 /// The generated alerts follow this line, at the end of the file.
 const GENERATED: &str =
@@ -27,6 +31,7 @@ fn expression(condition: Condition) -> (String, bool) {
         Condition::NoEnforcingAgent => {
             format!("{SILENT_AGENTS} + {FAILING_AGENTS} > 0 and {ENFORCING_AGENTS} == 0")
         }
+        Condition::NoActingPolicy => format!("{REPORTING_SOURCES} > 0 and {ACTING_POLICIES} == 0"),
         Condition::FillsSoon => {
             let trend =
                 |gauge| format!("predict_linear({gauge}[{}h], {AHEAD_DAYS} * 86400)", TREND_MS / HOUR_MS);
@@ -152,6 +157,18 @@ fn silent_agents_fail_only_when_no_agent_is_left() {
     };
     assert_eq!(changes("enforcement", 100, broken), [(10, Severity::Warning)]);
     assert_eq!(changes("agents", 100, broken), [(100, Severity::Failed)]);
+}
+
+#[test]
+fn rules_that_are_held_back_warn_for_as_long_as_they_wait() {
+    let waiting = |second: u64| values(&[(HELD_BACK, u64::from((100..1000).contains(&second)))]);
+    assert_eq!(changes("rules", 1200, waiting), [(100, Severity::Warning), (1000, Severity::Ok)]);
+}
+
+#[test]
+fn source_warns_until_a_policy_can_act_on_its_findings() {
+    let site = |second: u64| values(&[(REPORTING_SOURCES, second / 100), (ACTING_POLICIES, second / 200)]);
+    assert_eq!(changes("policies", 300, site), [(100, Severity::Warning), (200, Severity::Ok)]);
 }
 
 #[test]

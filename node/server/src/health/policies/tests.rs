@@ -1,7 +1,7 @@
 //! Reads the metrics of hand-made rows.
 
 use cybermesh_model::condition::Condition;
-use cybermesh_model::policy::{Action, Clause, Per, Policy, Quota, Rate};
+use cybermesh_model::policy::{Clause, Per, Policy, Quota, Rate};
 use cybermesh_model::rows::{Account, Meter};
 use cybermesh_proto::wire::Text;
 use prometheus::Registry;
@@ -44,7 +44,7 @@ fn rows(mode: Mode, rate: Rate) -> Rows {
 fn usage_is_that_of_the_busiest_producer_and_falls_with_time() {
     let gauges = Gauges::new(&Registry::new());
     let used = |rows: Rows, now_ms| {
-        gauges.set(&rows, now_ms, &mut None);
+        gauges.set(&rows, now_ms);
         (gauges.usage_max.get(), gauges.usage.with_label_values(&["acme", "*/defaults", "1"]).get())
     };
     assert_eq!(used(rows(Mode::Enabled, RATE), 0), (90, 90));
@@ -57,22 +57,32 @@ fn usage_is_that_of_the_busiest_producer_and_falls_with_time() {
 fn tenant_without_a_label_has_no_series_and_still_raises_the_alert() {
     let registry = Registry::new();
     let gauges = Gauges::new(&registry);
-    gauges.set(&Rows { labels: TenantLabels::new(["globex"]), ..rows(Mode::Enabled, RATE) }, 0, &mut None);
+    gauges.set(&Rows { labels: TenantLabels::new(["globex"]), ..rows(Mode::Enabled, RATE) }, 0);
     let names: Vec<_> = registry.gather().iter().map(|family| family.name().to_owned()).collect();
-    assert_eq!(names, [DOUBTED_KEYS, HELD_BACK, QUOTA_USED]);
+    assert_eq!(names, [ACTING_POLICIES, DOUBTED_KEYS, QUOTA_USED]);
     assert_eq!(gauges.usage_max.get(), 90);
 }
 
 #[test]
-fn rules_that_were_held_back_before_the_start_raise_no_alert() {
+fn policy_acts_only_while_it_is_enabled_and_can_make_a_rule() {
     let gauges = Gauges::new(&Registry::new());
-    let mut rows = rows(Mode::Enabled, RATE);
-    let mut before = None;
-    for (too_many, expected) in [(5, 0), (8, 3), (8, 3)] {
-        rows.activity[0].1.too_many = too_many;
-        gauges.set(&rows, 0, &mut before);
-        assert_eq!(gauges.held_back.get(), expected);
-    }
+    let acting = |mode, action| {
+        let mut rows = rows(mode, RATE);
+        for revision in rows.policies.values_mut() {
+            std::sync::Arc::make_mut(&mut revision.policy).clauses[0].action = action;
+        }
+        gauges.set(&rows, 0);
+        gauges.acting.get()
+    };
+    assert_eq!(acting(Mode::Enabled, Action::Block), 1);
+    assert_eq!(acting(Mode::Disabled, Action::Block), 0);
+    assert_eq!(acting(Mode::Enabled, Action::Count), 0);
+}
+
+#[test]
+fn activity_shows_by_clause_and_by_result() {
+    let gauges = Gauges::new(&Registry::new());
+    gauges.set(&rows(Mode::Enabled, RATE), 0);
     assert_eq!(gauges.matches.with_label_values(&["acme", "*/defaults", "all"]).get(), 7);
     assert_eq!(gauges.rules.with_label_values(&["acme", "*/defaults", "late"]).get(), 2);
 }

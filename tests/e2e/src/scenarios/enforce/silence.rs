@@ -110,9 +110,9 @@ pub async fn stopped_agent(plan: &Plan) -> Result<Table, TestError> {
     .await
 }
 
-/// Waits until the gauge and the health check of every node show the alert `AgentsSilent`, or until both show its end.
+/// Waits until the gauge and the health check of every node show that the only agent is silent, or until both show its end.
 async fn await_alert(site: &mut Site<'_>, fires: bool) -> Result<(), TestError> {
-    let seen = if fires { "agents are stale or unreachable" } else { "no agent is silent" };
+    let seen = if fires { "every agent is silent" } else { "no agent is silent" };
     site.until(&format!("all nodes report that {seen}"), async |site| {
         for (index, node) in site.cluster.local.nodes.iter().enumerate() {
             let is_shown = get(node.plan.admin, "/v1/health").await?.text().contains(seen);

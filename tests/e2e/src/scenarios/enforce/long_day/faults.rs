@@ -181,7 +181,7 @@ impl Day<'_> {
     async fn shut_out_auditor(&mut self) -> Result<(), TestError> {
         self.site.programs.kill(&Part::Auditor.name());
         let round = Part::audit_round(&self.site).through(["unshare", "-n"]).run_async().await;
-        ensure(!round.is_ok() && round.stderr.contains("node"), || {
+        ensure(!round.is_ok() && round.stdout.starts_with("no node is available"), || {
             format!("an auditor without nodes says: {round}")
         })?;
         self.kill(Part::Auditor).await

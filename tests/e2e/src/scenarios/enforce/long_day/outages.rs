@@ -116,6 +116,8 @@ impl Day<'_> {
 
         self.chains += 1;
         self.control = ControlObserver::start(self.site.cluster).await?;
+        // The agents still follow the old chain.
+        self.await_blame("agents").await?;
         parts::start_on_chain(&mut self.site, self.machines, &self.connection, self.chains).await?;
         // The bridges read the old events again, and the new chain knows that they are decided.
         bridges::await_bus(self.site.cluster).await

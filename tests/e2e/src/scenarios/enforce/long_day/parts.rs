@@ -176,7 +176,8 @@ pub(super) fn sink_topic(chain: u64) -> String {
     format!("{SINK}-{chain}")
 }
 
-/// Starts every part on the chain with this number. As after a recovery, agents get new tickets, and the auditor a new folder.
+/// Starts every part on the chain with this number. As after a recovery, agents get new tickets, and the auditor and the
+/// forwarder new folders.
 pub(super) async fn start_on_chain(
     site: &mut Site<'_>,
     machines: &Machines,
@@ -184,7 +185,8 @@ pub(super) async fn start_on_chain(
     chain: u64,
 ) -> Result<(), TestError> {
     if chain > 1 {
-        for name in TENANTS.map(|tenant| format!("{tenant}.ticket")).into_iter().chain([HISTORY.into()]) {
+        let tickets = TENANTS.map(|tenant| format!("{tenant}.ticket"));
+        for name in tickets.into_iter().chain([HISTORY.into(), Part::Forwarder.name()]) {
             std::fs::rename(site.file(&name), site.file(&format!("{name}.old")))?;
         }
     }
