@@ -17,6 +17,8 @@ pub mod bundling;
 mod campaigns;
 pub mod clock;
 pub mod fleet;
+#[cfg(test)]
+mod fuzz;
 pub mod golden;
 pub mod items;
 pub mod load;

@@ -4,14 +4,11 @@
 //! again, as its owner could do, so the change reaches the reducers. Only items that no node would decode are left out.
 //!
 //! As a plain test, the target gets random inputs. `make fuzz` runs it with libFuzzer's coverage guidance.
-#![allow(clippy::unwrap_used, reason = "a broken fixture must fail loudly")]
+//! It is a unit test, because cargo would link this crate's programs for any other, and they lack libFuzzer.
 
 use std::sync::LazyLock;
 
 use bolero::{TypeGenerator, check};
-use cybermesh_effects::items::{try_bundle_with, with_payload};
-use cybermesh_effects::scenario::Scenario;
-use cybermesh_effects::{TestChain, bundling, codes};
 use cybermesh_executor::block::DecodedItem;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::Code;
@@ -21,6 +18,10 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::planted::{Fault, plant};
 use prost::Message as _;
 use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint};
+
+use crate::items::{try_bundle_with, with_payload};
+use crate::scenario::Scenario;
+use crate::{TestChain, bundling, codes};
 
 /// The moments come from 4 scenarios, each of which has 10 moments that are 12 blocks apart.
 const SCENARIOS: u64 = 4;
