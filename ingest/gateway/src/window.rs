@@ -17,6 +17,8 @@ use crate::repeats::Repeats;
 
 /// A source stops reading at 8 MiB of unfinished records. Filtered records would otherwise pile up behind a slow batch.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Repeats in flight may take a tenth of a quota. Behind a whole one, the next attacker would wait for its whole period.
+const REPEATS_SHARE: u64 = 10;
 
 /// A record on its way through the window.
 #[derive(Default)]
@@ -165,12 +167,12 @@ impl Window {
         let mut drops = |event: &UnsignedEvent, in_flight: u64| {
             let Some(finding) = may_drop.then(|| (conditions.finding)(event)).flatten() else { return false };
             // A numbered event must be sent, so a burst counts as over its quota before the nodes refuse it.
-            let is_pressed = is_pressed || in_flight >= finding.quota;
             if finding.is_ignored {
-                return is_pressed;
+                return is_pressed || in_flight >= finding.quota;
             }
 
             let Some(likeness) = finding.likeness else { return false };
+            let is_pressed = is_pressed || in_flight >= finding.quota / REPEATS_SHARE;
             if repeats.is_repeat(likeness, *now_ms) && is_pressed {
                 return true;
             }

@@ -28,6 +28,7 @@ struct Process {
     window: Window,
     mapping: Mapping,
     denied_type: &'static str,
+    quota: u64,
     is_over_quota: bool,
 }
 
@@ -46,6 +47,7 @@ impl Process {
             window,
             mapping: Settings::parse(SETTINGS).unwrap().direct.remove(0).mapping,
             denied_type: "C.D.v1",
+            quota: 100,
             is_over_quota: false,
         }
     }
@@ -70,11 +72,12 @@ impl Process {
                 Ok(())
             }
         });
+        let quota = self.quota;
         let conditions = Conditions {
             check,
-            finding: Box::new(|event| {
+            finding: Box::new(move |event| {
                 let likeness = (event.event_type == REPEATED).then_some(Digest::ZERO);
-                Some(Finding { quota: 100, is_ignored: event.event_type == FORGED, likeness })
+                Some(Finding { quota, is_ignored: event.event_type == FORGED, likeness })
             }),
             is_over_quota: self.is_over_quota,
             ..Conditions::default()
@@ -209,6 +212,15 @@ fn real_alert_waits_behind_at_most_100_repeats_and_a_lasting_attack_is_sent_agai
         process.window.push(vec![record(now_ms, &[REPEATED])]);
         assert_eq!(process.send(256).len(), sent);
     }
+}
+
+#[test]
+fn repeats_take_a_tenth_of_a_large_quota() {
+    let flood = (1..7001).map(|number| record(number, &[REPEATED]));
+    let mut process = Process::start(flood.chain(records([7001])).collect());
+    process.window.may_drop = true;
+    process.quota = 3000;
+    assert!((0..30).flat_map(|_| process.send(256)).eq(1..=301));
 }
 
 #[test]
