@@ -220,7 +220,7 @@ fn repeats_take_a_tenth_of_a_large_quota() {
     let mut process = Process::start(flood.chain(records([7001])).collect());
     process.window.may_drop = true;
     process.quota = 3000;
-    assert!((0..30).flat_map(|_| process.send(256)).eq(1..=301));
+    assert!((0..40).flat_map(|_| process.send(256)).eq(1..=301));
 }
 
 #[test]
