@@ -25,10 +25,10 @@ fn may_follow(before: &Item, next: &Item) -> bool {
     let shared = |signed: &SignedEvent| {
         let event = signed.event();
         let algorithms: Vec<_> = signed.seal().algorithms().collect();
-        (signed.producer(), event.tenant.clone(), event.stream, algorithms)
+        (signed.producer(), event.network.clone(), event.tenant.clone(), event.stream, algorithms)
     };
     let (before, next) = (before.first(), next.first());
     [before, next].iter().all(|signed| !is_unnumbered(&signed.event().r#type))
         && shared(before) == shared(next)
-        && before.event().seq + 1 == next.event().seq
+        && before.event().seq.checked_add(1) == Some(next.event().seq)
 }
