@@ -30,6 +30,9 @@ const BLOCKS_BETWEEN: usize = 12;
 /// The later blocks of an input meet the rows that its first block has written.
 const BLOCKS: usize = 3;
 const ITEMS_MAX: u64 = 12;
+const FIELD_NUMBER_MAX: u8 = 31;
+/// The number of `Event::payload`.
+const PAYLOAD_FIELD: u8 = 20;
 /// A block's time in µs has 63 bits.
 const TIME_MS_MAX: u64 = i64::MAX as u64 / 1000;
 
@@ -73,8 +76,10 @@ struct Input {
 
 #[derive(Debug, TypeGenerator)]
 enum Change {
-    /// Changes a field of an event or a motion. Each step of the path is the number of a field of a nested message.
+    /// Changes a field of an event or a motion. Each step of the path chooses a field of a nested message.
     Field(Vec<u8>, Edit),
+    /// Changes a field of an event's payload, where commands have their terms.
+    Payload(u8, Edit),
     /// Changes the item's encoding, with its signatures.
     Encoding(Edit),
     Remove,
@@ -151,7 +156,11 @@ fn edit_field(message: &[u8], path: &[u8], edit: &Edit) -> Value {
         return edit.apply(message);
     };
 
-    let number = u32::from(step % 32).max(1);
+    // A small step is a field's number. The others choose a present field, because most numbers mean nothing.
+    let number = match usize::from(*step).checked_rem(fields.len()) {
+        Some(index) if *step > FIELD_NUMBER_MAX => fields[index].0,
+        _ => u32::from(step % (FIELD_NUMBER_MAX + 1)).max(1),
+    };
     let position = fields.partition_point(|(other, _)| *other < number);
     if fields.get(position).is_none_or(|(other, _)| *other != number) {
         fields.insert(position, (number, Value::Bytes(Vec::new())));
@@ -190,6 +199,7 @@ fn change(blocks: &mut [Block], block: usize, index: usize, change: &Change) {
     let items = &mut blocks[block].items;
     let changed = match change {
         Change::Field(path, edit) => with_field(&items[index], path, edit),
+        Change::Payload(step, edit) => with_field(&items[index], &[PAYLOAD_FIELD, *step], edit),
         Change::Encoding(edit) => with_encoding(&items[index], edit),
         Change::Remove => return drop(items.remove(index)),
         Change::Repeat(target) => {
