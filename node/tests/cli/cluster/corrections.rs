@@ -88,6 +88,7 @@ fn approval_of_a_policy_covers_two_bundles_and_never_the_48(dev: &Dev) {
     let shown = dev.cli("rule approve --policy flood --dry-run").json();
     assert!(shown["result"].as_str().unwrap().contains("holds back 70 rules"), "{shown}");
     assert_eq!(column(&shown, "pending_rules", "held"), ["beyond max_blocks"; 70]);
+    until_all(dev, &[("rules_held_back", 71.0)], f64::eq);
     assert_eq!(dev.cli("rule list").ok().stdout.lines().next(), Some("2 active rules"));
     dev.cli("rule approve --policy flod").exits(5);
     assert_snapshot!(dev.cli("rule approve 2001:db8:7::/48 --dry-run").run().masked_with(VOLATILE), @"
@@ -113,6 +114,7 @@ fn approval_of_a_policy_covers_two_bundles_and_never_the_48(dev: &Dev) {
     dev.cli("rule approve --policy acme/flood").ok();
     let left = dev.cli("rule list --pending").json();
     assert_eq!(column(&left, "pending_rules", "held"), ["too many in one /48"]);
+    until_all(dev, &[("rules_held_back", 1.0)], f64::eq);
     assert_eq!(left["pending_rules"][0]["rule"]["value"], "2001:db8:7::/48");
 }
 
