@@ -1,7 +1,8 @@
 //! The `payload_writer` thread, the only thread that writes blocks, batches and certificates.
 //!
 //! The thread holds batches and certificates back for at most 75 ms, so that they share one sync with the next block.
-//! A batch that a block needs, or an epoch change, starts the write at once. A crash loses the held data.
+//! A batch that a block needs, or an epoch change, starts the write at once. Certificates alone get at most one sync a
+//! second, and otherwise wait for the next write. A crash loses the held data.
 //! The threads that wait for a write are notified only after the sync.
 
 use std::time::{Duration, Instant};
@@ -24,6 +25,9 @@ const WRITE_BYTES: usize = 16 * 1024 * 1024;
 /// A write is held back for at most 75 ms, which covers the steady pace. At a longer pace, the early write of large
 /// batches shortens the write for which the vote waits.
 const DELAY_MAX: Duration = Duration::from_millis(75);
+/// At most one sync a second is for certificates alone. No thread waits for them, and the validators attest a height
+/// again if a power cut takes its certificate from all of them (R17).
+const CERTIFICATES_PAUSE: Duration = Duration::from_secs(1);
 
 /// The contents of the next write.
 #[derive(Default)]
@@ -56,7 +60,8 @@ impl PendingWrite {
         true
     }
 
-    fn write(&self, shared: &Shared) -> Result<(), StateError> {
+    /// Writes the contents. Before `certificates_due`, certificates alone cause no write.
+    fn write(&self, shared: &Shared, certificates_due: &mut Instant) -> Result<(), StateError> {
         let encoded;
         let certificate;
         let mut payloads = Vec::new();
@@ -73,7 +78,12 @@ impl PendingWrite {
         }
 
         let begin = Instant::now();
-        if !payloads.is_empty() || shared.payload.has_deferred_certificates() {
+        let is_for_certificates =
+            payloads.is_empty() && begin >= *certificates_due && shared.payload.has_deferred_certificates();
+        if is_for_certificates {
+            *certificates_due = begin + CERTIFICATES_PAUSE;
+        }
+        if !payloads.is_empty() || is_for_certificates {
             shared.payload.put(&payloads)?;
             shared.metrics.payload_sync.observe(begin.elapsed().as_secs_f64());
         }
@@ -113,13 +123,44 @@ fn collect(shared: &Shared) -> Option<PendingWrite> {
 
 /// Runs the thread until the engine stops.
 pub(crate) fn run(shared: &Shared) {
+    let mut certificates_due = Instant::now();
     while let Some(pending) = collect(shared) {
-        if shared.or_halt(pending.write(shared)).is_none() {
+        if shared.or_halt(pending.write(shared, &mut certificates_due)).is_none() {
             return;
         }
     }
     // Offline commands, such as the export of a snapshot, expect the newest certificate on disk.
     if let Err(error) = shared.payload.put(&[]) {
         tracing::warn!(event = "certificate_unwritten", %error);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_proto::Digest;
+
+    use super::*;
+    use crate::test_node::TestNode;
+
+    #[test]
+    fn certificates_alone_get_one_sync_a_second_but_join_every_other_write() {
+        let node = TestNode::new();
+        let payload = &node.shared.payload;
+        let synced_after = |height: u64, pending: PendingWrite, due: &mut Instant| {
+            payload.defer_certificate(Height::new(height), vec![1]);
+            pending.write(&node.shared, due).unwrap();
+            payload.synced_certificate_to(Height::new(9)).unwrap().unwrap().0.get()
+        };
+
+        let began = Instant::now();
+        let mut due = began;
+        assert_eq!(synced_after(1, PendingWrite::default(), &mut due), 1);
+        assert!(due >= began + Duration::from_secs(1));
+
+        // A slow machine must not end the pause.
+        due += Duration::from_secs(3600);
+        assert_eq!(synced_after(2, PendingWrite::default(), &mut due), 1);
+        let blocks = vec![(Height::new(3), BlockId(Digest::ZERO), vec![1])];
+        assert_eq!(synced_after(3, PendingWrite { blocks, ..PendingWrite::default() }, &mut due), 3);
     }
 }

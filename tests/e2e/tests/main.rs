@@ -93,6 +93,10 @@ fn crashes() -> Vec<Test> {
             let plan = Plan { power: true, ..plan };
             Ok(tables::node_outage(&node_outage::run(&plan, Down::All, rounds()).await?))
         }),
+        scenario(&[Cluster], "power-while-quiet", async |plan| {
+            let plan = Plan { power: true, ..plan };
+            Ok(tables::node_outage(&node_outage::run(&plan, Down::AllWhileQuiet, rounds()).await?))
+        }),
         scenario(&[Cluster, Timed], "quorum-loss", async |plan| {
             Ok(tables::node_outage(&node_outage::run(&plan, Down::Half { slack: slack() }, 1).await?))
         }),

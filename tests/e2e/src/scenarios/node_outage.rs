@@ -14,6 +14,8 @@ use crate::{Plan, TestCluster, TestError};
 
 /// The maximum number of events in flight for each session.
 const IN_FLIGHT: usize = 100;
+/// A quiet chain has 3 events a second, so most of their certificates miss the one sync of each second.
+const QUIET_RATE: u64 = 3;
 /// The period in which no block may be decided. With a quorum, the period would span many views.
 const STALL: Duration = Duration::from_secs(5);
 /// The limit of the time from the start of the lost half to the next decision. Even four starts have taken at most 2.5 s.
@@ -38,6 +40,8 @@ pub enum Down {
     },
     /// All nodes simultaneously.
     All,
+    /// All nodes, right after an outcome on a quiet chain, whose certificate then waits for its write on each node.
+    AllWhileQuiet,
 }
 
 /// Kills and restarts the nodes `rounds` times under load.
@@ -46,13 +50,21 @@ pub async fn run(plan: &Plan, down: Down, rounds: u64) -> Result<Report, TestErr
 }
 
 async fn scenario(cluster: &mut TestCluster, down: Down, rounds: u64) -> Result<Report, TestError> {
-    let mut load = Load::start(cluster, IN_FLIGHT)?;
+    let (mut load, events_max) = match down {
+        Down::AllWhileQuiet => (Load::paced(cluster, IN_FLIGHT, QUIET_RATE)?, 2 * QUIET_RATE),
+        Down::All | Down::Half { .. } => (Load::start(cluster, IN_FLIGHT)?, 500),
+    };
     let mut report = Report { rounds, ..Report::default() };
+    let mut seen = Vec::new();
     for _ in 0..rounds {
-        let events = 1 + cluster.random_below(500);
+        let events = 1 + cluster.random_below(events_max);
         load.await_events(cluster, events).await?;
         match down {
             Down::All => cluster.kill_all()?,
+            Down::AllWhileQuiet => {
+                seen.extend(cluster.client().await?.status().await?.1);
+                cluster.kill_all()?;
+            }
             Down::Half { .. } => {
                 let first = cluster.random_index(cluster.n());
                 for offset in 0..cluster.n() / 2 {
@@ -74,6 +86,11 @@ async fn scenario(cluster: &mut TestCluster, down: Down, rounds: u64) -> Result<
         cluster.ready().await?;
     }
     let sent = load.finish().await?;
+    for decision in seen {
+        let height = decision.height.get();
+        let proven = cluster.client().await?.block(height, 0, 1).await?.decision;
+        ensure(proven == decision, || format!("height {height} has another decision than a client saw"))?;
+    }
     report.applied = cluster.check_invariants(&sent).await?.applied;
     Ok(report)
 }
