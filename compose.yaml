@@ -163,7 +163,9 @@ services:
       KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR: 1
       KAFKA_TRANSACTION_STATE_LOG_REPLICATION_FACTOR: 1
       KAFKA_TRANSACTION_STATE_LOG_MIN_ISR: 1
-      # Each partition keeps 256 MiB and one more segment. `control.epochs.v1` overrides the limit.
+      # A partition keeps 20 hours or 256 MiB, and one more segment, which spans at most 4 hours on `control.*`. The bridges
+      # therefore give `control.commits.v1` a whole day without a limit of bytes. `control.epochs.v1` stays forever.
+      KAFKA_LOG_RETENTION_HOURS: 20
       KAFKA_LOG_RETENTION_BYTES: 268435456
       KAFKA_LOG_SEGMENT_BYTES: 67108864
       KAFKA_LOG_RETENTION_CHECK_INTERVAL_MS: 30000
@@ -177,16 +179,17 @@ services:
     ports: ["127.0.0.1:9092:9092"]
     logging: *logging
 
-  # Creates the JSON topics with their numbers of partitions, and ends. The bridges create all others.
+  # Creates the topics that keep their records for 7 days, and ends. The bridges create `control.*`.
   topics:
     image: *kafka
     command:
       - bash
       - -ec
       - >-
-        for topic in ai.anomalies.json:8 cybermesh.events.json:1 cybermesh.rules.json:1; do
+        for topic in ai.anomalies.json:8 cybermesh.events.json:1 cybermesh.rules.json:1
+        ai.{anomalies,evidence,policy}.v1{:4,.dlq:1}; do
         /opt/kafka/bin/kafka-topics.sh --bootstrap-server kafka:19092 --create --if-not-exists --topic $${topic%:*}
-        --partitions $${topic#*:} --config compression.type=uncompressed; done
+        --partitions $${topic#*:} --config compression.type=uncompressed --config retention.ms=604800000; done
     tmpfs: [/var/lib/kafka/data, /mnt/shared/config, /etc/kafka/secrets]
     depends_on:
       kafka: {condition: service_healthy}

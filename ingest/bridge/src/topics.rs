@@ -5,8 +5,10 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh_forward::sinks::control::EPOCHS;
-use cybermesh_kafka::{Connection, KafkaError, TopicSpec, is_embedded, missing_topics, review_topics};
+use cybermesh_forward::sinks::control::{COMMITS, EPOCHS};
+use cybermesh_kafka::{
+    Connection, KafkaError, Retention, TopicSpec, is_embedded, missing_topics, review_topics,
+};
 use cybermesh_model::chain::SOURCES;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_service::process::blocking;
@@ -30,7 +32,11 @@ pub fn outbound_topics(genesis: &TrustedGenesis) -> Vec<TopicSpec> {
         name: topic.topic.as_str().to_owned(),
         partitions: topic.partitions,
         exact_partitions: true,
-        retain_forever: topic.topic.as_str() == EPOCHS,
+        retention: match topic.topic.as_str() {
+            EPOCHS => Retention::Forever,
+            COMMITS => Retention::Proofs,
+            _ => Retention::Proven,
+        },
     });
     specs.collect()
 }
@@ -45,7 +51,7 @@ pub fn inbound_topics(genesis: &TrustedGenesis) -> Vec<TopicSpec> {
         name,
         partitions,
         exact_partitions: false,
-        retain_forever: false,
+        retention: Retention::Any,
     };
     let both = |name: &&str| [topic((*name).to_owned(), partitions), topic(format!("{name}.dlq"), 1)];
     SOURCES.iter().flat_map(both).collect()

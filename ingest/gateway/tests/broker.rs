@@ -11,7 +11,7 @@ use cybermesh_client::UnsignedEvent;
 use cybermesh_client::submitter::Fate;
 use cybermesh_gateway::{Chain, Conditions, DeadLetters, Delivery, Member, Settings, Source, StartAt};
 use cybermesh_kafka::source::Record;
-use cybermesh_kafka::{Connection, Reader, Sender, TopicSpec, review_topics};
+use cybermesh_kafka::{Connection, Reader, Retention, Sender, TopicSpec, review_topics};
 use cybermesh_proto::{Code, Digest, ItemId, Kid};
 use cybermesh_service::Failure;
 use cybermesh_service::dead_file::DeadFile;
@@ -138,7 +138,7 @@ impl Fixture {
             name: source.into(),
             partitions: PARTITIONS,
             exact_partitions: true,
-            retain_forever: false,
+            retention: Retention::Any,
         }];
         let problems =
             futures::executor::block_on(review_topics(&self.connection, &specs, &mut Default::default()))

@@ -4,10 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use cybermesh_model::chain::SOURCES;
-use rdkafka::admin::{AdminOptions, ConfigResource, NewTopic, ResourceSpecifier, TopicReplication};
+use rdkafka::admin::{
+    AdminOptions, ConfigResource, ConfigResourceResult, NewTopic, ResourceSpecifier, TopicReplication,
+};
 use rdkafka::error::RDKafkaErrorCode;
 
 use crate::connection::Admin;
+use crate::retention::{PROVEN_SEGMENT_MS, Retention, Window};
 use crate::{Connection, KafkaError, REQUEST_TIMEOUT, text};
 
 /// The value -1 selects the broker's default replication factor.
@@ -26,8 +29,8 @@ pub struct TopicSpec {
     pub partitions: u32,
     /// Whether an existing topic must have exactly that partition count.
     pub exact_partitions: bool,
-    /// Whether the topic's records must never expire.
-    pub retain_forever: bool,
+    /// The time for which the topic must keep its records.
+    pub retention: Retention,
 }
 
 /// Returns the names of the topics that do not exist.
@@ -44,19 +47,7 @@ pub async fn review_topics(
     warned: &mut BTreeSet<String>,
 ) -> Result<Vec<String>, KafkaError> {
     let (admin, options) = connection.admin()?;
-    let mut problems = Vec::new();
-    let found = partitions(&admin)?;
-    let new: Vec<_> = specs.iter().filter(|spec| !found.contains_key(&spec.name)).map(new_topic).collect();
-    if !new.is_empty() {
-        for created in admin.create_topics(&new, &options).await? {
-            match created {
-                Ok(_) | Err((_, RDKafkaErrorCode::TopicAlreadyExists)) => {}
-                Err((name, why)) => {
-                    problems.push(format!("topic {name} is missing and cannot be created: {why}"))
-                }
-            }
-        }
-    }
+    let mut problems = create_missing(&admin, specs, &options).await?;
     if !problems.is_empty() {
         return Ok(problems);
     }
@@ -74,6 +65,64 @@ pub async fn review_topics(
     }
     problems.extend(unsafe_settings(&admin, specs, &found, &options, warned).await?);
     Ok(problems)
+}
+
+/// Creates the missing topics, and returns a message for each failure. The topic of the proofs comes last, because its
+/// retention follows from that of the others.
+async fn create_missing(
+    admin: &Admin,
+    specs: &[TopicSpec],
+    options: &AdminOptions,
+) -> Result<Vec<String>, KafkaError> {
+    let found = partitions(admin)?;
+    let missing = specs.iter().filter(|spec| !found.contains_key(&spec.name));
+    let (proofs, others): (Vec<_>, Vec<_>) = missing.partition(|spec| spec.retention == Retention::Proofs);
+    let problems = create(admin, Vec::from_iter(others.into_iter().map(new_topic)), options).await?;
+    if proofs.is_empty() || !problems.is_empty() {
+        return Ok(problems);
+    }
+
+    let proven = Vec::from_iter(specs.iter().filter(|spec| spec.retention == Retention::Proven).cloned());
+    await_topics(admin, &proven)?;
+    let described = describe(admin, &proven, options).await?;
+    let windows = described.iter().flatten().filter_map(window);
+    let needed_ms = Window::longest_life_ms(windows).map(|ms| ms.to_string());
+
+    let mut new = Vec::from_iter(proofs.into_iter().map(new_topic));
+    if let Some(needed_ms) = &needed_ms {
+        new = new.into_iter().map(|topic| topic.set("retention.ms", needed_ms)).collect();
+    }
+    create(admin, new, options).await
+}
+
+async fn create(
+    admin: &Admin,
+    new: Vec<NewTopic<'_>>,
+    options: &AdminOptions,
+) -> Result<Vec<String>, KafkaError> {
+    let mut problems = Vec::new();
+    if new.is_empty() {
+        return Ok(problems);
+    }
+    for created in admin.create_topics(&new, options).await? {
+        match created {
+            Ok(_) | Err((_, RDKafkaErrorCode::TopicAlreadyExists)) => {}
+            Err((name, why)) => {
+                problems.push(format!("topic {name} is missing and cannot be created: {why}"))
+            }
+        }
+    }
+    Ok(problems)
+}
+
+/// Returns the settings of each topic, in the order of `specs`.
+async fn describe(
+    admin: &Admin,
+    specs: &[TopicSpec],
+    options: &AdminOptions,
+) -> Result<Vec<ConfigResourceResult>, KafkaError> {
+    let resources: Vec<_> = specs.iter().map(|spec| ResourceSpecifier::Topic(&spec.name)).collect();
+    Ok(admin.describe_configs(&resources, options).await?)
 }
 
 /// Lists the topics once all of `specs` are among them, or the time is over. The broker confirms a creation before the
@@ -98,7 +147,12 @@ fn new_topic(spec: &TopicSpec) -> NewTopic<'_> {
         // The broker's size limit then applies to decompressed batches. Otherwise a few KB of compressed
         // zeros could exhaust the memory of every consumer.
         .set("compression.type", "uncompressed");
-    if spec.retain_forever { topic.set("retention.ms", "-1").set("retention.bytes", "-1") } else { topic }
+    match spec.retention {
+        Retention::Any => topic,
+        Retention::Proven => topic.set("segment.ms", PROVEN_SEGMENT_MS),
+        Retention::Proofs => topic.set("retention.bytes", "-1"),
+        Retention::Forever => topic.set("retention.ms", "-1").set("retention.bytes", "-1"),
+    }
 }
 
 /// The partition and replica counts of an existing topic.
@@ -137,8 +191,8 @@ async fn unsafe_settings(
     options: &AdminOptions,
     warned: &mut BTreeSet<String>,
 ) -> Result<Vec<String>, KafkaError> {
-    let resources: Vec<_> = specs.iter().map(|spec| ResourceSpecifier::Topic(&spec.name)).collect();
-    let described = admin.describe_configs(&resources, options).await?;
+    let described = describe(admin, specs, options).await?;
+    warn_if_proofs_expire_first(specs, &described, warned);
     let mut problems = Vec::new();
 
     for (spec, described) in specs.iter().zip(described) {
@@ -165,6 +219,36 @@ async fn unsafe_settings(
     Ok(problems)
 }
 
+/// Early expiry is only a warning, because consumers that keep up lose nothing.
+fn warn_if_proofs_expire_first(
+    specs: &[TopicSpec],
+    described: &[ConfigResourceResult],
+    warned: &mut BTreeSet<String>,
+) {
+    let windows = |wanted: Retention| {
+        let topics = specs.iter().zip(described).filter(move |(spec, _)| spec.retention == wanted);
+        topics.filter_map(|(spec, resource)| Some((spec.name.as_str(), window(resource.as_ref().ok()?)?)))
+    };
+
+    for (topic, proofs) in windows(Retention::Proofs) {
+        let needed = proofs.needed_to_outlive(windows(Retention::Proven).map(|(_, window)| window));
+        if !needed.is_empty() && warned.insert(format!("{topic} {needed}")) {
+            let note = "a consumer that starts late cannot verify the older records of the other topics";
+            let remedy = format!("set {needed} on {topic}; see docs/operating/kafka.md#retention");
+            tracing::warn!(event = "proofs_expire_first", topic, note, remedy);
+        }
+    }
+}
+
+fn window(resource: &ConfigResource) -> Option<Window> {
+    let number = |name| setting(resource, name)?.parse().ok();
+    Some(Window {
+        ms: number("retention.ms")?,
+        bytes: number("retention.bytes")?,
+        segment_ms: number("segment.ms")?,
+    })
+}
+
 fn setting<'a>(resource: &'a ConfigResource, name: &str) -> Option<&'a str> {
     resource.entries.iter().find(|entry| entry.name == name)?.value.as_deref()
 }
@@ -174,7 +258,8 @@ fn check_settings(spec: &TopicSpec, resource: &ConfigResource) -> Vec<String> {
     let value = |name| setting(resource, name).unwrap_or_default();
     let compact = value("cleanup.policy").contains("compact");
     let unclean = value("unclean.leader.election.enable") == "true";
-    let expires = spec.retain_forever && [value("retention.ms"), value("retention.bytes")] != ["-1"; 2];
+    let expires = spec.retention == Retention::Forever
+        && [value("retention.ms"), value("retention.bytes")] != ["-1"; 2];
 
     let line = |setting: &str, loss: &str| format!("topic {topic} has {setting}, which loses {loss}");
     let mut problems = Vec::new();

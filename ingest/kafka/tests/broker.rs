@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 
 use cybermesh_kafka::source::Record;
 use cybermesh_kafka::{
-    Committed, Connection, Reader, Sender, TopicPartition, TopicSpec, purge, read_at, review_topics, scan,
+    Committed, Connection, Reader, Retention, Sender, TopicPartition, TopicSpec, purge, read_at,
+    review_topics, scan,
 };
 use cybermesh_support::{Need, TIMEOUT, needs, raw_kafka, until};
 use rdkafka::ClientConfig;
@@ -59,7 +60,7 @@ fn missing_topics_are_created_and_unsafe_settings_are_reported() {
         name: name.into(),
         partitions,
         exact_partitions: true,
-        retain_forever: false,
+        retention: Retention::Any,
     };
     let check = |specs: &[TopicSpec]| {
         futures::executor::block_on(review_topics(&connection(), specs, &mut Default::default())).unwrap()
@@ -71,6 +72,35 @@ fn missing_topics_are_created_and_unsafe_settings_are_reported() {
     assert!(problems[0].starts_with("topic missing has 3 partitions, the genesis says 5"), "{problems:?}");
     assert!(problems[1].starts_with("topic compact has cleanup.policy=compact"), "{problems:?}");
     assert_eq!(problems.len(), 2, "{problems:?}");
+}
+
+#[test]
+fn proofs_are_created_to_outlive_their_records_and_a_shorter_retention_gives_a_warning() {
+    needs(&[Need::Broker]);
+    let new = |name| NewTopic::new(name, 1, TopicReplication::Fixed(1)).set("segment.ms", "5000");
+    let long = new("long").set("retention.ms", "9000000000");
+    let short = new("short-proofs").set("retention.ms", "9000000000").set("retention.bytes", "1000000");
+    make(&[long, short], &[("long".to_owned(), 1), ("short-proofs".to_owned(), 1)]);
+
+    let warnings = |proofs: &str, proven: &str| {
+        let spec = |name: &str, retention| TopicSpec {
+            name: name.into(),
+            partitions: 1,
+            exact_partitions: true,
+            retention,
+        };
+        let specs = [spec(proofs, Retention::Proofs), spec(proven, Retention::Proven)];
+        let mut warned = Default::default();
+        let problems =
+            futures::executor::block_on(review_topics(&connection(), &specs, &mut warned)).unwrap();
+        assert_eq!(problems, <[String; 0]>::default());
+        Vec::from_iter(warned.into_iter().filter(|warning| !warning.contains("replica")))
+    };
+    assert_eq!(warnings("first-proofs", "new"), <[String; 0]>::default());
+    assert_eq!(warnings("second-proofs", "long"), <[String; 0]>::default());
+    // The topic `new` has the broker's 7 days, and segments of 4 hours.
+    assert_eq!(warnings("first-proofs", "long"), ["first-proofs retention.ms=9000005000"]);
+    assert_eq!(warnings("short-proofs", "long"), ["short-proofs retention.bytes=-1,retention.ms=9000005000"]);
 }
 
 /// With Kafka's default of 5 minutes, the second member's wait would time out.

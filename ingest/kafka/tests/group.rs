@@ -1,6 +1,6 @@
 //! Tests a member of a group against the embedded broker.
 
-use cybermesh_kafka::{Connection, EmbeddedBroker, Sender, TopicPartition, TopicSpec};
+use cybermesh_kafka::{Connection, EmbeddedBroker, Retention, Sender, TopicPartition, TopicSpec};
 
 use crate::common::{join, next_record};
 
@@ -8,8 +8,12 @@ use crate::common::{join, next_record};
 fn reading_from_an_earlier_offset_forgets_the_position_and_the_pause() {
     let tp = TopicPartition { topic: "events".into(), partition: 0 };
     let broker = EmbeddedBroker::start().unwrap();
-    let spec =
-        TopicSpec { name: tp.topic.clone(), partitions: 1, exact_partitions: false, retain_forever: false };
+    let spec = TopicSpec {
+        name: tp.topic.clone(),
+        partitions: 1,
+        exact_partitions: false,
+        retention: Retention::Any,
+    };
     broker.create(&[spec]).unwrap();
     let connection = Connection { bootstrap: broker.address(), ..Connection::default() };
     Sender::new(&connection).unwrap().write_all(&vec![(tp.clone(), vec![7]); 10]).unwrap();

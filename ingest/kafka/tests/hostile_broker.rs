@@ -2,7 +2,7 @@
 //! broker's responses.
 
 use cybermesh_kafka::{
-    Connection, EmbeddedBroker, Group, Reader, Sender, TopicPartition, TopicSpec, review_topics,
+    Connection, EmbeddedBroker, Group, Reader, Retention, Sender, TopicPartition, TopicSpec, review_topics,
 };
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
@@ -13,7 +13,7 @@ use crate::proxy;
 const TOPIC: &str = "ai.anomalies.v1";
 
 fn spec(name: &str, partitions: u32) -> TopicSpec {
-    TopicSpec { name: name.into(), partitions, exact_partitions: false, retain_forever: false }
+    TopicSpec { name: name.into(), partitions, exact_partitions: false, retention: Retention::Any }
 }
 
 fn broker(topics: &[TopicSpec]) -> EmbeddedBroker {

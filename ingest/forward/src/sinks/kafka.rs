@@ -193,7 +193,7 @@ fn produce(
 
 #[cfg(test)]
 mod tests {
-    use cybermesh_kafka::{EmbeddedBroker, TopicSpec, scan};
+    use cybermesh_kafka::{EmbeddedBroker, Retention, TopicSpec, scan};
 
     use super::*;
     use crate::position_file::tests::{one_height, records, refused};
@@ -201,8 +201,12 @@ mod tests {
     #[tokio::test]
     async fn large_records_and_forbidden_topics_are_refused_and_the_others_arrive_once() {
         let broker = EmbeddedBroker::start().unwrap();
-        let topic =
-            TopicSpec { name: "siem".into(), partitions: 1, exact_partitions: true, retain_forever: false };
+        let topic = TopicSpec {
+            name: "siem".into(),
+            partitions: 1,
+            exact_partitions: true,
+            retention: Retention::Any,
+        };
         broker.create(&[topic]).unwrap();
         let folder = tempfile::tempdir().unwrap();
         let position = PositionFile::new(folder.path().join("a.position"));

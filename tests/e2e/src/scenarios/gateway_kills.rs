@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use cybermesh_harness::Process;
-use cybermesh_kafka::{Connection, TopicPartition, TopicSpec, review_topics, scan};
+use cybermesh_kafka::{Connection, Retention, TopicPartition, TopicSpec, review_topics, scan};
 use cybermesh_proto::event::{BareEvent, Bundle};
 use cybermesh_proto::message::record_from_bytes;
 
@@ -108,7 +108,7 @@ async fn create_topic(connection: &Connection) -> Result<(), TestError> {
         name: TOPIC.into(),
         partitions: PARTITIONS,
         exact_partitions: true,
-        retain_forever: false,
+        retention: Retention::Any,
     };
     Ok(review_topics(connection, &[spec], &mut Default::default())
         .await

@@ -8,7 +8,7 @@ use cybermesh_executor::context::outbound::heads;
 use cybermesh_fixtures::consumer::topics::{Partition, Topics};
 use cybermesh_fixtures::consumer::{RecordStatus, RecordVerifier};
 use cybermesh_fixtures::fake::{AcceptAll, signature, validator};
-use cybermesh_kafka::{EmbeddedBroker, TopicSpec};
+use cybermesh_kafka::{EmbeddedBroker, Retention, TopicSpec};
 use cybermesh_proto::ValidatorIndex;
 use cybermesh_proto::commits::CommitsRecord;
 use cybermesh_proto::consensus::{AttestationStatement, Decision, DecisionCertificate, QuorumSignatures};
@@ -105,7 +105,7 @@ async fn place_has_the_end_of_the_commits_and_the_last_written_block() {
     let (chain, heights, _) = history();
     let broker = EmbeddedBroker::start().unwrap();
     let commits =
-        TopicSpec { name: COMMITS.into(), partitions: 1, exact_partitions: true, retain_forever: false };
+        TopicSpec { name: COMMITS.into(), partitions: 1, exact_partitions: true, retention: Retention::Any };
     broker.create(&[commits]).unwrap();
     let connection = Connection { bootstrap: broker.address(), ..Connection::default() };
 

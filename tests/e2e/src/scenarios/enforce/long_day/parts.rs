@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use cybermesh_harness::Cli;
-use cybermesh_kafka::{Connection, TopicSpec, review_topics};
+use cybermesh_kafka::{Connection, Retention, TopicSpec, review_topics};
 use cybermesh_proto::event::Demand;
 use cybermesh_server::home::ProducerPlan;
 use cybermesh_support::TIMEOUT;
@@ -165,7 +165,7 @@ async fn create_topics(connection: &Connection, names: &[String]) -> Result<(), 
         name: name.clone(),
         partitions: 1,
         exact_partitions: true,
-        retain_forever: false,
+        retention: Retention::Any,
     };
     let topics = Vec::from_iter(names.iter().map(topic));
     review_topics(connection, &topics, &mut Default::default()).await.map(drop).map_err(violation)
