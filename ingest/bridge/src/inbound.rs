@@ -250,7 +250,7 @@ impl<'a> Assignment<'a> {
         while let Some(job) = self.backlog.take() {
             self.running.push(Box::pin(async move {
                 let began = Instant::now();
-                let delivery = nodes.deliver(&job.bundle).await;
+                let delivery = nodes.deliver_from(job.place.0.partition, &job.bundle).await;
                 Ok(Step::Answered { job, delivery, is_late: began.elapsed() > PATIENCE })
             }));
         }

@@ -15,7 +15,7 @@ use crate::shared::nodes::{BrokerArgs, NodeArgs};
 
 /// Connect the cluster with Kafka.
 #[derive(Args)]
-#[command(mut_arg("node", |node| node.help("Begin at this node of endpoints.json. The default is a random node")))]
+#[command(mut_arg("node", |node| node.help("Read from this node of endpoints.json first. The default is a random node")))]
 pub(crate) struct Arguments {
     /// Name of both consumer groups.
     ///

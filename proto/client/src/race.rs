@@ -24,13 +24,19 @@ use crate::error::ClientError;
 pub const PATIENCE: Duration = Duration::from_secs(1);
 /// The time doubles with each late node, up to 8 s, so that a slow cluster does not get each request from all sides.
 const PATIENCE_MAX: Duration = Duration::from_secs(8);
+/// A detour from a common order lasts a minute. Its end then delays one request by a second, if the node is still slow.
+const DETOUR: Duration = Duration::from_secs(60);
 
-/// The indexes of a client's nodes, the preferred one first. All races of the client share the list.
+/// The indexes of a client's nodes, the preferred one first. Many races share the list.
 pub(crate) struct Order(Mutex<Vec<usize>>);
 
 impl Order {
     pub(crate) fn new(nodes: usize) -> Self {
-        Self(Mutex::new((0..nodes).collect()))
+        Self::of((0..nodes).collect())
+    }
+
+    const fn of(nodes: Vec<usize>) -> Self {
+        Self(Mutex::new(nodes))
     }
 
     /// Moves a node to the end.
@@ -40,6 +46,43 @@ impl Order {
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Vec<usize>> {
         lock(&self.0)
+    }
+}
+
+/// An order with which several clients begin, and to which they return. Otherwise their detours would drive them apart.
+///
+/// After a detour, one request tries the common order, and the others follow its result. A silent node thus delays one
+/// request in each minute, instead of all requests of one second.
+pub(crate) struct CommonOrder {
+    common: Vec<usize>,
+    pub(crate) present: Order,
+    /// The time of the next trial, during a detour.
+    trial_at: Mutex<Option<Instant>>,
+}
+
+impl CommonOrder {
+    pub(crate) fn new(common: Vec<usize>) -> Self {
+        Self { present: Order::of(common.clone()), common, trial_at: Mutex::default() }
+    }
+
+    /// Returns the order for a trial, if one is due. Every request calls this function first.
+    pub(crate) fn trial(&self, now: Instant) -> Option<Order> {
+        let mut trial_at = lock(&self.trial_at);
+        if *self.present.lock() == self.common {
+            *trial_at = None;
+            return None;
+        }
+
+        if now < *trial_at.get_or_insert(now + DETOUR) {
+            return None;
+        }
+        *trial_at = Some(now + DETOUR);
+        Some(Order::of(self.common.clone()))
+    }
+
+    /// Continues with the order that a finished trial has left.
+    pub(crate) fn adopt(&self, trial: &Order) {
+        self.present.lock().clone_from(&trial.lock());
     }
 }
 
@@ -194,6 +237,29 @@ mod tests {
 
         assert_eq!(race.next().await.0, 0);
         assert_eq!(*order.lock(), [1, 2, 0]);
+    }
+
+    #[test]
+    fn one_request_in_each_minute_of_a_detour_tries_the_common_order() {
+        let start = Instant::now();
+        let order = CommonOrder::new(vec![2, 0, 1]);
+        let trial = |seconds| order.trial(start + Duration::from_secs(seconds));
+        assert!(trial(0).is_none() && trial(100).is_none());
+        order.present.demote(2);
+        order.present.demote(0);
+        assert!(trial(100).is_none() && trial(159).is_none());
+
+        // Node 2 is still slow, and node 0 has recovered.
+        let first = trial(160).unwrap();
+        assert!(trial(160).is_none());
+        assert_eq!((first.lock().clone(), order.present.lock().clone()), (vec![2, 0, 1], vec![1, 2, 0]));
+        first.demote(2);
+        order.adopt(&first);
+        assert_eq!(*order.present.lock(), [0, 1, 2]);
+
+        order.adopt(&trial(220).unwrap());
+        assert_eq!(*order.present.lock(), [2, 0, 1]);
+        assert!(trial(900).is_none());
     }
 
     fn round_trip(length_ms: u64, age_ms: u64) -> Option<RoundTrip> {

@@ -250,6 +250,9 @@ fn bridges() -> Vec<Test> {
             control_topics::recreate(&plan, size(1, 9)).await
         }),
         scenario(&[Kafka], "unsafe-topics", async |plan| control_topics::make_unsafe(&plan).await),
+        scenario(&[Kafka, Release, Timed], "separate-groups", async |plan| {
+            bridge_setups::separate_groups(&plan).await
+        }),
         scenario(&[Kafka], "kafka-added", async |plan| bridge_setups::add_kafka(&plan).await),
         scenario(&[Kafka, Isolated], "bridge-role", async |plan| bridge_setups::role_suffices(&plan).await),
     ]

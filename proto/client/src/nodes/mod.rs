@@ -22,7 +22,7 @@ pub use self::votes::{Delivery, Number};
 use self::votes::{StreamRows, Votes};
 use crate::cluster::Quorums;
 use crate::error::Result;
-use crate::race::{Order, Race, RoundTrip};
+use crate::race::{CommonOrder, Order, Race, RoundTrip};
 use crate::readers::check_recent;
 use crate::{Client, ClientError, Cluster};
 
@@ -34,6 +34,8 @@ pub struct Nodes {
     cluster: Cluster,
     proof_interval: Duration,
     order: Order,
+    /// One order for each node, which begins at that node. The partitions of a topic take these in turn.
+    partition_orders: Vec<CommonOrder>,
     known: Mutex<Known>,
 }
 
@@ -52,7 +54,10 @@ impl Nodes {
     /// Begins at the cluster's first node. Requests within `proof_interval`, which is not zero, share a certificate.
     #[must_use]
     pub fn new(cluster: Cluster, proof_interval: Duration) -> Self {
-        Self { order: Order::new(cluster.nodes.len()), cluster, proof_interval, known: Mutex::default() }
+        let names = Vec::from_iter(cluster.nodes.iter().map(|node| node.name.as_str()));
+        let partition_orders = rotations_by_name(&names).into_iter().map(CommonOrder::new).collect();
+        let order = Order::new(cluster.nodes.len());
+        Self { cluster, proof_interval, order, partition_orders, known: Mutex::default() }
     }
 
     /// Returns the addresses of the nodes.
@@ -68,14 +73,34 @@ impl Nodes {
 
     /// Submits a bundle until its events have used their numbers, or the nodes agree that they do not take it.
     pub async fn deliver(&self, bundle: &Arc<Bundle>) -> Delivery {
+        self.deliver_in(&self.order, bundle).await
+    }
+
+    /// Works like [`Self::deliver`], for a bundle that other clients read from the same Kafka partition. All of them begin at
+    /// one node, whose pool knows the copies. Different nodes would each order and store their own copy.
+    pub async fn deliver_from(&self, partition: u32, bundle: &Arc<Bundle>) -> Delivery {
+        let Some(index) = (partition as usize).checked_rem(self.partition_orders.len()) else {
+            return self.deliver(bundle).await;
+        };
+        let order = &self.partition_orders[index];
+        let Some(trial) = order.trial(tokio::time::Instant::now()) else {
+            return self.deliver_in(&order.present, bundle).await;
+        };
+
+        let delivery = self.deliver_in(&trial, bundle).await;
+        order.adopt(&trial);
+        delivery
+    }
+
+    async fn deliver_in(&self, order: &Order, bundle: &Arc<Bundle>) -> Delivery {
         // Each node orders its own copy of a bundle, so a fixed wait would multiply the load of an overloaded cluster.
         let earlier = lock(&self.known).decided;
-        let mut race = Race::new(&self.order, |node| self.vote(node, bundle)).after(earlier);
+        let mut race = Race::new(order, |node| self.vote(node, bundle)).after(earlier);
         let mut votes = Votes::default();
         loop {
             let (node, vote) = self.next_answer(&mut race).await;
             if let Some(delivery) = votes.add(node, vote, self.quorums()) {
-                votes.against(&delivery).for_each(|wrong| self.order.demote(wrong));
+                votes.against(&delivery).for_each(|wrong| order.demote(wrong));
                 if matches!(delivery, Delivery::Used(_)) {
                     lock(&self.known).decided = race.round_trip;
                 }
@@ -216,9 +241,31 @@ impl Nodes {
     }
 }
 
+/// Returns each rotation of the nodes' indexes, sorted by name. Clients with the same nodes thus get the same rotations,
+/// however their lists begin.
+fn rotations_by_name(names: &[&str]) -> Vec<Vec<usize>> {
+    let mut sorted = Vec::from_iter(0..names.len());
+    sorted.sort_by_key(|node| names[*node]);
+    (0..sorted.len()).map(|first| [&sorted[first..], &sorted[..first]].concat()).collect()
+}
+
 /// Returns whether a refusal says nothing about the bundle.
 fn concerns_the_node(code: Code) -> bool {
     let family = code.name().split('.').next();
     matches!(code, Code::AuthzDenyPermission | Code::WireVersion)
         || matches!(family, Some("node" | "api" | "batch" | "epoch" | "protocol"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_whose_lists_begin_at_different_nodes_have_the_same_orders() {
+        for names in [["a", "b", "c"], ["c", "a", "b"], ["b", "a", "c"]] {
+            let spelled = |order: Vec<usize>| String::from_iter(order.into_iter().map(|node| names[node]));
+            let orders = Vec::from_iter(rotations_by_name(&names).into_iter().map(spelled));
+            assert_eq!(orders, ["abc", "bca", "cab"]);
+        }
+    }
 }

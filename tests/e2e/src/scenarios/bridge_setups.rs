@@ -1,7 +1,7 @@
-//! Gives a running chain its bridges: beside the nodes, or with a credential of their own.
+//! Gives a running chain its bridges: beside the nodes, in separate groups, or with a credential of their own.
 //!
 //! **Checks**: the records from before the bridges are published, too, and events from Kafka are decided. A remote bridge
-//! needs only TLS and the role `bridge`, and goes on after a restart of all nodes.
+//! needs only TLS and the role `bridge`, and goes on after a restart of all nodes. Separate groups store an event once.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::process::Command;
@@ -9,15 +9,18 @@ use std::process::Command;
 use rustix::process::Signal;
 
 use crate::control::ControlObserver;
+use crate::error::ensure;
 use crate::load::Load;
 use crate::machines::shell;
 use crate::operator::{path, run_cli};
 use crate::producers::KafkaProducers;
 use crate::programs::Programs;
-use crate::{Plan, TestCluster, TestError, broker};
+use crate::{Plan, TestCluster, TestError, bridges, broker};
 
 /// The number of events in one step.
 const EVENTS: u64 = 200;
+/// The number of events that each wait for the record of the previous one.
+const SINGLE_EVENTS: u64 = 50;
 /// The load in events per second.
 const RATE: u64 = 40;
 const IN_FLIGHT: usize = 100;
@@ -37,6 +40,28 @@ pub async fn add_kafka(plan: &Plan) -> Result<Vec<(&'static str, String)>, TestE
         producers.write_and_wait(cluster, &mut control, EVENTS).await?;
         cluster.check_invariants(&producers.sent_by_correct()).await?;
         Ok(vec![("events with a record", format!("{}, {before} from before Kafka", control.events.len()))])
+    })
+    .await
+}
+
+/// Gives each bridge its own group, and counts the copies that the chain stores of events that arrive one by one.
+pub async fn separate_groups(plan: &Plan) -> Result<Vec<(&'static str, String)>, TestError> {
+    TestCluster::run(plan, async |cluster| {
+        cluster.stop_bridges()?;
+        for index in 0..cluster.n() {
+            let owner = cluster.name(index);
+            bridges::set_option(cluster, index, "--group", &owner);
+        }
+        cluster.start_bridges()?;
+
+        let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
+        for _ in 0..SINGLE_EVENTS {
+            producers.write_and_wait(cluster, &mut control, 1).await?;
+        }
+        let copies = cluster.check_invariants(&producers.sent_by_correct()).await?.duplicates;
+        let line = format!("{copies} for {SINGLE_EVENTS} events");
+        ensure(copies <= SINGLE_EVENTS / 10, || format!("the chain has too many further copies: {line}"))?;
+        Ok(vec![("further copies", line)])
     })
     .await
 }
