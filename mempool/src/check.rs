@@ -22,7 +22,7 @@ use std::sync::Arc;
 use cybermesh_proto::consensus::{
     Batch, BatchHeader, Checked, Committee, Evidence, Item, ItemKind, LogReport,
 };
-use cybermesh_proto::event::{Bundle, SignedEvent, Signer, verify_batch};
+use cybermesh_proto::event::{Bundle, SMALL_BUNDLE_EVENTS_MAX, SignedEvent, Signer, verify_batch};
 use cybermesh_proto::event_type::{
     AGENT_ENFORCED, REMEDIES, SOURCE_REPORT, is_reserved, is_unnumbered, may_sign,
 };
@@ -45,8 +45,6 @@ use crate::rules::{
 /// The signatures of 256 items are verified together. Larger groups are no faster.
 const CHUNK_ITEMS: usize = 256;
 
-/// A small bundle has at most 15 events. Almost every larger bundle of a busy detector has a critical event.
-const SMALL_EVENTS_MAX: usize = 15;
 /// A bundle of remedies in the first lane has at most 32 KiB, so that it delays no other system item.
 const REMEDY_BYTES_MAX: usize = 32 * 1024;
 
@@ -351,7 +349,7 @@ impl RegistryView<'_> {
         }
 
         let events = bundle.events();
-        if events.len() > SMALL_EVENTS_MAX {
+        if events.len() > SMALL_BUNDLE_EVENTS_MAX {
             // A large bundle must neither get a batch of its own nor hurry a block, or a busy chain would have no pace.
             // With one lane for all large bundles, none overtakes an earlier one of its stream.
             lane = Lane::Normal;

@@ -89,6 +89,60 @@ func TestBusyProducerBundlesItsEventsWithoutAGap(t *testing.T) {
 	}
 }
 
+func TestEventsLingerUntilACriticalEventAFlushOrTheClose(t *testing.T) {
+	_, kafka := startBroker(t)
+	ctx, config := limited(t), producerConfig(t, kafka)
+	config.Linger = lingerMax
+	producer := must(NewProducer(ctx, config))
+	send := func(ordinary int, last uint32) {
+		for number := range ordinary + 1 {
+			event := finding(number)
+			if number == ordinary {
+				event.SeverityID = last
+			}
+			must(producer.Send(ctx, event, nil))
+			// Only an empty queue lets the producer decide whether to wait.
+			for len(producer.queue) > 0 {
+				time.Sleep(time.Millisecond)
+			}
+		}
+	}
+	send(0, 1)
+	readBundles(t, config, 41)
+	send(14, 5)
+	send(15, 6)
+	send(2, 1)
+	must(0, producer.Flush(ctx))
+	send(1, 1)
+	must(0, producer.Close())
+
+	var sizes []int
+	for _, bundle := range readBundles(t, config, 77) {
+		sizes = append(sizes, len(bundle))
+	}
+	if !slices.Equal(sizes, []int{1, 15, 15, 1, 3, 2}) {
+		t.Errorf("the bundles have %v events", sizes)
+	}
+}
+
+func TestCrashLosesOnlyLingeringEventsBeyondTheCursor(t *testing.T) {
+	_, kafka := startBroker(t)
+	ctx, config := limited(t), producerConfig(t, kafka)
+	config.Linger = lingerMax
+	first := must(NewProducer(ctx, config))
+	must(first.Send(ctx, finding(1), []byte("1")))
+	must(0, first.Flush(ctx))
+	must(first.Send(ctx, finding(2), []byte("2")))
+	must(0, first.stop())
+
+	second := must(NewProducer(ctx, config))
+	must(second.Send(ctx, finding(2), []byte("2")))
+	must(0, second.Close())
+	if events := slices.Concat(readBundles(t, config, 42)...); string(second.Resumed()) != "1" || len(events) != 2 {
+		t.Errorf("resumed at %q, and Kafka has %d events", second.Resumed(), len(events))
+	}
+}
+
 func TestEventOfAnotherNetworkOrTenantIsRefused(t *testing.T) {
 	_, kafka := startBroker(t)
 	ctx := limited(t)
@@ -115,7 +169,7 @@ func TestCriticalEventOtherTypeAndSizeEndABundle(t *testing.T) {
 	for _, bundle := range cutIntoBundles(entries) {
 		sizes = append(sizes, len(bundle))
 	}
-	if !slices.Equal(sizes, []int{2, 1, 1, 1, 2, 2}) {
+	if !slices.Equal(sizes, []int{3, 1, 1, 2, 2}) {
 		t.Errorf("the bundles have %v events", sizes)
 	}
 }
@@ -151,7 +205,7 @@ func TestBundleThatKafkaNeverGotIsSentByTheNextProducer(t *testing.T) {
 	if _, err := NewProducer(ctx, config); err == nil {
 		t.Fatal("two producers share a journal")
 	}
-	must(0, first.Close())
+	must(0, first.stop())
 
 	config.Highest = func(context.Context, Hash, uint32) (uint64, error) { return 0, errors.New("the journal is not new") }
 	second := must(NewProducer(ctx, config))

@@ -16,8 +16,12 @@ import (
 )
 
 const (
-	// While a bundle is in flight, an event waits this long for others.
-	gatherMax = 5 * time.Millisecond
+	// A producer sends at most one bundle in this time by default, and never lingers for longer than the limit.
+	lingerDefault, lingerMax = 250 * time.Millisecond, 5 * time.Second
+	// Only a bundle of at most this many events gets the critical lane.
+	smallBundleEventsMax = 15
+	// Close waits this long for Kafka. The journal keeps the bundles for the next producer.
+	closeTimeout = 5 * time.Second
 	// The bundles that await Kafka's answer take at most 2 MiB.
 	inFlightMax = 16
 	// Send blocks while this many events wait, which take at most 64 MiB.
@@ -44,14 +48,17 @@ type ProducerConfig struct {
 	EventBytesMax int
 	// EncryptFor makes Send encrypt each payload, or refuse the event. Only ciphertexts reach the journal and Kafka.
 	EncryptFor *Reader
+	// Linger is the shortest time between two bundles that are neither full, critical nor flushed. It is 250 ms if it is 0,
+	// and at most 5 s. With a negative time, each event leaves at once.
+	Linger time.Duration
 	// Highest returns the stream's highest used number, if the journal is new. [Home.Producer] asks the nodes.
 	Highest func(ctx context.Context, kid Hash, stream uint32) (uint64, error)
 }
 
 // Producer numbers, bundles, signs and sends the events of one stream. It is safe for concurrent use.
 //
-// An idle producer sends at once. Otherwise it gathers events for at most 5 ms. A bundle is in the journal before it leaves
-// the process, and the next producer with that journal sends it again until Kafka has it. Nodes apply a copy only once.
+// The first event after a pause leaves at once, and later events linger for [ProducerConfig.Linger]. A bundle is in the journal
+// before it leaves the process, and the next producer with that journal sends it again until Kafka has it. Nodes apply a copy only once.
 type Producer struct {
 	config  ProducerConfig
 	kid     Hash
@@ -71,6 +78,8 @@ type Producer struct {
 	reports   chan uint64
 	inFlight  int
 	delivered []uint64
+	// Events linger until this time, which lies one period after the last bundle.
+	due time.Time
 }
 
 // queued is an event, or else a request to flush.
@@ -78,7 +87,6 @@ type queued struct {
 	event   Event
 	size    int
 	cursor  []byte
-	at      time.Time
 	flushed chan struct{}
 }
 
@@ -86,6 +94,9 @@ type queued struct {
 func NewProducer(ctx context.Context, config ProducerConfig) (p *Producer, err error) {
 	if config.Highest == nil {
 		return nil, errors.New("the producer needs the function Highest; Home.Producer sets it")
+	}
+	if config.Linger = cmp.Or(config.Linger, lingerDefault); config.Linger > lingerMax {
+		return nil, fmt.Errorf("a producer lingers for at most %v", lingerMax)
 	}
 	config.EventBytesMax = min(cmp.Or(config.EventBytesMax, eventBytesMax), eventBytesMax)
 	p = &Producer{
@@ -123,7 +134,8 @@ func (p *Producer) Resumed() []byte { return p.resumed }
 // Send queues an event and returns its id. `cursor` is the event's place in the caller's input, and may be nil.
 //
 // Send fills in the network, tenant, producer, stream, number and content hash, and a missing time or schema version.
-// An invalid event, or one that names another network or tenant, is refused and uses no number.
+// An invalid event, or one that names another network or tenant, is refused and uses no number. The event may still linger in
+// memory when Send returns, so only Flush and the cursor say that a crash cannot lose it.
 func (p *Producer) Send(ctx context.Context, event Event, cursor []byte) (Hash, error) {
 	if event.Network != "" && event.Network != p.config.Network {
 		return Hash{}, refuse("event.field", "the event has the network %q, but the producer has %q", event.Network, p.config.Network)
@@ -151,7 +163,7 @@ func (p *Producer) Send(ctx context.Context, event Event, cursor []byte) (Hash, 
 	// The decoded event shares no memory with the caller.
 	event, err := admitEvent(encoded, p.config.EventBytesMax)
 	if err == nil {
-		err = p.enqueue(ctx, queued{event: event, size: len(encoded) + eventOverhead, cursor: bytes.Clone(cursor), at: time.Now()})
+		err = p.enqueue(ctx, queued{event: event, size: len(encoded) + eventOverhead, cursor: bytes.Clone(cursor)})
 	}
 	if err != nil {
 		return Hash{}, err
@@ -160,7 +172,7 @@ func (p *Producer) Send(ctx context.Context, event Event, cursor []byte) (Hash, 
 	return event.ID(), nil
 }
 
-// Flush waits until Kafka has acknowledged all events that were sent before the call.
+// Flush sends the events that linger, and waits until Kafka has acknowledged all events that were sent before the call.
 func (p *Producer) Flush(ctx context.Context) error {
 	flushed := make(chan struct{})
 	if err := p.enqueue(ctx, queued{flushed: flushed}); err != nil {
@@ -176,8 +188,19 @@ func (p *Producer) Flush(ctx context.Context) error {
 	}
 }
 
-// Close stops the producer like a crash: queued events that are not in the journal are dropped. Call Flush first.
+// Close flushes for at most 5 s, and stops the producer. After an error, continue at the cursor of the next producer.
 func (p *Producer) Close() error {
+	ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
+	defer cancel()
+	var unsent error
+	if err := p.Flush(ctx); err != nil && !errors.Is(err, errClosed) {
+		unsent = fmt.Errorf("the last events may not have reached %s: %w", p.config.Topic, err)
+	}
+	return errors.Join(unsent, p.stop())
+}
+
+// stop ends the producer like a crash: events that are not in the journal are dropped.
+func (p *Producer) stop() error {
 	p.fail(errClosed)
 	<-p.stopped
 	p.kafka.Close()
@@ -214,6 +237,7 @@ func (p *Producer) run(undelivered []storedBundle) {
 					cursor = entry.cursor
 				}
 			}
+			p.due = time.Now().Add(p.config.Linger)
 			p.store(bundles, cursor)
 			p.produce(bundles)
 		}
@@ -227,8 +251,9 @@ func (p *Producer) run(undelivered []storedBundle) {
 // gather returns the events for one write of the journal, and the request to flush that ended them, if any.
 func (p *Producer) gather() (entries []queued, flushed chan struct{}) {
 	var deadline <-chan time.Time
-	for len(entries) < bundleEventsMax {
-		if len(entries) > 0 && len(p.queue) == 0 && p.inFlight == 0 {
+	for size := 0; len(entries) < bundleEventsMax; {
+		// A full bundle leaves, but a backlog first fills further ones, which share the sync of the journal.
+		if size >= bundleBytesSafe-proofBytesMax && len(p.queue) == 0 {
 			break
 		}
 		// Events that wait already join the bundle, however late it is.
@@ -241,10 +266,12 @@ func (p *Producer) gather() (entries []queued, flushed chan struct{}) {
 			if entry.flushed != nil {
 				return entries, entry.flushed
 			}
-			if entries = append(entries, entry); entry.event.isCritical() {
+			entries, size = append(entries, entry), size+entry.size
+			if entry.event.isCritical() {
 				return entries, nil
-			} else if len(entries) == 1 {
-				deadline = time.After(time.Until(entry.at.Add(gatherMax)))
+			}
+			if len(entries) == 1 {
+				deadline = time.After(time.Until(p.due))
 			}
 		case lastSeq := <-p.reports:
 			p.inFlight, p.delivered = p.inFlight-1, append(p.delivered, lastSeq)
@@ -259,18 +286,19 @@ func (p *Producer) gather() (entries []queued, flushed chan struct{}) {
 
 func (e Event) isCritical() bool { return e.SeverityID == 5 || e.SeverityID == 6 }
 
-// travelsAlone is true for a critical event, because the critical lane is narrow, and for an event with a chain of custody,
-// because one bad hop refuses the whole bundle.
-func (e Event) travelsAlone() bool { return e.isCritical() || len(e.Custody) > 0 }
+// travelsAlone is true for an event with a chain of custody, because one bad hop refuses the whole bundle.
+func (e Event) travelsAlone() bool { return len(e.Custody) > 0 }
 
-// cutIntoBundles keeps types apart, because a node refuses a whole bundle for one type that the key may not send.
+// cutIntoBundles keeps types apart, because a node refuses a whole bundle for one type that the key may not send. A critical
+// event closes its bundle, and joins none that would be too large for the critical lane.
 func cutIntoBundles(entries []queued) (bundles [][]Event) {
 	var previous Event
 	size := 0
 	for _, entry := range entries {
 		event := entry.event
+		wouldLoseItsLane := event.isCritical() && len(bundles) > 0 && len(bundles[len(bundles)-1]) >= smallBundleEventsMax
 		if size += entry.size; event.Type != previous.Type || !event.mayFollow(previous) || event.travelsAlone() ||
-			previous.travelsAlone() || size > bundleBytesSafe-proofBytesMax {
+			previous.travelsAlone() || previous.isCritical() || wouldLoseItsLane || size > bundleBytesSafe-proofBytesMax {
 			bundles, size = append(bundles, nil), entry.size
 		}
 		bundles[len(bundles)-1], previous = append(bundles[len(bundles)-1], event), event

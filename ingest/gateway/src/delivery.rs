@@ -1,20 +1,23 @@
 //! Takes the records of a file, the journal, a Redis stream or a Kafka partition to the chain, with several batches in flight.
 //!
 //! ```text
-//!   read ─▶ map and number ─▶ store the numbers ─▶ settle ─▶ store the dead letters ─▶ store the position
+//!   read ─▶ map ─▶ linger ─▶ number ─▶ store the numbers ─▶ settle ─▶ store the dead letters ─▶ store the position
 //! ```
 //!
 //! A position passes a record only when each of its events has a proven fate, and its dead letter is on disk. A crash at
-//! any moment therefore only repeats events and dead letters.
+//! any moment therefore only repeats events and dead letters. A record that [lingers](Linger) has no number yet, and
+//! the next process simply reads it again.
 
+use std::future::pending;
 use std::path::Path;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use cybermesh_client::submitter::Fate;
-use cybermesh_client::{Pipeline, unused_seq};
+use cybermesh_client::{Linger, LingerMs, Pipeline, unused_seq};
 use cybermesh_service::Failure;
 use cybermesh_service::dead_file::Stage;
-use cybermesh_service::process::block_on;
+use cybermesh_service::process::{block_on, lock};
 use cybermesh_service::time::now_ms;
 use futures::future::LocalBoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _};
@@ -41,6 +44,12 @@ pub(crate) trait Feed {
     /// Returns the records after `newest`, the last unfinished one, or else after the cursor. The call does not wait for records.
     async fn read(&mut self, cursor: &mut Cursor, newest: Option<Location>)
     -> Result<Vec<Item>, Self::Error>;
+
+    /// Waits until a read may find new records, so that a critical event does not wait behind events that linger. The
+    /// caller may cancel the wait, and reads again after [`POLL_INTERVAL`] anyway.
+    async fn arrival(&self) {
+        pending().await
+    }
 
     /// Skips the numbers that the next batch must not use. Returns `false` if the earlier batches must finish first.
     async fn skip_numbers(
@@ -78,14 +87,25 @@ pub struct Delivery {
     pub(crate) mapping: Mapping,
     pub(crate) chain: Box<dyn Chain>,
     pub(crate) dead_letters: DeadLetters,
+    /// The pace of the stream, which outlasts each drain.
+    linger: Mutex<Linger>,
+}
+
+/// The result of an attempt to send the waiting records.
+enum Attempt {
+    Sent,
+    /// The records wait for further ones until this time.
+    Lingering(Instant),
+    /// No record can join a batch before an earlier batch ends.
+    Blocked,
 }
 
 impl Delivery {
     /// Creates a delivery for the source to which the dead letters belong.
     #[must_use]
-    pub fn new(dead_letters: DeadLetters, chain: Box<dyn Chain>) -> Self {
+    pub fn new(dead_letters: DeadLetters, chain: Box<dyn Chain>, linger: LingerMs) -> Self {
         let DeadLetters { source, mapping, .. } = dead_letters.clone();
-        Self { source, mapping, chain, dead_letters }
+        Self { source, mapping, chain, dead_letters, linger: Mutex::new(Linger::new(linger)) }
     }
 
     /// Runs until the feed has no further record, and all records are finished. An error leaves the window useless.
@@ -93,9 +113,11 @@ impl Delivery {
         let mut pipeline = Pipeline::default();
         let mut progress = Instant::now();
         loop {
+            let mut has_read = false;
             if window.wants_records() {
                 let newest = window.newest();
                 let items = feed.read(&mut window.cursor, newest).await?;
+                has_read = !items.is_empty();
                 for mapped in items.iter().filter_map(|item| item.mapped.as_ref()) {
                     self.mapping.tally().count(mapped.as_ref().ok().map(Vec::len));
                 }
@@ -106,13 +128,25 @@ impl Delivery {
             window.now_ms = now_ms();
             window.is_behind = window.now_ms.saturating_sub(oldest_ms) > DROP_AFTER_MS;
 
-            let mut ended = if self.send_batch(feed, window, &mut pipeline, progress).await? {
-                // The batches in flight share this thread.
-                tokio::task::yield_now().await;
-                pipeline.finished().now_or_never()
-            } else {
-                feed.on_wait(progress.elapsed());
-                timeout(POLL_INTERVAL, pipeline.finished()).await.ok()
+            let attempt = self.send_batch(feed, window, &mut pipeline, progress).await?;
+            window.is_lingering = matches!(attempt, Attempt::Lingering(_));
+            let mut ended = match attempt {
+                Attempt::Lingering(until) if !has_read => {
+                    let pause = until.saturating_duration_since(Instant::now()).min(POLL_INTERVAL);
+                    tokio::select! {
+                        Some(batch) = pipeline.finished() => Some(Some(batch)),
+                        _ = timeout(pause, feed.arrival()) => None,
+                    }
+                }
+                Attempt::Sent | Attempt::Lingering(_) => {
+                    // The batches in flight share this thread.
+                    tokio::task::yield_now().await;
+                    pipeline.finished().now_or_never()
+                }
+                Attempt::Blocked => {
+                    feed.on_wait(progress.elapsed());
+                    timeout(POLL_INTERVAL, pipeline.finished()).await.ok()
+                }
             };
             while let Some(Some(batch)) = ended {
                 let (first, fates) = batch?;
@@ -121,6 +155,7 @@ impl Delivery {
                         "other events have used the sequence numbers; no other program may use this key";
                     tracing::warn!(event = "gateway_retry", source = self.source.as_str(), error);
                     pipeline = Pipeline::default();
+                    window.is_lingering = false;
                 }
                 ended = pipeline.finished().now_or_never();
             }
@@ -132,17 +167,22 @@ impl Delivery {
         }
     }
 
-    /// Returns `false` if no record can join a batch now. Records without events wait neither for nodes nor for keys.
+    /// Sends the next batch, if it is due. Records without events wait neither for nodes nor for keys.
     async fn send_batch<F: Feed>(
         &self,
         feed: &mut F,
         window: &mut Window,
         pipeline: &mut Pipeline<(Slot, Vec<Fate>)>,
         progress: Instant,
-    ) -> Result<bool, F::Error> {
+    ) -> Result<Attempt, F::Error> {
         let count = window.map_next(&self.mapping, pipeline.room());
         if count == 0 {
-            return Ok(false);
+            return Ok(Attempt::Blocked);
+        }
+
+        let now = Instant::now();
+        if let Some(until) = window.held(count).and_then(|held| lock(&self.linger).until(now, held)) {
+            return Ok(Attempt::Lingering(until));
         }
 
         let mut conditions = Conditions::default();
@@ -159,7 +199,7 @@ impl Delivery {
 
             let from = window.cursor.checkpoint.next_seq;
             if !feed.skip_numbers(window, &conditions).await? {
-                return Ok(false);
+                return Ok(Attempt::Blocked);
             }
             let to = window.cursor.checkpoint.next_seq;
             if to > from {
@@ -170,8 +210,9 @@ impl Delivery {
         if let Some((first, events)) = window.number(count, &self.mapping, &conditions) {
             feed.reserve(&window.cursor).await?;
             pipeline.send(events, |events| self.chain.settle(events).map_ok(move |fates| (first, fates)));
+            lock(&self.linger).on_sent(now);
         }
-        Ok(true)
+        Ok(Attempt::Sent)
     }
 
     async fn finish<F: Feed>(
@@ -227,3 +268,6 @@ where
     std::thread::Builder::new().name(name.into()).spawn(run).map_err(failed)?;
     Ok(Box::pin(async move { result.await.map_err(|error| failed(std::io::Error::other(error)))? }))
 }
+
+#[cfg(test)]
+mod tests;

@@ -143,7 +143,7 @@ impl<'a> Gateway<'a> {
     pub(crate) fn delivery(&self, source: &str, stream: u32) -> Result<Delivery, Failure> {
         let dead = self.dead_letters.iter().find(|dead| dead.source == source).ok_or_else(unknown_source)?;
         let encryptor = self.encryptor(self.key(&dead.key)?, source, dead.mapping.reader());
-        Ok(Delivery::new(dead.clone(), Nodes::of_stream(encryptor, stream)))
+        Ok(Delivery::new(dead.clone(), Nodes::of_stream(encryptor, stream), self.settings.linger_ms))
     }
 }
 

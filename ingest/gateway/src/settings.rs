@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use cybermesh_client::LingerMs;
 use cybermesh_mapping::{Template, Transforms};
 use cybermesh_proto::event_type::is_type_pattern;
 use cybermesh_proto::limits::EVENT_BYTES_MAX;
@@ -55,6 +56,8 @@ pub struct Settings {
     pub tls: Option<ServerTls>,
     /// The key exchange, which the program installs before it uses TLS.
     pub pqc: KeyExchange,
+    /// The time for which the events of logs, topics and Redis streams linger.
+    pub linger_ms: LingerMs,
     /// The folder for dead letters, if they do not lie beside the key or state files.
     pub(crate) dead_letters: Option<PathBuf>,
     /// The readers that the sources name in `encrypt_for`.
@@ -75,6 +78,8 @@ pub struct ShortOptions<'a> {
     pub encrypt_for: Option<&'a str>,
     /// Whether each preset that knows its person gets `person = true`.
     pub pseudonyms: bool,
+    /// The value of `linger_ms`.
+    pub linger_ms: LingerMs,
 }
 
 /// The PEM files of the HTTP listener.
@@ -107,6 +112,10 @@ struct File {
     time_zone: Option<String>,
     /// The size of the largest event. Lower it if the genesis has a lower limit.
     event_bytes: Option<usize>,
+    /// A log, a partition or a Redis stream sends at most one bundle in this many milliseconds, unless the bundle is
+    /// full or critical. HTTP sources and sockets never linger.
+    #[serde(default)]
+    linger_ms: LingerMs,
     /// The URL of the server of all Redis sources, which begins with `redis://` or `rediss://`.
     redis: Option<RedisUrl>,
     /// The credentials for the server of the Redis sources.
@@ -155,6 +164,7 @@ impl Settings {
             home_networks: options.home_networks.iter().map(IpNet::to_string).collect(),
             time_zone: options.time_zone.map(str::to_owned),
             encrypt_for: options.encrypt_for.map(str::to_owned),
+            linger_ms: options.linger_ms,
             ..File::default()
         };
 
@@ -207,6 +217,7 @@ impl Settings {
             listen: file.listen,
             tls: file.tls,
             pqc: file.pqc,
+            linger_ms: file.linger_ms,
             dead_letters: file.dead_letters,
             presets: file.source.iter().map(|table| (table.preset.clone(), table.key.clone())).collect(),
             has_persons: file.source.iter().any(|table| table.person.is_some()),

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use cybermesh_client::submitter::Fate;
-use cybermesh_client::{UnsignedEvent, WINDOW_EVENTS_MAX};
+use cybermesh_client::{Held, Place, UnsignedEvent, WINDOW_EVENTS_MAX};
 use cybermesh_kafka::source::Record;
 use cybermesh_proto::Refusal;
 
@@ -75,6 +75,8 @@ pub(crate) struct Window {
     /// Whether the source drops ignored and repeated findings while it is behind or over its quota.
     pub(crate) may_drop: bool,
     pub(crate) is_behind: bool,
+    /// Whether the waiting records are all mapped, and wait only for further records to share their bundle.
+    pub(crate) is_lingering: bool,
     /// The present time, in ms.
     pub(crate) now_ms: u64,
     repeats: Repeats,
@@ -96,6 +98,7 @@ impl Window {
             has_lost_numbers: false,
             may_drop: false,
             is_behind: false,
+            is_lingering: false,
             now_ms: 0,
             repeats: Repeats::default(),
             stream,
@@ -121,7 +124,7 @@ impl Window {
     }
 
     pub(crate) fn wants_records(&self) -> bool {
-        self.waiting.is_empty() && self.bytes < BYTES_MAX
+        (self.waiting.is_empty() || self.is_lingering) && self.bytes < BYTES_MAX
     }
 
     /// Adds the records that follow [`Self::newest`].
@@ -152,6 +155,19 @@ impl Window {
     /// Returns the events of the next `count` records, which are mapped.
     pub(crate) fn next_events(&self, count: usize) -> impl Iterator<Item = &Fields> {
         self.waiting.iter().take(count).flat_map(Item::events)
+    }
+
+    /// Returns the events of the next `count` records, or `None` if no further record can join them.
+    pub(crate) fn held(&self, count: usize) -> Option<Held> {
+        if count < self.waiting.len() || self.bytes >= BYTES_MAX {
+            return None;
+        }
+
+        let mut held = Held::default();
+        for Fields { event, .. } in self.next_events(count) {
+            held.add(event.payload.len(), Place::is_critical(event.severity_id));
+        }
+        Some(held)
     }
 
     /// Makes a batch of the next `count` records. Returns its first slot, which names the batch, and its events, if it has any.

@@ -221,6 +221,7 @@ impl Fixture {
             Ok(Delivery::new(
                 dead_letters,
                 Box::new(TestChain { ledger: Arc::clone(&self.ledger), member, stream }),
+                self.settings.linger_ms,
             ))
         });
         joined.unwrap()

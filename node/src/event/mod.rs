@@ -12,7 +12,7 @@ mod top;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use cybermesh_client::{DRAFT_BYTES_MAX, DenyClauses, Draft};
+use cybermesh_client::{DRAFT_BYTES_MAX, DenyClauses, Draft, LingerMs};
 use cybermesh_keys::KeySet;
 use cybermesh_proto::reader::Reader;
 use cybermesh_service::process::block_on;
@@ -85,6 +85,12 @@ struct Sign {
     /// Only this option needs a node, which proves the reader's keys.
     #[arg(long, value_name = "READER")]
     encrypt_for: Option<String>,
+    /// Write at most one bundle in this many milliseconds, unless it is full or critical.
+    ///
+    /// The first line after a pause leaves at once, and so do the last lines of the input. Pass 0 if your program
+    /// waits for the bundle of each line.
+    #[arg(long, value_name = "MS", default_value_t, conflicts_with = "out")]
+    linger_ms: LingerMs,
     #[command(flatten)]
     passphrase: PassphraseFile,
     #[command(flatten)]
@@ -131,7 +137,7 @@ fn sign_event(sign: &Sign) -> Result<Answer, Failure> {
     }
 
     let signer = LineSigner::new(&keys, &file, &folder, endpoints)?;
-    signer.run(&sign.event, || reader(sign, &signer.tenant)).map(|()| Answer::empty())
+    signer.run(&sign.event, sign.linger_ms, || reader(sign, &signer.tenant)).map(|()| Answer::empty())
 }
 
 fn sign_file(sign: &Sign, keys: &KeySet, out: &Path) -> Result<Answer, Failure> {

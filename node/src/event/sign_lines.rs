@@ -1,15 +1,19 @@
 //! `cybermesh event sign` as a pipe: lines of JSON come in, and signed bundles go out as lines of CloudEvents.
 //!
-//! A number is on disk before its event leaves the process. Lines that arrive together share a signature, and no line
-//! waits for a later one.
+//! A number is on disk before its event leaves the process. Lines that arrive together share a signature. After a
+//! bundle, later lines [linger](Linger) until the period or the input ends.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Write as _};
 use std::path::Path;
+use std::sync::mpsc::{self, Receiver};
+use std::time::Instant;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use cybermesh_answers::plural;
-use cybermesh_client::{BundleSize, DRAFT_BYTES_MAX, Draft, Endpoints, OwnStream, UnsignedEvent};
+use cybermesh_client::{
+    BundleSize, DRAFT_BYTES_MAX, Draft, Endpoints, Held, Linger, LingerMs, OwnStream, Place, UnsignedEvent,
+};
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::event_type::{is_evidence, is_reserved};
 use cybermesh_proto::genesis::TrustedGenesis;
@@ -58,20 +62,21 @@ impl<'a> LineSigner<'a> {
     pub(super) fn run(
         &self,
         input: &Path,
+        linger: LingerMs,
         reader: impl Fn() -> Result<Option<Reader>, Failure>,
     ) -> Result<(), Failure> {
         let unread = |error| Failure::file(input, &error);
         let uncounted = |error| Failure::file(&self.key_file.with_added_extension("stream"), &error);
-        let source: Box<dyn Read> = if input == Path::new("-") {
+        let source: Box<dyn Read + Send> = if input == Path::new("-") {
             Box::new(io::stdin())
         } else {
             Box::new(File::open(input).map_err(unread)?)
         };
-        let mut source = BufReader::with_capacity(READ_BYTES, source);
+        let mut source = LingeringLines::start(source, linger).map_err(unread)?;
 
         let mut numbers = 1_u64..;
         let mut bad = 0_u64;
-        while let lines @ [_, ..] = arrived_lines(&mut source).map_err(unread)?.as_slice() {
+        while let lines @ [_, ..] = source.next().map_err(unread)?.as_slice() {
             let reader = reader()?;
             let mut own = OwnStream::lock(self.key_file).map_err(uncounted)?;
             let mut events = Vec::new();
@@ -164,6 +169,72 @@ impl<'a> LineSigner<'a> {
     }
 }
 
+/// The input, which a thread reads so that the wait for a further line can end.
+struct LingeringLines {
+    arrivals: Receiver<io::Result<Vec<Vec<u8>>>>,
+    linger: Linger,
+    /// The error that follows the lines of the last call.
+    failed: Option<io::Error>,
+}
+
+impl LingeringLines {
+    fn start(source: impl Read + Send + 'static, setting: LingerMs) -> io::Result<Self> {
+        let (sender, arrivals) = mpsc::sync_channel(0);
+        let read = move || {
+            let mut source = BufReader::with_capacity(READ_BYTES, source);
+            loop {
+                let lines = arrived_lines(&mut source);
+                let is_last = !lines.as_ref().is_ok_and(|lines| !lines.is_empty());
+                if sender.send(lines).is_err() || is_last {
+                    return;
+                }
+            }
+        };
+        std::thread::Builder::new().name("input".into()).spawn(read)?;
+        Ok(Self { arrivals, linger: Linger::new(setting), failed: None })
+    }
+
+    /// Returns the lines that leave together, or none at the end of the input.
+    fn next(&mut self) -> io::Result<Vec<Vec<u8>>> {
+        if let Some(error) = self.failed.take() {
+            return Err(error);
+        }
+
+        let mut arrived = self.arrivals.recv().unwrap_or(Ok(Vec::new()))?;
+        let mut lines = Vec::new();
+        let mut held = Held::default();
+        while !arrived.is_empty() {
+            for line in arrived {
+                held.add(line.len(), is_critical(&line));
+                lines.push(line);
+            }
+
+            let now = Instant::now();
+            let Some(until) = self.linger.until(now, held) else { break };
+            arrived = match self.arrivals.recv_timeout(until - now) {
+                Ok(Ok(lines)) => lines,
+                Ok(Err(error)) => {
+                    self.failed = Some(error);
+                    break;
+                }
+                Err(_period_or_input_has_ended) => break,
+            };
+        }
+
+        self.linger.on_sent(Instant::now());
+        Ok(lines)
+    }
+}
+
+/// Reads only the severity. A line gets its number, and with it all other checks, when it leaves.
+fn is_critical(line: &[u8]) -> bool {
+    #[derive(serde::Deserialize)]
+    struct Severity {
+        severity_id: u32,
+    }
+    serde_json::from_slice(line).is_ok_and(|Severity { severity_id }| Place::is_critical(severity_id))
+}
+
 /// Waits for one line, and adds the whole lines that have arrived with it. A line above the limit is cut just beyond it.
 fn arrived_lines(source: &mut BufReader<impl Read>) -> io::Result<Vec<Vec<u8>>> {
     let mut lines = Vec::new();
@@ -186,5 +257,27 @@ pub(super) fn warn_without_confidence<'a>(events: impl IntoIterator<Item = &'a E
         eprintln!(
             "warning: this finding has confidence 0 and changes no score; set confidence_bp (1 to 10000)"
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_linger_until_a_critical_one_or_the_end_of_the_input() {
+        let [ordinary, critical] =
+            [4, 5].map(|severity| format!(r#"{{"severity_id": {severity}}}"#).into_bytes());
+        let (sender, arrivals) = mpsc::sync_channel(8);
+        for line in [&ordinary, &ordinary, &b"junk".to_vec(), &critical, &ordinary, &ordinary] {
+            sender.send(Ok(vec![line.clone()])).unwrap();
+        }
+        sender.send(Err(io::Error::other("broken"))).unwrap();
+        drop(sender);
+
+        let mut input =
+            LingeringLines { arrivals, linger: Linger::new(5000.try_into().unwrap()), failed: None };
+        let mut next = || input.next().map(|lines| lines.len()).ok();
+        assert_eq!([next(), next(), next(), next(), next()], [Some(1), Some(3), Some(2), None, Some(0)]);
     }
 }

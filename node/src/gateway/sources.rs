@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
+use cybermesh_client::LingerMs;
 use cybermesh_gateway::{Settings, ShortOptions, read_config};
 use cybermesh_service::Failure;
 use ipnet::IpNet;
@@ -53,6 +54,9 @@ pub(super) struct SourceArgs {
     /// Replace the user names of sshd, Wazuh and Falco with pseudonyms, so that `gateway erase` can erase a person.
     #[arg(long, group = "presets", requires = "encrypt_for", hide_short_help = true)]
     pseudonyms: bool,
+    /// Send at most one bundle of a log in this many milliseconds, unless it is full or critical. The default is 250.
+    #[arg(long, value_name = "MS", group = "presets", hide_short_help = true)]
+    linger_ms: Option<LingerMs>,
 }
 
 impl SourceArgs {
@@ -80,6 +84,7 @@ impl SourceArgs {
             time_zone: self.time_zone.as_deref(),
             encrypt_for: self.encrypt_for.as_deref(),
             pseudonyms: self.pseudonyms,
+            linger_ms: self.linger_ms.unwrap_or_default(),
         };
         Settings::from_presets(network, tenant, &options, &sources).map_err(|refusal| {
             Failure::usage(refusal.note, "correct the option; see `cybermesh gateway --help`")

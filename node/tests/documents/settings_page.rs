@@ -113,6 +113,7 @@ impl ConfigFile {
         match rust_type {
             "bool" => "true or false".into(),
             "u32" | "u64" | "usize" => "a whole number".into(),
+            "LingerMs" => "a whole number from 0 to 5000".into(),
             "NonZeroU16" => "a whole number from 1 to 65535".into(),
             "String" | "RedisUrl" => "a text".into(),
             "Vec<String>" => "a list of texts".into(),
@@ -217,6 +218,7 @@ fn gateway_defaults() -> Value {
     json!({
         "group": settings.group,
         "event_bytes": EVENT_BYTES_MAX,
+        "linger_ms": cybermesh_client::LingerMs::default().period().as_millis() as u64,
         "source.begin": snake_case(&format!("{:?}", StartAt::default())),
         "source.watcher": watcher,
         "source.types": settings.sockets[0].types,

@@ -1,19 +1,16 @@
 //! Divides the events of a stream into bundles, and signs them. Every producer of this program uses these rules.
 //!
-//! A bundle has consecutive numbers, at most 256 events and at most 128 KiB. A critical event closes its bundle. An event
-//! keeps its id and its nonce in every bundle, so a producer may divide the same events differently after a crash.
-
-use std::time::Duration;
+//! A bundle has consecutive numbers, at most 256 events and at most 128 KiB. A critical event closes its bundle, and
+//! travels alone if the bundle would be too large for the critical lane. An event keeps its id and its nonce in every bundle,
+//! so a producer may divide the same events differently after a crash.
 
 use cybermesh_keys::{KeySet, SignError, Signer as _};
-use cybermesh_proto::event::{BundleDraft, event_id};
+use cybermesh_proto::event::{BundleDraft, SMALL_BUNDLE_EVENTS_MAX, event_id};
 use cybermesh_proto::limits::{BUNDLE_BYTES_SAFE, BUNDLE_EVENTS_MAX, NONCE_BYTES, SIGNED_EVENT_OVERHEAD_MAX};
 use cybermesh_proto::message::signature_list;
 
 use crate::numbering::{Place, UnsignedEvent};
 
-/// A busy producer gathers events for at most 5 ms, which is small compared with the time to a decision.
-pub const GATHER_MAX: Duration = Duration::from_millis(5);
 /// A bundle adds a nonce and 4 bytes of framing to each event.
 const EVENT_OVERHEAD_BYTES: usize = NONCE_BYTES + 4;
 
@@ -39,6 +36,12 @@ impl BundleSize {
         Self { events: lower(self.events, events), bytes: lower(self.bytes, bytes) }
     }
 
+    /// Returns whether events with these bytes leave no room for another one.
+    pub(crate) const fn is_filled_by(self, events: usize, bytes: usize) -> bool {
+        events >= self.events
+            || bytes.saturating_add(events.saturating_mul(EVENT_OVERHEAD_BYTES)) >= self.bytes
+    }
+
     /// Returns how many of the first events share a bundle.
     pub fn first_bundle<'a>(self, events: impl IntoIterator<Item = &'a UnsignedEvent>) -> usize {
         let mut count = 0_usize;
@@ -47,7 +50,9 @@ impl BundleSize {
         for event in events {
             bytes = bytes.saturating_add(event.bytes.len()).saturating_add(EVENT_OVERHEAD_BYTES);
             let is_full = count >= self.events || bytes > self.bytes;
-            if previous.is_some_and(|previous| is_full || !may_follow(previous, event)) {
+            let would_lose_its_lane = event.place == Place::Last && count >= SMALL_BUNDLE_EVENTS_MAX;
+            if previous.is_some_and(|previous| is_full || would_lose_its_lane || !may_follow(previous, event))
+            {
                 break;
             }
             count = count.saturating_add(1);
@@ -157,6 +162,15 @@ pub(crate) mod tests {
         let mut with_gap = events(&keys, &[1; 5], 0);
         with_gap.remove(3);
         assert_eq!(sizes(BundleSize::MAX, &keys, with_gap), [3, 1]);
+    }
+
+    #[test]
+    fn critical_event_joins_only_a_bundle_that_stays_in_the_critical_lane() {
+        let keys = keys(1);
+        let after = |ordinary| {
+            sizes(BundleSize::MAX, &keys, events(&keys, &[vec![1; ordinary], vec![5]].concat(), 0))
+        };
+        assert_eq!([after(14), after(15)], [vec![15], vec![15, 1]]);
     }
 
     #[test]

@@ -18,12 +18,18 @@ pub enum Place {
 }
 
 impl Place {
+    /// Returns whether events of this severity are critical.
+    #[must_use]
+    pub const fn is_critical(severity_id: u32) -> bool {
+        matches!(severity_id, 5 | 6)
+    }
+
     /// Returns the place that the type and the severity of an event give it.
     #[must_use]
     pub fn of(event: &Event) -> Self {
         match event.severity_id {
             _ if is_unnumbered(&event.r#type) => Self::Alone,
-            5 | 6 => Self::Last,
+            severity_id if Self::is_critical(severity_id) => Self::Last,
             _ => Self::Any,
         }
     }

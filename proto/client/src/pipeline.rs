@@ -5,14 +5,16 @@
 
 use std::ops::Range;
 use std::path::Path;
+use std::time::Duration;
 
 use cybermesh_service::Failure;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::bundling::GATHER_MAX;
 use crate::numbering::{BATCH_EVENTS_MAX, UnsignedEvent, WINDOW_EVENTS_MAX};
 
+/// Senders that wait for their outcomes share a batch for at most 5 ms, which is small compared with the time to a decision.
+const GATHER_MAX: Duration = Duration::from_millis(5);
 /// At most 8 batches are in flight, because each costs the node a call and several proofs.
 const BATCHES_MAX: usize = 8;
 /// Later batches may run 32,768 numbers ahead of a waiting one. A stream has marks for its newest 65,536 numbers, and

@@ -21,6 +21,10 @@ use crate::refusal::ensure;
 use crate::wire::Bytes;
 use crate::{Code, ItemId, Refusal};
 
+/// Only a bundle of at most 15 events gets the lane of its severity in a node's pool. Almost every larger bundle of a
+/// busy detector has a critical event.
+pub const SMALL_BUNDLE_EVENTS_MAX: usize = 15;
+
 /// A decoded bundle whose signatures are not verified yet. Clones share the events.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Bundle {

@@ -22,7 +22,7 @@ pub(crate) use encoding::values;
 pub(crate) use fields::check_fields;
 
 pub use bare::{BareEvent, Migrated, event_id};
-pub use bundle::{Bundle, BundleDraft};
+pub use bundle::{Bundle, BundleDraft, SMALL_BUNDLE_EVENTS_MAX};
 pub use check::{Demand, Signer, verify_batch};
 pub use custody::custody_statement;
 pub use fields::is_label_name;

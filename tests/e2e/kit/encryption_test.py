@@ -240,11 +240,9 @@ def producer_stores_and_sends_only_ciphertexts(cluster: Cluster) -> None:
     assert_equal(result_of(lambda: producer.send(FINDING | {"payload_text": "x" * 1000})), "event.too_large")
     # A failed write leaves its events gathered, and the next write must not encrypt them twice.
     with (
-        patch("cybermesh.kafka.threading.Timer"),
-        patch("cybermesh.kafka.GATHER_S", 3600),
-        patch.object(producer, "kafka") as busy,
+        patch("cybermesh.producer.threading.Timer"),
+        patch.object(producer, "due", float("inf")),
     ):
-        busy.__len__.return_value = 1
         futures = [producer.send(FINDING | {"payload_text": f"{MARKER} {number}"}) for number in range(3)]
         with (
             patch.object(producer.seqs, "keep", side_effect=sqlite3.OperationalError),

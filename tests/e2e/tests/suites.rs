@@ -79,7 +79,7 @@ fn conformance() -> Vec<Test> {
 
 fn kits() -> Vec<Test> {
     let python = |name| suite(&[Kit], name, format!(r#""$PY" tests/e2e/kit/{name}_test.py "$BINARIES""#));
-    let mut tests = Vec::from(["kafka", "cluster", "encryption", "readme"].map(python));
+    let mut tests = Vec::from(["kafka", "producer", "cluster", "encryption", "readme"].map(python));
     // Go's cache of results does not notice a change of the vectors, which are outside the module.
     tests.push(suite(&[Kit, Go], "all", "go test -C deploy/kits/go -count=1 -vet=all ./..."));
     tests

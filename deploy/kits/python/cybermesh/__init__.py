@@ -8,7 +8,7 @@ The names in `__all__` are the public, typed interface. The modules below them a
 - `cbor`, `protobuf` and `schema` implement the encodings.
 - `hashes`, `ed25519`, `mldsa`, `keys`, `key_file` and `encryption` implement the cryptography.
 - `bundle`, `events`, `certificates`, `genesis`, `receipt`, `outbox`, `records` and `state` verify messages.
-- `home`, `kafka`, `nodes`, `readers`, `streams` and `tokens` connect to a cluster.
+- `home`, `kafka`, `nodes`, `producer`, `readers`, `streams` and `tokens` connect to a cluster.
 """
 
 from pkgutil import extend_path
@@ -16,9 +16,10 @@ from pkgutil import extend_path
 from .encryption import ReaderKeys
 from .epochs import EpochMemory
 from .home import Home
-from .kafka import SignedProducer, follow
+from .kafka import follow
 from .key_file import open_key_file, read_passphrase, read_public_file
 from .keyring import KeySet
+from .producer import SignedProducer
 from .readers import Reader
 from .receipt import VerifiedReceipt, verify_receipt
 from .records import GAP, NEXT, REFUSED, Leaf, RecordResult

@@ -9,15 +9,18 @@ from pathlib import Path
 
 from . import cbor
 from .genesis import open_genesis
-from .kafka import SignedProducer, follow
+from .kafka import follow
 from .key_file import open_key_file
 from .nodes import BAD_ANSWER, Node, Rows
+from .producer import LINGER_MS, SignedProducer
 from .readers import Reader
 from .records import RecordResult
 from .seqs import Seqs
 
 # A gateway with the same key has lower streams. The Go kit and `cybermesh event sign` have higher ones.
 FIRST_STREAM = 2**29
+# The chain's limit on the streams of one key.
+STREAMS_MAX = 64
 STREAMS_SPACE = b"\x08"
 
 
@@ -49,9 +52,19 @@ class Home:
         self._producer, self._rows = endpoints.get("producer"), Rows(self.chain)
 
     def producer(
-        self, topic: str = "ai.anomalies.v1", passphrase: str | None = None, encrypt_for: str = ""
+        self,
+        topic: str = "ai.anomalies.v1",
+        passphrase: str | None = None,
+        encrypt_for: str = "",
+        linger_ms: float = LINGER_MS,
+        stream: int = 0,
     ) -> SignedProducer:
-        """Returns a producer with the folder's key, which fills in network and tenant. `encrypt_for` names a reader."""
+        """Returns a producer with the folder's key, which fills in network and tenant. `encrypt_for` names a reader.
+
+        Producers with different values of `stream`, from 0 to 63, number their events apart and may use other partitions.
+        """
+        if not 0 <= stream < STREAMS_MAX:
+            raise ValueError(f"stream must be between 0 and {STREAMS_MAX - 1}")
         if self._producer is None:
             raise OSError(
                 f"{self.folder} has no producer; make a folder with `cybermesh auth register --signs`"
@@ -63,7 +76,16 @@ class Home:
         )
         defaults, size = {"network": genesis.network, "tenant": tenant}, genesis.event_bytes
         return SignedProducer(
-            self.kafka, topic, keys, Seqs(key + ".seqs"), self.highest, size, reader, defaults, FIRST_STREAM
+            self.kafka,
+            topic,
+            keys,
+            Seqs(key + ".seqs"),
+            self.highest,
+            size,
+            reader,
+            defaults,
+            FIRST_STREAM + stream,
+            linger_ms,
         )
 
     def follow(self, *topics: str) -> Generator[RecordResult, None, None]:

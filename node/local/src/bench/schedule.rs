@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use clap::builder::RangedU64ValueParser;
-use cybermesh_client::{BundleSize, GATHER_MAX, Place, UnsignedEvent};
+use cybermesh_client::{BundleSize, LingerMs, Place, UnsignedEvent};
 use cybermesh_keys::Signer as _;
 use cybermesh_proto::limits::BUNDLE_EVENTS_MAX;
 use cybermesh_proto::message::pb::event::v1::Event;
@@ -43,9 +43,12 @@ pub struct Load {
     pub subjects: Subjects,
     /// Events in each bundle, as far as they fit 128 KiB.
     ///
-    /// By default, a producer gathers its events for at most 5 ms, and a critical event closes the bundle.
+    /// By default, a producer lingers, as the kits and the gateway do.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=256))]
     pub bundle: Option<u64>,
+    /// Send at most one bundle of a producer in this many milliseconds, unless it is full or critical.
+    #[arg(long, value_name = "MS", default_value_t, conflicts_with = "bundle")]
+    pub linger_ms: LingerMs,
     /// Signatures.
     #[arg(long = "signatures", value_name = "MODE", value_enum, default_value_t = SignatureMode::Hybrid)]
     pub signature_mode: SignatureMode,
@@ -79,7 +82,7 @@ pub(super) fn sign(
         let mut threads = Vec::new();
         for (producer, index) in producers.iter_mut().zip(0_u64..) {
             let arrivals = (index..count).step_by(producer_count).map(arrival);
-            threads.push(scope.spawn(move || bundle(producer, arrivals, load.bundle)));
+            threads.push(scope.spawn(move || bundle(producer, arrivals, load.bundle, load.linger_ms)));
         }
         for (index, thread) in threads.into_iter().enumerate() {
             let bundles = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
@@ -119,9 +122,10 @@ impl Load {
             SignatureMode::Ed25519 => 150,
             SignatureMode::Hybrid => 2650,
         };
-        // A producer closes 200 bundles a second by time, and one event in 50 is critical.
-        let bundles =
-            self.bundle.map_or((producers * 200 + self.rate / 50).min(self.rate), |size| self.rate / size);
+        // One event in 50 is critical, and may leave in a bundle of its own.
+        let by_time = 1000_u64.checked_div(self.linger_ms.period().as_millis() as u64).unwrap_or(self.rate);
+        let lingered = producers.saturating_mul(by_time).saturating_add(self.rate / 25).min(self.rate);
+        let bundles = self.bundle.map_or(lingered, |size| self.rate / size);
         let events = self.rate.saturating_mul(EVENT_BYTES.saturating_add(self.payload as u64));
         events.saturating_add(bundles.saturating_mul(signature_bytes)).saturating_mul(self.seconds)
     }
@@ -132,6 +136,7 @@ fn bundle(
     producer: &mut Producer,
     mut arrivals: impl Iterator<Item = (Duration, Event)>,
     fixed: Option<u64>,
+    linger: LingerMs,
 ) -> Result<Vec<ScheduledBundle>, Failure> {
     let size = BundleSize::MAX.at_most(fixed, None);
     let kid = producer.keys.key_list().kid();
@@ -148,14 +153,19 @@ fn bundle(
             waiting.push((at, UnsignedEvent { place, ..event }));
         }
         let Some(&(first_at, _)) = waiting.first() else { return Ok(bundles) };
-        let until = bundles.last().map_or(first_at, |last| first_at.max(last.at + GATHER_MAX));
+        let until = bundles.last().map_or(first_at, |last| first_at.max(last.at + linger.period()));
         let due =
             if fixed.is_some() { waiting.len() } else { waiting.partition_point(|(at, _)| *at <= until) };
         let count = size.first_bundle(waiting.iter().take(due).map(|(_, event)| event));
         let (events_at, events): (Vec<_>, Vec<_>) = waiting.drain(..count).unzip();
+
         let is_critical = events.last().is_some_and(|last| last.place == Place::Last);
-        let is_closed_early = fixed.is_some() || count < due || is_critical;
-        let at = if is_closed_early { events_at.last().copied().unwrap_or(until) } else { until };
+        let at = match waiting.first() {
+            _ if fixed.is_some() || is_critical => events_at.last().copied().unwrap_or(until),
+            // The next event does not fit, and its arrival closes the bundle.
+            Some((next_at, _)) if count < due => *next_at,
+            _ => until,
+        };
         let bytes = producer.seal(events.into_iter().map(|event| event.bytes).collect())?;
         bundles.push(ScheduledBundle { at, events_at, bytes });
     }
@@ -175,7 +185,8 @@ mod tests {
         let arrivals = arrivals.iter().map(|&(ms, severity_id)| {
             (Duration::from_millis(ms), Event { severity_id, ..workload::finding(Subjects::New, ms, 1, 8) })
         });
-        let bundles = bundle(&mut Producer::new(keys, "n", "acme"), arrivals, fixed).unwrap();
+        let bundles =
+            bundle(&mut Producer::new(keys, "n", "acme"), arrivals, fixed, LingerMs::default()).unwrap();
         let size = |bytes| Bundle::decode(bytes).unwrap().events().len();
         bundles.into_iter().map(|bundle| (bundle.at.as_millis(), size(bundle.bytes))).collect()
     }
@@ -183,8 +194,10 @@ mod tests {
     const ARRIVALS: [(u64, u32); 7] = [(0, 1), (1, 1), (4, 1), (6, 1), (7, 5), (8, 1), (50, 1)];
 
     #[test]
-    fn idle_producer_sends_at_once_and_busy_one_gathers_until_a_critical_event() {
-        assert_eq!(bundles(&ARRIVALS, None), [(0, 1), (5, 2), (7, 2), (12, 1), (50, 1)]);
+    fn idle_producer_sends_at_once_and_busy_one_lingers_until_a_critical_event() {
+        assert_eq!(bundles(&ARRIVALS, None), [(0, 1), (7, 4), (257, 2)]);
+        let many = Vec::from_iter((0..20).map(|ms| (ms, 1)).chain([(30, 5), (900, 1)]));
+        assert_eq!(bundles(&many, None), [(0, 1), (30, 19), (30, 1), (900, 1)]);
     }
 
     #[test]

@@ -20,13 +20,10 @@ use cybermesh_proto::{Code, Digest, Kid, Refusal};
 use crate::error::Result;
 use crate::nodes::Nodes;
 use crate::race::{Order, Race};
-use crate::{BundleSize, ClientError, DenyClauses, KeySigner, UnsignedEvent};
+use crate::{BundleSize, ClientError, DenyClauses, KeySigner, Place, UnsignedEvent};
 
 /// A sender may wait for each fate, so reads are gathered only for 1 ms.
 const PROOF_INTERVAL: Duration = Duration::from_millis(1);
-
-/// The severities critical and fatal.
-const CRITICAL: [u32; 2] = [5, 6];
 
 /// What the policies make of a finding.
 #[derive(Clone, Copy, Debug)]
@@ -63,7 +60,7 @@ pub struct StreamState {
 /// Returns what the repeats of a finding share. A critical finding is never a repeat.
 fn likeness(subject: &Subject, event: &Event) -> Option<Digest> {
     let shared = (subject, &event.r#type, &event.title, event.severity_id);
-    (!CRITICAL.contains(&event.severity_id)).then(|| sha256(&[&encode_canonical(&shared)]))
+    (!Place::is_critical(event.severity_id)).then(|| sha256(&[&encode_canonical(&shared)]))
 }
 
 impl StreamState {

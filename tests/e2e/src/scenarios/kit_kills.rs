@@ -23,6 +23,9 @@ use crate::producers::{KafkaProducers, is_applied};
 use crate::programs::go_example;
 use crate::{Plan, TestCluster, TestError, broker};
 
+/// A kill comes at most 300 ms after new lines, so it meets events that linger and bundles that are on their way.
+const KILL_DELAY_MAX: Duration = Duration::from_millis(300);
+
 /// The language of the detector.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kit {
@@ -51,7 +54,7 @@ async fn scenario(cluster: &mut TestCluster, kit: Kit, kills: u64, events: u64) 
         feed(&mut input, 0..middle)?;
         await_events(cluster, &mut control, &mut detector, middle).await?;
         feed(&mut input, middle..end)?;
-        await_random_moment(cluster, kit.kill_delay_max()).await;
+        await_random_moment(cluster, KILL_DELAY_MAX).await;
         detector.stop(Signal::KILL);
     }
     let mut detector = Process::spawn_with_log(&mut command, &log);
@@ -77,14 +80,6 @@ async fn scenario(cluster: &mut TestCluster, kit: Kit, kills: u64, events: u64) 
 }
 
 impl Kit {
-    /// Returns the longest delay between new lines and the kill, which is about the time that the kit needs for them.
-    const fn kill_delay_max(self) -> Duration {
-        match self {
-            Self::Python => Duration::from_millis(50),
-            Self::Go => Duration::from_millis(10),
-        }
-    }
-
     /// Returns the command of a detector that reads its standard input.
     fn detector(self, cluster: &TestCluster, broker: &str) -> Result<Command, TestError> {
         let folder = &cluster.local.folder;

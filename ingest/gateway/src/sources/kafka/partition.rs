@@ -119,6 +119,10 @@ impl Feed for KafkaFeed {
         Ok(std::mem::take(&mut mail.records))
     }
 
+    async fn arrival(&self) {
+        self.mailbox.arrived.notified().await;
+    }
+
     async fn skip_numbers(&mut self, window: &mut Window, conditions: &Conditions) -> Result<bool, Failure> {
         if !self.may_send(window) {
             return Ok(false);

@@ -12,7 +12,7 @@ mod entry;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use cybermesh_client::{BATCH_EVENTS_MAX, Backoff, KeySigner};
+use cybermesh_client::{BATCH_EVENTS_MAX, Backoff, KeySigner, LingerMs};
 use cybermesh_service::Failure;
 use cybermesh_service::credentials::Access;
 use cybermesh_service::time::now_ms;
@@ -30,6 +30,8 @@ use crate::window::{Finished, Item, Window};
 
 /// A busy consumer takes new entries for 5 s, and then looks for dead consumers.
 const TURN: Duration = Duration::from_secs(5);
+/// While events linger, the source reads every 4 ms, so that a critical event waits no longer than that.
+const LINGER_POLL: Duration = Duration::from_millis(4);
 /// The source waits 5 s for a new entry, and then reads its key again.
 const BLOCK_MS: u32 = 5000;
 /// Redis has 30 s for each reply.
@@ -237,7 +239,7 @@ impl RedisSource {
             let mut dead =
                 Self::new(&delivery.mapping, self.encryptor.clone(), self.reading.clone(), event_stream);
             let chain = Nodes::of_stream(self.encryptor.clone(), event_stream);
-            let delivery = Delivery::new(delivery.dead_letters.clone(), chain);
+            let delivery = Delivery::new(delivery.dead_letters.clone(), chain, LingerMs::default());
             while dead.drain(connection, &delivery, Duration::ZERO).await?.is_none() {}
         } else {
             let ids: Vec<_> = pending.iter().filter(|entry| entry.1 == *owner).map(|(id, ..)| id).collect();
@@ -372,6 +374,12 @@ impl Feed for RedisFeed<'_> {
             self.source.count = next_count(self.source.count, &entries);
         }
         Ok(entries.iter().map(Entry::item).collect())
+    }
+
+    /// A blocking read would hold the connection that the batches in flight need for their positions.
+    #[allow(clippy::disallowed_methods, reason = "the source polls while events linger")]
+    async fn arrival(&self) {
+        tokio::time::sleep(LINGER_POLL).await;
     }
 
     async fn reserve(&mut self, cursor: &Cursor) -> Session<()> {
