@@ -113,6 +113,25 @@ impl Retention {
         Ok(Floors { blocks, events })
     }
 
+    /// Returns the time for which the disk holds events at these rates, whatever the window of events is. `room` is
+    /// the space that the stores could take without a size limit, and the rates are in bytes a second.
+    #[must_use]
+    pub fn capacity(&self, room: u64, blocks_rate: u64, events_rate: u64) -> Duration {
+        // Only the size limit cuts the spare blocks. A disk that other files have filled never reaches that limit.
+        let target = SizeLimit::new(self.bytes_max).target;
+        let mut blocks_window = self.blocks.unwrap_or(Duration::MAX);
+        if self.bytes_max.is_some() && target <= room {
+            blocks_window = blocks_window.min(SPARE_BLOCKS_AFTER);
+        }
+        let room = room.min(target);
+
+        // If the blocks alone nearly fill the room, both windows have the same length.
+        let both = room.checked_div(blocks_rate.saturating_add(events_rate)).unwrap_or(u64::MAX);
+        let rest = room.saturating_sub(blocks_rate.saturating_mul(blocks_window.as_secs().min(both)));
+        let events = rest.checked_div(events_rate).unwrap_or(u64::MAX);
+        Duration::from_secs(if both <= blocks_window.as_secs() { both } else { events })
+    }
+
     /// Returns the oldest height that consensus may still read.
     fn oldest_needed(&self, kept: &History) -> Height {
         let batches = u64::from(kept.registry_lag).saturating_mul(2);
@@ -255,6 +274,18 @@ mod tests {
         };
         assert_eq!(after_cut(0), [1988, 0]);
         assert_eq!(after_cut(6352), [6752, 1988]);
+    }
+
+    #[test]
+    fn capacity_leaves_the_blocks_their_window_but_only_an_hour_at_a_size_limit() {
+        let seconds = |retention: Retention, room| retention.capacity(room, 10, 2).as_secs();
+        let limited = Retention { bytes_max: Some(80_000), ..windows(86_400, 86_400) };
+        assert_eq!(seconds(limited, u64::MAX), (70_000 - 36_000) / 2);
+        assert_eq!(seconds(limited, 60_000), 5000, "the disk is full before the limit cuts any block");
+        assert_eq!(seconds(Retention { bytes_max: Some(9600), ..limited }, u64::MAX), 700);
+        assert_eq!(seconds(windows(86_400, 1), 2_000_000), (2_000_000 - 864_000) / 2);
+        assert_eq!(seconds(Retention::FULL_HISTORY, 1_200_000), 100_000);
+        assert_eq!(limited.capacity(1, 0, 0).as_secs(), u64::MAX);
     }
 
     #[test]

@@ -16,10 +16,12 @@
 mod cursor;
 mod files;
 mod format;
+mod growth;
 
 use std::fs;
 use std::path::Path;
 use std::sync::OnceLock;
+use std::sync::atomic::AtomicU64;
 
 use rocksdb::{
     ColumnFamily, ColumnFamilyDescriptor, DB, Direction, IteratorMode, ReadOptions, WriteBatch, WriteOptions,
@@ -71,6 +73,8 @@ pub(crate) struct Db {
     /// The floors below which rows may vanish at any time. No crash may bring back a reference to such a row.
     pub(crate) expired: Floors,
     wait_for_space: OnceLock<WaitForSpace>,
+    /// The bytes of the new rows in each family of the spec, since [`Self::take_growth`].
+    added: Vec<AtomicU64>,
 }
 
 /// A key and its verified value, without the checksum.
@@ -163,6 +167,7 @@ impl Db {
             poison: OnceLock::new(),
             expired,
             wait_for_space: OnceLock::new(),
+            added: spec.families.iter().map(|_| AtomicU64::new(0)).collect(),
         })
     }
 
@@ -351,6 +356,7 @@ impl<'a> Batch<'a> {
         if let Some(handle) = self.handle(family) {
             checksum::append_into(&mut self.stored, family.name, key, value);
             self.inner.put_cf(handle, key, &self.stored);
+            self.db.count_row(family, key.len() + self.stored.len());
         }
     }
 

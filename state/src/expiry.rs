@@ -27,16 +27,19 @@ pub(crate) enum Floor {
     Undo,
     /// The index entries of each block. The floor is the first height whose entries are in no run of the index.
     Unindexed,
+    /// The authors' signatures of batches. The floor is a registry height, and follows from [`Self::Blocks`].
+    Signatures,
 }
 
 impl Floor {
+    /// The floors that the state store persists.
     pub(crate) const ALL: [Self; 5] =
         [Self::Blocks, Self::Journal, Self::Decisions, Self::Undo, Self::Unindexed];
 }
 
 /// A height for each [`Floor`]. Clones share the heights.
 #[derive(Clone, Default)]
-pub(crate) struct Floors(Arc<[AtomicU64; 5]>);
+pub(crate) struct Floors(Arc<[AtomicU64; 6]>);
 
 impl Floors {
     pub(crate) fn get(&self, floor: Floor) -> Height {

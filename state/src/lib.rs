@@ -53,7 +53,8 @@
 //! |---|---|---|
 //! | `marks` | name | the owner |
 //! | `blocks` | h, ID | a block |
-//! | `batches` | h, serial number, ID, first transaction | about 16 KiB of a batch |
+//! | `batches` | h, serial number, ID, first transaction | about 16 KiB of a batch, without its signature |
+//! | `signatures` | h, serial number, ID | the signature of a batch's author |
 //! | `heights` | kind, ID | the place of a block or batch |
 //! | `bodies` | kind, h, ID | nothing but the key |
 //! | `certificates` | h | a decision certificate |
@@ -86,8 +87,8 @@ pub use owner::{InstanceId, Owner};
 pub use payload::{Payload, PayloadStore};
 pub use record::{FoundRecord, RecordFile};
 pub use store::{
-    Commit, HeadSummary, Horizon, InitialLoader, InitialState, ItemPosition, Lookup, Page, StateReader,
-    StateStore, Version, is_final, search,
+    Commit, Growth, HeadSummary, Horizon, InitialLoader, InitialState, ItemPosition, Lookup, Page,
+    StateReader, StateStore, Version, is_final, search,
 };
 
 /// The features for tests with which this crate was compiled. A default build has none.

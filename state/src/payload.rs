@@ -6,6 +6,9 @@
 //! **Held certificates.** [`PayloadStore::defer_certificate`] shows a certificate to readers before it is on disk.
 //! The next put writes it, so it needs no sync of its own. A crash loses the held certificates.
 //!
+//! **Signatures.** Only a peer that fetches a batch needs its author's signature, which is almost half of what a lone
+//! event stores. The signature therefore has a row of its own, and expires with the blocks that can order the batch.
+//!
 //! **Heights.** The key of a block starts with its height, and the key of a batch with the highest registry height
 //! so far, so old bodies leave the disk in whole files. An index maps each ID to its key, and a body exists only
 //! while it has an index entry. A second put of a body has no effect, and neither has a put below the heights
@@ -16,6 +19,7 @@
 mod chunks;
 mod drop;
 mod place;
+mod signature;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -32,6 +36,7 @@ use crate::expiry::{Expiry, Floor};
 use crate::failpoints::{Failpoint, SyncKind};
 use crate::family::{AccessPattern, DEFAULT, Family, MemoryBudget};
 use crate::owner::Owner;
+use crate::store::Growth;
 
 use place::Place;
 
@@ -45,6 +50,7 @@ const DEFERRED_MAX: usize = 128;
 
 const MARKS: Family = Family::new("marks", AccessPattern::Ordered);
 const BATCHES: Family = Family::new("batches", AccessPattern::Bodies);
+const SIGNATURES: Family = Family::new("signatures", AccessPattern::Transient);
 const BLOCKS: Family = Family::new("blocks", AccessPattern::Bodies);
 const HEIGHTS: Family = Family::new("heights", AccessPattern::Scattered);
 const BODIES: Family = Family::new("bodies", AccessPattern::Ordered);
@@ -53,11 +59,12 @@ const EPOCH_CHANGES: Family = Family::new("epoch_changes", AccessPattern::Ordere
 
 pub(crate) const SPEC: DbSpec = DbSpec {
     name: NAME,
-    families: &[MARKS, BATCHES, BLOCKS, HEIGHTS, BODIES, CERTIFICATES, EPOCH_CHANGES, DEFAULT],
+    families: &[MARKS, BATCHES, SIGNATURES, BLOCKS, HEIGHTS, BODIES, CERTIFICATES, EPOCH_CHANGES, DEFAULT],
     expiring: &[
         Expiry(BLOCKS, BLOCK_KIND.floor),
         Expiry(CERTIFICATES, BLOCK_KIND.floor),
         Expiry(BATCHES, BATCH_KIND.floor),
+        Expiry(SIGNATURES, Floor::Signatures),
     ],
     migrations: &[],
     sync: SyncKind::Payload,
@@ -220,7 +227,7 @@ impl PayloadStore {
 
         let key = place.key(id);
         if kind.family == BATCHES {
-            chunks::put(batch, &key, bytes);
+            signature::put_apart(batch, &key, bytes);
         } else {
             batch.put(&kind.family, &key, bytes);
         }
@@ -259,7 +266,8 @@ impl PayloadStore {
         Ok(Some(bytes))
     }
 
-    /// Returns the encoded batch, if it is stored.
+    /// Returns the encoded batch with an empty signature, if the batch is stored. A peer would refuse these bytes, and
+    /// gets those of [`Self::signed_batch`].
     pub fn batch(&self, id: &BatchId) -> Result<Option<Vec<u8>>> {
         self.retrying(|| self.read(BATCH_KIND, &id.0))
     }
@@ -324,6 +332,11 @@ impl PayloadStore {
     /// Returns the size of the memtables and the current table files in bytes.
     pub fn stored_bytes(&self) -> Result<u64> {
         self.db.stored_bytes()
+    }
+
+    pub(crate) fn take_growth(&self) -> Result<Growth> {
+        let blocks = self.db.take_growth(&[BLOCKS, CERTIFICATES, SIGNATURES])?;
+        Ok(Growth { blocks, events: self.db.take_growth(&[BATCHES, HEIGHTS, BODIES])? })
     }
 
     /// Merges some runs of small table files. Regular calls keep the number of files proportional to the data.

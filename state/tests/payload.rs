@@ -6,7 +6,7 @@ use cybermesh_fixtures::events::{anomaly, bundle};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::consensus::{Batch, Block};
 use cybermesh_proto::hash::sha256;
-use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::keys::{Algorithm, ValidatorSignature};
 use cybermesh_proto::limits::{EPOCH_CHANGE_BYTES_MAX, QC_BYTES_MAX};
 use cybermesh_proto::wire::{Wire as _, decode_canonical};
 use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
@@ -180,6 +180,54 @@ fn batch_stays_while_a_retained_block_can_have_ordered_it() {
 }
 
 #[test]
+fn signature_expires_with_the_blocks_that_can_order_its_batch_and_the_items_stay() {
+    let (directory, store) = fresh();
+    let dir = common::TestDir::new(10);
+    let mut state = dir.open();
+    common::commit_blocks(&mut state, &BlockShape::default(), 10);
+    let [old, new] = [4, 5].map(|reg| {
+        let batch = cybermesh_blocks::batch(owner().chain, reg, vec![vec![7; 40]]);
+        store.put(&[Payload::Batch(Height::new(reg), batch.reference.id, &batch.bytes)]).unwrap();
+        batch
+    });
+    assert_eq!(store.signed_batch(&old.reference.id).unwrap(), Some(old.bytes));
+
+    state.prune(&common::horizon(8, 0)).unwrap();
+    while state.reader().reclaim(&store, 3).unwrap() {}
+    let check = |store: &PayloadStore| {
+        assert_eq!(store.signed_batch(&old.reference.id).unwrap(), None);
+        assert_eq!(store.signed_batch(&new.reference.id).unwrap().as_ref(), Some(&new.bytes));
+        let kept: Batch = decode_canonical(&store.batch(&old.reference.id).unwrap().unwrap()).unwrap();
+        assert_eq!((kept.header.id(), kept.items.to_vec()), (old.reference.id, old.items.clone()));
+        assert_eq!(kept.signature, ValidatorSignature::new(Vec::new()).unwrap());
+    };
+    check(&store);
+
+    // A restart forgets the floor, so only a deleted row gives the same answers.
+    store.compact().unwrap();
+    drop(store);
+    check(&open(&directory));
+}
+
+#[test]
+fn growth_counts_each_window_once_and_learns_the_compression() {
+    let (_directory, store) = fresh();
+    let dir = common::TestDir::new(10);
+    let state = dir.open();
+    let growth_kb = |number| {
+        let batch = Payload::Batch(Height::ZERO, BatchId(id(number)), &[7; 900_000]);
+        let block = Rng::new(number).bytes(50_000);
+        store.put(&[batch, Payload::Block(Height::ZERO, BlockId(id(number)), &block)]).unwrap();
+        let growth = state.reader().take_growth(&store).unwrap();
+        (growth.blocks / 1000, growth.events / 1000)
+    };
+
+    assert_eq!(growth_kb(1), (50, 900));
+    store.compact().unwrap();
+    assert!(matches!(growth_kb(2), (50, 1..10)));
+}
+
+#[test]
 fn dropping_certificates_keeps_epoch_changes() {
     let (_directory, store) = fresh();
     for height in 1..=20 {
@@ -252,7 +300,7 @@ fn single_item_is_read_from_chunked_batch() {
     let generated = &cybermesh_blocks::next_block(state.reader(), &owner(), &shape).unwrap().batches[0];
     let (id, batch) = (generated.reference.id, decode_canonical::<Batch>(&generated.bytes).unwrap());
     store.put(&[Payload::Batch(Height::ZERO, id, &generated.bytes)]).unwrap();
-    assert_eq!(store.batch(&id).unwrap().as_ref(), Some(&generated.bytes));
+    assert_eq!(store.signed_batch(&id).unwrap().as_ref(), Some(&generated.bytes));
     for (index, item) in (0..).zip(batch.items.iter()) {
         assert_eq!(store.item(&id, index).unwrap(), Some((item.clone(), 0)), "item {index}");
     }

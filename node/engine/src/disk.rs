@@ -46,6 +46,7 @@ pub(crate) struct Disk {
 #[derive(Default)]
 struct Inner {
     space: DiskSpace,
+    reading: Option<DiskReading>,
     refused_at: Option<Instant>,
     closed: bool,
 }
@@ -53,6 +54,11 @@ struct Inner {
 impl Disk {
     pub(crate) fn space(&self) -> DiskSpace {
         lock(&self.inner).space
+    }
+
+    /// Returns the newest measurement.
+    pub(crate) fn reading(&self) -> Option<DiskReading> {
+        lock(&self.inner).reading
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -89,6 +95,7 @@ impl Disk {
 
     pub(crate) fn on_reading(&self, reading: DiskReading) -> DiskSpace {
         let mut inner = lock(&self.inner);
+        inner.reading = Some(reading);
         if inner.refused_at.is_none() {
             inner.space = inner.space.after(reading.free, reading.reserve);
         }

@@ -81,6 +81,8 @@ pub struct Status {
     /// Whether the node has caught up with the chain since the engine started. Unlike readiness, this needs neither a
     /// quorum nor a place among the validators.
     pub has_caught_up: bool,
+    /// The time for which the disk holds events at the present rate, once that is measured.
+    pub capacity: Option<std::time::Duration>,
 }
 
 impl Status {
@@ -93,6 +95,7 @@ impl Status {
             epoch: Epoch::ZERO,
             protocol: 0,
             abstains: None,
+            capacity: None,
             view: View::ZERO,
             applied: Height::ZERO,
             certified: Height::ZERO,

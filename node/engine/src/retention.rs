@@ -10,16 +10,19 @@
 //!
 //! The thread measures the two databases and not their folder, so a foreign file costs no history.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cybermesh_consensus::retention::{Cut, Floors, History, ROUND_PAUSE, Retention, SizeLimit, WindowClock};
 use cybermesh_mempool::DiskSpace;
 use cybermesh_proto::Height;
-use cybermesh_state::{Horizon, StateError};
+use cybermesh_state::{Growth, Horizon, StateError};
 use prometheus::Registry;
 
 use crate::clock;
+use crate::disk::DiskReading;
+use crate::handle::NodeState;
 use crate::mailbox::Taken;
 use crate::messages::ApplyMsg;
 use crate::shared::Shared;
@@ -32,11 +35,18 @@ const SEGMENT_PAUSE: Duration = Duration::from_millis(50);
 const MERGE_PAUSE: Duration = Duration::from_secs(20);
 /// A restart and a rollback need the undo records from the certified height on. The replay check reads 256 earlier ones.
 const UNDO_HEIGHTS: u64 = 256;
+/// The present rate is that of the last 120 samples of 5 s, so that one burst does not decide it.
+const SAMPLE_PAUSE: Duration = Duration::from_secs(5);
+const SAMPLES_MAX: usize = 120;
+/// A node that stores nothing reports 100 years, which every reader of JSON can represent.
+const CAPACITY_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 cybermesh_metrics::metrics! {
     struct Metrics("cybermesh_storage_") {
         bytes: Gauge = "bytes", "Size of the state store and the payload store";
         bytes_max: Gauge = "max_bytes", "Size limit of the stores, or 0 without a limit";
+        capacity: Gauge = "capacity_seconds",
+            "Time for which the disk holds events at the rate of the last 10 minutes, or 0 before the first measurement";
         oldest: GaugeVec = "oldest_height" by ["window"], "Oldest kept height, by window";
         kept: GaugeVec = "kept_seconds" by ["window"], "Age of the oldest kept height, by window";
     }
@@ -53,6 +63,11 @@ pub(crate) struct Pruner {
     /// The last horizon.
     goal: Horizon,
     last_merge: Instant,
+    /// The growth of the stores in each recent span of time.
+    samples: VecDeque<(Duration, Growth)>,
+    last_sample: Instant,
+    /// Whether the node was ready at the last sample.
+    was_ready: bool,
     metrics: Metrics,
 }
 
@@ -70,6 +85,9 @@ impl Pruner {
             last_step: Instant::now(),
             goal: Horizon { blocks: Height::ZERO, undo: Height::ZERO, journal: Height::ZERO },
             last_merge: Instant::now(),
+            samples: VecDeque::new(),
+            last_sample: Instant::now(),
+            was_ready: false,
             metrics,
         }
     }
@@ -90,6 +108,10 @@ impl Pruner {
 
     /// Frees the space of pruned heights, and then sets the next horizon. Returns the pause that follows.
     fn round(&mut self) -> Result<Duration, StateError> {
+        if self.last_sample.elapsed() >= SAMPLE_PAUSE {
+            self.estimate_capacity()?;
+        }
+
         let Shared { state, payload, chain, apply, disk, .. } = &*self.shared;
         if state.reclaim(payload, 2 * u64::from(chain.limits.registry_lag))? {
             return Ok(STEP_PAUSE);
@@ -122,6 +144,43 @@ impl Pruner {
             }
         }
         Ok(if is_merging { SEGMENT_PAUSE } else { ROUND_PAUSE })
+    }
+
+    /// Takes a sample of the growth, and publishes the time for which the disk holds events.
+    fn estimate_capacity(&mut self) -> Result<(), StateError> {
+        let Shared { state, payload, disk, status, .. } = &*self.shared;
+        let span = std::mem::replace(&mut self.last_sample, Instant::now()).elapsed();
+        let growth = state.take_growth(payload)?;
+        // A node that catches up stores faster than events arrive. That also spoils the span in which it becomes ready.
+        let is_ready = status.borrow().state == NodeState::Ready;
+        let was_ready = std::mem::replace(&mut self.was_ready, is_ready);
+        if !is_ready || !was_ready {
+            return Ok(());
+        }
+
+        self.samples.push_back((span, growth));
+        if self.samples.len() > SAMPLES_MAX {
+            self.samples.pop_front();
+        }
+        let Some(DiskReading { free, reserve }) = disk.reading() else { return Ok(()) };
+
+        let seconds = self.samples.iter().map(|(span, _)| span.as_secs_f64()).sum::<f64>();
+        let rate = |of: fn(&Growth) -> u64| {
+            (self.samples.iter().map(|(_, growth)| of(growth)).sum::<u64>() as f64 / seconds).ceil() as u64
+        };
+        let room =
+            (state.stored_bytes()? + payload.stored_bytes()?).saturating_add(free).saturating_sub(reserve);
+        let capacity =
+            self.retention.capacity(room, rate(|growth| growth.blocks), rate(|growth| growth.events));
+        let capacity = capacity.min(CAPACITY_MAX);
+
+        self.metrics.capacity.set(capacity.as_secs_f64());
+        // No subscriber waits for this field.
+        status.send_if_modified(|status| {
+            status.capacity = Some(capacity);
+            false
+        });
+        Ok(())
     }
 
     /// Returns the newest certified height on disk with the kept history, or `None` before the first certificate.
@@ -163,12 +222,35 @@ impl Pruner {
 
 #[cfg(test)]
 mod tests {
+    use cybermesh_proto::{BatchId, Digest};
+    use cybermesh_state::Payload;
+
     use super::*;
     use crate::test_node::TestNode;
 
     fn pruner(node: &TestNode) -> Pruner {
         let retention = Retention { blocks: None, events: None, bytes_max: None, heights_min: 0 };
         Pruner::new(Arc::clone(&node.shared), retention, &Registry::new())
+    }
+
+    #[test]
+    fn capacity_follows_only_the_growth_of_a_ready_node() {
+        let node = TestNode::new();
+        let mut pruner = pruner(&node);
+        node.shared.disk.on_reading(DiskReading { free: 1 << 40, reserve: 0 });
+        let mut days_after = |state, number: u8, bytes| {
+            node.shared.status.send_modify(|status| status.state = state);
+            let batch = Payload::Batch(Height::ZERO, BatchId(Digest::new([number; 32])), &vec![7; bytes]);
+            node.shared.payload.put(&[batch]).unwrap();
+            pruner.last_sample = Instant::now().checked_sub(Duration::from_secs(100)).unwrap();
+            pruner.estimate_capacity().unwrap();
+            node.shared.status.borrow().capacity.map(|capacity| capacity.as_secs() / 86_400)
+        };
+
+        assert_eq!(days_after(NodeState::Waiting("behind".into()), 1, 2_000_000), None);
+        assert_eq!(days_after(NodeState::Ready, 2, 2_000_000), None);
+        // One TiB lasts 1,272 days at 10 KB a second.
+        assert!(matches!(days_after(NodeState::Ready, 3, 1_000_000), Some(1265..1300)));
     }
 
     #[test]

@@ -28,11 +28,20 @@ const BLOCKS_BYTES: usize = 3 * 1024 * 1024;
 /// A request walks through at most 1,024 unapplied blocks, which is more than consensus allows.
 const UNDECIDED_MAX: usize = 1024;
 
-/// Sends a batch if it is stored or waits for the disk. The mempool holds the request for any other batch.
+/// Sends a batch if it is stored or waits for the disk. The mempool holds the request for an unknown batch.
+///
+/// A batch outlives its signature, and the peer would penalize this node for sending it then. The peer gets the oldest
+/// height that this node serves instead.
 pub(crate) fn batch(shared: &Shared, to: Peer, id: BatchId) {
     let unwritten = lock(&shared.unwritten).get(&id).map(|batch| batch.bytes().to_vec());
-    let Some(bytes) = unwritten.or_else(|| shared.or_halt(shared.payload.batch(&id))?) else {
-        shared.mempool.offer(shared.committees.key_of(to), 0, MempoolMsg::Requested(id, to));
+    let is_stored = unwritten.is_none() && shared.or_halt(shared.payload.contains_batch(&id)) == Some(true);
+    let Some(bytes) = unwritten.or_else(|| shared.or_halt(shared.payload.signed_batch(&id))?) else {
+        if is_stored {
+            let (kind, bytes) = codec::encode(&Outbound::Pruned(shared.state.oldest()));
+            shared.network.send(Destination::Peer(to), kind, bytes.into());
+        } else {
+            shared.mempool.offer(shared.committees.key_of(to), 0, MempoolMsg::Requested(id, to));
+        }
         return;
     };
 
@@ -210,5 +219,19 @@ mod tests {
             decode_canonical::<BlocksResponse>(&node.network.last.lock().unwrap()).unwrap().0.len()
         };
         assert_eq!([Peer(2), Peer(3)].map(sent_blocks), [1, 0]);
+    }
+
+    #[test]
+    fn stored_batch_is_sent_with_its_signature_and_refused_without_one() {
+        let node = TestNode::new();
+        let signed = node.batch(1, 1, &node.producer);
+        let id = signed.get().header.id();
+        node.shared.payload.put(&[Payload::Batch(Height::ZERO, id, signed.bytes())]).unwrap();
+        batch(&node.shared, Peer(2), id);
+        assert_eq!(node.network.last.lock().unwrap()[..], signed.bytes()[..]);
+
+        node.shared.payload.expire_signatures(Height::new(1));
+        batch(&node.shared, Peer(2), id);
+        assert_eq!(*node.network.sent.lock().unwrap(), [Kind::Batch, Kind::Pruned]);
     }
 }

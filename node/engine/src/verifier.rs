@@ -242,7 +242,7 @@ fn check_batch(shared: &Shared, batch: Arc<Verified<Batch>>) {
 }
 
 fn reload(shared: &Shared, id: BatchId) {
-    let stored = shared.or_halt(shared.payload.batch(&id)).flatten();
+    let stored = shared.or_halt(shared.payload.signed_batch(&id)).flatten();
     match stored.map(|bytes| decode_and_verify(Kind::Batch, &bytes, &shared.committees, &Fast)) {
         Some(Inbound::Batch(batch)) => check_batch(shared, batch),
         _ => shared.mempool.send(BatchInput::CheckFailed(id)),

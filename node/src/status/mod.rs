@@ -1,5 +1,6 @@
 //! `cybermesh status`: says whether the cluster can block attackers, and shows its nodes, their links, or the validators.
 
+mod capacity;
 mod hello;
 mod verdict;
 
@@ -134,6 +135,9 @@ fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
     if let Some(newest) = newest {
         let version = newest.next_protocol_version;
         answer = answer.field("proven", as_of(newest)).field_as("protocol", version.to_string(), version);
+    }
+    if !is_partial && !evidence.replies.iter().all(|(_, reply)| reply.is_err()) {
+        answer = answer.text_field("disk", capacity::sentence(&evidence.replies));
     }
     if !removed.is_empty() {
         answer = answer.field_as("removed", format!("{} (not counted)", removed.join(", ")), removed.clone());

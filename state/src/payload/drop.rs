@@ -3,8 +3,8 @@
 use cybermesh_proto::{BatchId, Digest, Height};
 
 use super::{
-    BATCH_KIND, BLOCK_KIND, BODIES, BodyKind, HEIGHTS, PayloadStore, chunks, index_key, list_key, listed_id,
-    number_key,
+    BATCH_KIND, BLOCK_KIND, BODIES, BodyKind, HEIGHTS, PayloadStore, SIGNATURES, chunks, index_key, list_key,
+    listed_id, number_key,
 };
 use crate::error::Result;
 use crate::failpoints::{self, Failpoint};
@@ -53,6 +53,7 @@ impl PayloadStore {
         for BatchId(id) in ids {
             let Some(place) = self.place(BATCH_KIND, id)? else { continue };
             chunks::remove(&mut batch, &self.db, &place.key(id))?;
+            batch.delete(&SIGNATURES, &place.key(id));
             batch.delete(&HEIGHTS, &index_key(BATCH_KIND, id));
             batch.delete(&BODIES, &list_key(BATCH_KIND, place.height, id));
         }

@@ -10,7 +10,10 @@ use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Decision;
 
 use super::tiles::TILE;
-use super::{AUDIT, Log, RUNS, StateReader, StateStore, TILES, floors, keys, outbox};
+use super::{
+    AUDIT, DECISIONS, HEADERS, HEADS, ITEMS, Log, OUTBOX, RUNS, StateReader, StateStore, TILES, UNINDEXED,
+    floors, keys, outbox,
+};
 use crate::db::Batch;
 use crate::error::Result;
 use crate::expiry::Floor;
@@ -28,6 +31,15 @@ pub struct Horizon {
     /// The oldest height whose outcomes, audit leaves and outbound leaves must be retained. The journal stays
     /// at least as long as the blocks.
     pub journal: Height,
+}
+
+/// The disk space that new heights take in each window, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Growth {
+    /// Blocks, certificates, and the signatures of batches.
+    pub blocks: u64,
+    /// Batches, decisions, outcomes and log leaves.
+    pub events: u64,
 }
 
 impl StateStore {
@@ -67,8 +79,22 @@ impl StateReader {
     pub fn reclaim(&self, payload: &PayloadStore, batch_lifetime: u64) -> Result<bool> {
         self.flush_index_if_due()?;
         self.db.delete_expired_files(keys::number)?;
-        let batches = self.db.expired.get(Floor::Journal).get().saturating_sub(batch_lifetime);
-        payload.drop_below(self.db.expired.get(Floor::Blocks), Height::new(batches))
+
+        // The block at a floor can have ordered a batch with an earlier registry height.
+        let oldest_batch =
+            |floor| Height::new(self.db.expired.get(floor).get().saturating_sub(batch_lifetime));
+        payload.expire_signatures(oldest_batch(Floor::Blocks));
+        payload.drop_below(self.db.expired.get(Floor::Blocks), oldest_batch(Floor::Journal))
+    }
+
+    /// Estimates the growth of both stores since the last call.
+    pub fn take_growth(&self, payload: &PayloadStore) -> Result<Growth> {
+        // The tiles and the columns for searches are small, and are rewritten as they grow, so they do not count. The
+        // entries of the index count when they first reach the disk.
+        let journal =
+            self.db.take_growth(&[DECISIONS, HEADERS, HEADS, AUDIT, ITEMS, OUTBOX, RUNS, UNINDEXED])?;
+        let growth = payload.take_growth()?;
+        Ok(Growth { events: growth.events + journal, ..growth })
     }
 
     fn prune_journal(&self, batch: &mut Batch<'_>, floor: Height) -> Result<()> {

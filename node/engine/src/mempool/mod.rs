@@ -203,7 +203,7 @@ impl MempoolTask {
                 shared.network.send(Destination::All, Kind::Batch, batch.bytes().into())
             }
             Effect::Resend(id) => {
-                let bytes = shared.or_halt(shared.payload.batch(&id))??;
+                let bytes = shared.or_halt(shared.payload.signed_batch(&id))??;
                 shared.network.send(Destination::All, Kind::Batch, bytes.into());
             }
             Effect::Request(id, provider) => {

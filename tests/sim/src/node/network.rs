@@ -156,6 +156,14 @@ impl Node {
         let Some(packet) = unwritten.or(self.disks.payload.batch(&id)).cloned() else {
             return self.feed_mempool(env, BatchInput::Requested(id, Peer(to)));
         };
+
+        // The signature of a batch expires with the last block that can order the batch.
+        let floor = self.disks.state.floors().blocks;
+        let lifetime = 2 * u64::from(env.setup.rules.limits.registry_lag);
+        if packet.batch().is_some_and(|batch| batch.header.reg.get() + lifetime < floor.get()) {
+            env.inject("expired-batch-refused");
+            return self.transmit(env, to, &self::packet(&Outbound::Pruned(floor)));
+        }
         if self.may_follow(env, to)
             || packet.batch().is_some_and(|batch| self.may_read(env, to, batch.header.epoch))
         {

@@ -1,0 +1,51 @@
+//! Estimates the disk space of new rows.
+//!
+//! The size of a store says little about its growth, because pruning, flushes and merges change it in large steps. The
+//! database therefore counts the bytes of its new rows, and divides them by the compression of its table files.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::Db;
+use crate::error::Result;
+use crate::family::Family;
+
+/// RocksDB adds 8 bytes to each key, and its compression ratio counts them.
+const KEY_SUFFIX_BYTES: usize = 8;
+/// The default number of levels. Most rows end in the last one.
+const LEVELS: usize = 7;
+
+impl Db {
+    fn added(&self, family: &Family) -> Option<&AtomicU64> {
+        self.added.get(self.spec.families.iter().position(|own| own == family)?)
+    }
+
+    pub(super) fn count_row(&self, family: &Family, bytes: usize) {
+        if let Some(added) = self.added(family) {
+            added.fetch_add((bytes + KEY_SUFFIX_BYTES) as u64, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the bytes that the rows since the last call will take in the table files of these families.
+    pub(crate) fn take_growth(&self, families: &[Family]) -> Result<u64> {
+        let mut bytes = 0.0;
+        for family in families {
+            let added = self.added(family).map_or(0, |added| added.swap(0, Ordering::Relaxed));
+            bytes += added as f64 / self.compression(family)?;
+        }
+        Ok(bytes as u64)
+    }
+
+    /// Returns the compression ratio of the deepest level with files, or 1 before the first flush.
+    fn compression(&self, family: &Family) -> Result<f64> {
+        for level in (0..LEVELS).rev() {
+            let name = format!("rocksdb.compression-ratio-at-level{level}");
+            let found = self.inner.property_value_cf(self.handle(family.name)?, name.as_str());
+            let ratio = found.map_err(|cause| self.read_error(cause))?.and_then(|text| text.parse().ok());
+            // An empty level has the ratio -1. A tiny file is larger than its rows only until a merge.
+            if let Some(ratio) = ratio.filter(|ratio: &f64| *ratio > 0.0) {
+                return Ok(ratio.max(1.0));
+            }
+        }
+        Ok(1.0)
+    }
+}
