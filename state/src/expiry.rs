@@ -37,6 +37,15 @@ impl Floor {
         [Self::Blocks, Self::Journal, Self::Decisions, Self::Undo, Self::Unindexed];
 }
 
+/// The disk space that new heights take in each window, in bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Growth {
+    /// Blocks, certificates, and the signatures of batches.
+    pub blocks: u64,
+    /// Batches, decisions, outcomes and log leaves.
+    pub events: u64,
+}
+
 /// A height for each [`Floor`]. Clones share the heights.
 #[derive(Clone, Default)]
 pub(crate) struct Floors(Arc<[AtomicU64; 6]>);

@@ -82,13 +82,14 @@ pub mod store;
 pub use databases::Store;
 pub use db::WaitForSpace;
 pub use error::{StateError, end_process};
+pub use expiry::Growth;
 pub use family::{MemoryBudget, lower_compaction_priority};
 pub use owner::{InstanceId, Owner};
 pub use payload::{Payload, PayloadStore};
 pub use record::{FoundRecord, RecordFile};
 pub use store::{
-    Commit, Growth, HeadSummary, Horizon, InitialLoader, InitialState, ItemPosition, Lookup, Page,
-    StateReader, StateStore, Version, is_final, search,
+    Commit, HeadSummary, Horizon, InitialLoader, InitialState, ItemPosition, Lookup, Page, StateReader,
+    StateStore, Version, is_final, search,
 };
 
 /// The features for tests with which this crate was compiled. A default build has none.

@@ -32,11 +32,10 @@ use cybermesh_proto::{BatchId, BlockId, Digest, Epoch, Height};
 use crate::bytes::number_from;
 use crate::db::{Access, Batch, Db, DbSpec, WaitForSpace};
 use crate::error::{Result, StateError, ensure_within};
-use crate::expiry::{Expiry, Floor};
+use crate::expiry::{Expiry, Floor, Growth};
 use crate::failpoints::{Failpoint, SyncKind};
 use crate::family::{AccessPattern, DEFAULT, Family, MemoryBudget};
 use crate::owner::Owner;
-use crate::store::Growth;
 
 use place::Place;
 

@@ -96,9 +96,9 @@ fn proofs_are_created_to_outlive_their_records_and_a_shorter_retention_gives_a_w
         assert_eq!(problems, <[String; 0]>::default());
         Vec::from_iter(warned.into_iter().filter(|warning| !warning.contains("replica")))
     };
-    assert_eq!(warnings("first-proofs", "new"), <[String; 0]>::default());
+    assert_eq!(warnings("first-proofs", "first-records"), <[String; 0]>::default());
     assert_eq!(warnings("second-proofs", "long"), <[String; 0]>::default());
-    // The topic `new` has the broker's 7 days, and segments of 4 hours.
+    // These proofs were created for the broker's 7 days.
     assert_eq!(warnings("first-proofs", "long"), ["first-proofs retention.ms=9000005000"]);
     assert_eq!(warnings("short-proofs", "long"), ["short-proofs retention.bytes=-1,retention.ms=9000005000"]);
 }

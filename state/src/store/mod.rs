@@ -56,7 +56,7 @@ pub use items::ItemEntry;
 pub use keys::prefix_end;
 pub use load::{InitialLoader, InitialState};
 pub use outbox::OutboxLeaf;
-pub use prune::{Growth, Horizon};
+pub use prune::Horizon;
 pub use reads::ConsensusContext;
 pub use tiles::Log;
 pub use transactions::{Transaction, TxProof};

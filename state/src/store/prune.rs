@@ -16,7 +16,7 @@ use super::{
 };
 use crate::db::Batch;
 use crate::error::Result;
-use crate::expiry::Floor;
+use crate::expiry::{Floor, Growth};
 use crate::failpoints::{self, Failpoint};
 use crate::family::Family;
 use crate::payload::PayloadStore;
@@ -31,15 +31,6 @@ pub struct Horizon {
     /// The oldest height whose outcomes, audit leaves and outbound leaves must be retained. The journal stays
     /// at least as long as the blocks.
     pub journal: Height,
-}
-
-/// The disk space that new heights take in each window, in bytes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Growth {
-    /// Blocks, certificates, and the signatures of batches.
-    pub blocks: u64,
-    /// Batches, decisions, outcomes and log leaves.
-    pub events: u64,
 }
 
 impl StateStore {
