@@ -23,7 +23,9 @@ SIZING_RATES = [10, 1000, 10_000]
 # Below this rate, each event has its own signatures, because a bundle would take too long to fill.
 BUNDLED_FROM = 1000
 # The property of a RocksDB table file that names a column family which `storage.keep_blocks` prunes.
-OF_BLOCKS = re.compile(rb"name(blocks|certificates)")
+OF_BLOCKS = re.compile(rb"name(blocks|certificates|signatures)")
+# The undo records cover only the newest 256 heights.
+OF_UNDO = re.compile(rb"nameundo")
 
 PLOT = """
 set terminal svg size 720,340 dynamic font "sans-serif,13" background "white"
@@ -76,7 +78,7 @@ def draw(file: Path, title: str, curves: dict[int, list[tuple]]) -> None:
 
 
 def stored(cluster: AnyNodes) -> tuple[float, float]:
-    """Stops the nodes, and returns the average node's bytes of blocks and certificates, and of all other data."""
+    """Stops the nodes, and returns the average node's bytes that expire with the blocks, and those that stay longer."""
     # A start moves the write-ahead logs into table files.
     cluster.restart()
     for node in cluster.nodes:
@@ -84,10 +86,11 @@ def stored(cluster: AnyNodes) -> tuple[float, float]:
 
     blocks = others = 0
     for file in cluster.home.rglob("*.sst"):
-        if OF_BLOCKS.search(file.read_bytes()):
-            blocks += file.stat().st_size
-        else:
-            others += file.stat().st_size
+        content = file.read_bytes()
+        if OF_BLOCKS.search(content):
+            blocks += len(content)
+        elif not OF_UNDO.search(content):
+            others += len(content)
     assert blocks and others, "the table files do not name their column families as expected"
     return blocks / len(cluster.nodes), others / len(cluster.nodes)
 

@@ -71,7 +71,9 @@ class AnyNodes(Nodes):
 class KafkaNodes(AnyNodes):
     """Running nodes with a broker, and a bridge for each node as a process of its own."""
 
-    def __init__(self, program: str, folder: Path, stack: ExitStack):
+    def __init__(
+        self, program: str, folder: Path, stack: ExitStack, own_groups=False, json_partitions=JSON_PARTITIONS
+    ):
         # Linux shares the cores among sessions, so the broker gets its own, as each node does.
         run(
             [KAFKA_SCRIPT, "start", folder / "kafka"],
@@ -80,6 +82,7 @@ class KafkaNodes(AnyNodes):
         )
         stack.callback(run, [KAFKA_SCRIPT, "stop", folder / "kafka"])
         self.bench_options = ("--broker", (folder / "kafka/bootstrap").read_text().strip())
+        self.broker_data = folder / "kafka/data"
 
         super().__init__(program, folder / "cluster", folder, stack, False, OPTIONS)
         # A node that has this setting serves only the bridge that it names.
@@ -92,13 +95,14 @@ class KafkaNodes(AnyNodes):
         for name in self.names:
             metrics = f"127.0.0.1:{free_port()}"
             command = [program, "bridge", "--node", name, "--metrics", metrics, *self.bench_options]
+            command += ["--group", name] if own_groups else []
             bridge = Process(
                 folder / f"bridge-{name}.log", command, env={"CYBERMESH_HOME": str(folder / "bridge")}
             )
             self.bridges.append(stack.enter_context(bridge))
             self.wait_until_healthy(bridge, "--metrics", metrics)
 
-        run([KAFKA_SCRIPT, "topic", folder / "kafka", JSON_TOPIC, JSON_PARTITIONS])
+        run([KAFKA_SCRIPT, "topic", folder / "kafka", JSON_TOPIC, json_partitions])
         metrics = f"127.0.0.1:{free_port()}"
         command = [
             program,
@@ -137,7 +141,9 @@ def usage(cluster: AnyNodes) -> tuple[float, float]:
     return ticks * 10_000 / len(cluster.nodes), written / len(cluster.nodes)
 
 
-def bench(cluster: AnyNodes, rate: int, seconds: int, subjects: str, bundle: int | str | None) -> dict:
+def bench(
+    cluster: AnyNodes, rate: int, seconds: int, subjects: str, bundle: int | str | None, options=()
+) -> dict:
     """Runs one round and returns its row, also if the cluster did not keep up. The entry `kept` tells which."""
     command = [
         cluster.generator or cluster.program,
@@ -153,7 +159,7 @@ def bench(cluster: AnyNodes, rate: int, seconds: int, subjects: str, bundle: int
     ]
     if bundle:
         command += ["--json-topic", JSON_TOPIC] if bundle == JSON else ["--bundle", bundle]
-    command += cluster.bench_options
+    command += [*cluster.bench_options, *options]
     before = usage(cluster)
     variables = {"CYBERMESH_HOME": str(cluster.home)}
     done = subprocess.run(list(map(str, command)), env=variables, capture_output=True, text=True, check=False)
