@@ -45,6 +45,7 @@ def main() -> int:
         replayed_bundle_hides_no_undecided_number,
         events_linger_until_a_critical_event_a_limit_or_their_timer,
         result_close_and_exit_end_the_lingering,
+        streams_have_their_own_cursors_and_spread_over_the_partitions,
         kill_loses_only_lingering_events_beyond_the_cursor,
         doubtful_events_do_not_endanger_their_neighbours,
         failed_write_uses_no_number_and_loses_no_gathered_event,
@@ -224,14 +225,34 @@ def result_close_and_exit_end_the_lingering(_settings: dict, folder: Path) -> No
         file = folder / "exit"
         command = [sys.executable, "-c", ENDING, settings["bootstrap.servers"], file, "exit"]
         run(command, cwd=Path(__file__).parent)
-        assert_equal(Seqs(str(file)).cursor(KEYS.key_list.kid(), TOPICS[0][0]), 3, "the cursor after an exit")
+        assert_equal(
+            Seqs(str(file)).cursor(KEYS.key_list.kid(), TOPICS[0][0], 0), 3, "the cursor after an exit"
+        )
+
+
+def streams_have_their_own_cursors_and_spread_over_the_partitions(_settings: dict, folder: Path) -> None:
+    inner, broker = _mock_broker()
+    settings = {"bootstrap.servers": broker, "log_level": 0}
+    producers = [_producer(settings, folder / "streams", stream=stream, linger_ms=0) for stream in range(8)]
+    for producer in producers:
+        for cursor in (1, 10 + producer.stream):
+            stored = producer.send({**FINDING, "entity_value": f"10.0.0.{cursor}"}, cursor)
+            assert_equal(stored.done(), True, "without lingering, each event leaves at once")
+        assert_equal(producer.flush(), 0)
+
+    assert_equal([producer.cursor() for producer in producers], list(range(10, 18)))
+    # The bundles come partition by partition.
+    streams = [events[0].event.stream for events in _received(settings)]
+    assert_equal(streams[::2], streams[1::2], "each stream stays in one partition")
+    assert_equal(streams != sorted(streams), True, "the streams use several partitions")
+    inner.flush()
 
 
 def kill_loses_only_lingering_events_beyond_the_cursor(_settings: dict, folder: Path) -> None:
     inner, broker = _mock_broker()
     command = [sys.executable, "-c", ENDING, broker, folder / "lingering"]
     run([*command, "kill"], (-9,), cwd=Path(__file__).parent)
-    assert_equal(Seqs(str(folder / "lingering")).cursor(KEYS.key_list.kid(), TOPICS[0][0]), 1)
+    assert_equal(Seqs(str(folder / "lingering")).cursor(KEYS.key_list.kid(), TOPICS[0][0], 0), 1)
 
     run([*command, "close"], cwd=Path(__file__).parent)
     bundles = _received({"bootstrap.servers": broker, "log_level": 0})
@@ -297,7 +318,7 @@ def twenty_kills_lose_and_duplicate_nothing(_settings: dict, folder: Path) -> No
     command = [sys.executable, "-c", KILLED, broker, folder / "killed"]
     for kill in range(20):
         run([*command, 10**6, 1 + kill % 7], (-9,), cwd=Path(__file__).parent)
-    last = Seqs(str(folder / "killed")).cursor(KEYS.key_list.kid(), TOPICS[0][0]) + 50
+    last = Seqs(str(folder / "killed")).cursor(KEYS.key_list.kid(), TOPICS[0][0], 0) + 50
     run([*command, last, 0], cwd=Path(__file__).parent)
     bundles = _received({"bootstrap.servers": broker, "log_level": 0})
     _assert_gapless(bundles)

@@ -59,7 +59,7 @@ class Home:
         linger_ms: float = LINGER_MS,
         stream: int = 0,
     ) -> SignedProducer:
-        """Returns a producer with the folder's key, which fills in network and tenant. `encrypt_for` names a reader.
+        """Returns a producer with the directory's key, which fills in network and tenant. `encrypt_for` names a reader.
 
         Producers with different values of `stream`, from 0 to 63, number their events apart and may use other partitions.
         """

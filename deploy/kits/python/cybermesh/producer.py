@@ -146,7 +146,7 @@ class SignedProducer:
     def cursor(self) -> int:
         """Returns the cursor of the newest event on disk, or 0. After a crash, the caller resumes its input there."""
         with self.lock:
-            return self.seqs.cursor(self.kid, self.topic)
+            return self.seqs.cursor(self.kid, self.topic, self.stream)
 
     def flush(self, seconds: float = WAIT_S) -> int:
         """Sends gathered events and failed bundles, waits for delivery, and returns the number of undelivered bundles."""
@@ -202,7 +202,7 @@ class SignedProducer:
                 self.seqs.forget(self.delivered.popleft())
             bundles = [self._store(group) for group in _divide(entries)]
             if cursors:
-                self.seqs.set_cursor(self.kid, self.topic, cursors[-1])
+                self.seqs.set_cursor(self.kid, self.topic, self.stream, cursors[-1])
         if self.timer:
             self.timer.cancel()
         if entries:

@@ -14,7 +14,7 @@ PRAGMA journal_mode = WAL;
 PRAGMA synchronous = FULL;
 CREATE TABLE IF NOT EXISTS spent (kid BLOB, stream INTEGER, seq INTEGER, PRIMARY KEY (kid, stream));
 CREATE TABLE IF NOT EXISTS unsent (id INTEGER PRIMARY KEY AUTOINCREMENT, kid BLOB, topic TEXT, stream INTEGER, bundle BLOB);
-CREATE TABLE IF NOT EXISTS cursors (kid BLOB, topic TEXT, cursor INTEGER, PRIMARY KEY (kid, topic));
+CREATE TABLE IF NOT EXISTS cursors (kid BLOB, topic TEXT, stream INTEGER, cursor INTEGER, PRIMARY KEY (kid, topic, stream));
 """
 
 
@@ -62,13 +62,13 @@ class Seqs:
         """Deletes a bundle that the broker has acknowledged."""
         self.file.execute("DELETE FROM unsent WHERE id = ?", (row_id,))
 
-    def cursor(self, kid: bytes, topic: str) -> int:
+    def cursor(self, kid: bytes, topic: str, stream: int) -> int:
         """Returns the stored position in the producer's input, or 0."""
         rows = self.file.execute(
-            "SELECT cursor FROM cursors WHERE kid = ? AND topic = ?", (kid, topic)
+            "SELECT cursor FROM cursors WHERE kid = ? AND topic = ? AND stream = ?", (kid, topic, stream)
         ).fetchall()
         return rows[0][0] if rows else 0
 
-    def set_cursor(self, kid: bytes, topic: str, cursor: int) -> None:
+    def set_cursor(self, kid: bytes, topic: str, stream: int, cursor: int) -> None:
         """Stores the position in the producer's input."""
-        self.file.execute("INSERT OR REPLACE INTO cursors VALUES (?, ?, ?)", (kid, topic, cursor))
+        self.file.execute("INSERT OR REPLACE INTO cursors VALUES (?, ?, ?, ?)", (kid, topic, stream, cursor))
