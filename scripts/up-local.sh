@@ -80,7 +80,7 @@ Four validators, their bridges, Apache Kafka and Prometheus run on this machine'
   sudo cybermesh agent --join $net/agent.ticket --nftables
   cybermesh rule deny 198.51.100.7 --reason test              block an address; \`rule lift\` ends that
   cybermesh event sign --help                                 shows an event
-  cybermesh event sign <events.jsonl | kcat -b 127.0.0.1:9092 -P -t ai.anomalies.v1
+  cybermesh event sign <events.jsonl | kcat -b 127.0.0.1:9092 -P -k detector -t ai.anomalies.v1
   curl -N -H "authorization: Bearer \$(cat $net/client.token)" http://127.0.0.1:7402/v1/events/stream
   http://127.0.0.1:9090                                       Prometheus
   Ctrl-C stops the cluster; its data stays in deploy/net

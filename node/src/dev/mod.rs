@@ -209,6 +209,6 @@ fn print_suggestions(cluster: &LocalCluster) {
     println!("  curl -N 'http://{http}/v1/records/stream?topic=control.policy.v1'   stream rule changes");
     let Some(broker) = cluster.broker() else { return };
     println!(
-        "  cybermesh event sign <events.jsonl | kcat -b {broker} -P -t ai.anomalies.v1   send through Kafka"
+        "  cybermesh event sign <events.jsonl | kcat -b {broker} -P -k detector -t ai.anomalies.v1   send through Kafka"
     );
 }

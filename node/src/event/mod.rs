@@ -47,7 +47,7 @@ enum Command {
     /// Sign lines of JSON, and write lines for the topic ai.anomalies.v1.
     ///
     /// Example: `echo '{"type":"Anomaly.Detected.v1","entity_kind":"ip","entity_value":"203.0.113.7","severity_id":5,"confidence_bp":9000}'
-    /// | cybermesh event sign | kcat -b 127.0.0.1:9092 -P -t ai.anomalies.v1`
+    /// | cybermesh event sign | kcat -b 127.0.0.1:9092 -P -k detector -t ai.anomalies.v1`
     ///
     /// Key, network, tenant and numbers come from the folder in CYBERMESH_HOME. The weight of a finding depends on severity_id (1
     /// to 6) and confidence_bp (1 to 10000). The payload is `payload_text` or `payload_hex`. Policies read `labels`, such as
