@@ -342,6 +342,17 @@ fn each_event_is_found_among_bundles_of_all_sizes_and_other_items() {
 }
 
 #[test]
+fn store_of_a_development_build_without_signatures_is_refused() {
+    let (directory, store) = fresh();
+    drop(store);
+    let (path, options) = (directory.path().join("payload"), rocksdb::Options::default());
+    let families = rocksdb::DB::list_cf(&options, &path).unwrap();
+    rocksdb::DB::open_cf(&options, &path, families).unwrap().drop_cf("signatures").unwrap();
+
+    assert!(matches!(PayloadStore::open(&path, &owner(), &memory()), Err(StateError::Unreleased { .. })));
+}
+
+#[test]
 fn store_with_later_layout_is_refused_by_its_format() {
     let (directory, store) = fresh();
     drop(store);

@@ -32,13 +32,17 @@ pub fn outbound_topics(genesis: &TrustedGenesis) -> Vec<TopicSpec> {
         name: topic.topic.as_str().to_owned(),
         partitions: topic.partitions,
         exact_partitions: true,
-        retention: match topic.topic.as_str() {
-            EPOCHS => Retention::Forever,
-            COMMITS => Retention::Proofs,
-            _ => Retention::Proven,
-        },
+        retention: outbound_retention(topic.topic.as_str()),
     });
     specs.collect()
+}
+
+fn outbound_retention(topic: &str) -> Retention {
+    match topic {
+        EPOCHS => Retention::Forever,
+        COMMITS => Retention::Proofs,
+        _ => Retention::Proven,
+    }
 }
 
 /// Returns the requirements for the `ai.*` topics and their dead-letter topics. Dead letters are rare, so one
@@ -120,5 +124,19 @@ impl TopicCheck {
         let connection = self.connection.clone();
         let specs = Arc::clone(&self.specs);
         Ok(blocking(move || question(&connection, &specs)).await??)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commits_outlive_the_records_and_epochs_stay_forever() {
+        let topics = ["control.epochs.v1", "control.commits.v1", "control.policy.v1"];
+        assert_eq!(
+            topics.map(outbound_retention),
+            [Retention::Forever, Retention::Proofs, Retention::Proven]
+        );
     }
 }

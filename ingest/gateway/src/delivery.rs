@@ -108,6 +108,14 @@ impl Delivery {
         Self { source, mapping, chain, dead_letters, linger: Mutex::new(Linger::new(linger)) }
     }
 
+    /// Returns a delivery with the same settings for another stream of the source.
+    pub(crate) fn for_stream(&self, chain: Box<dyn Chain>) -> Self {
+        Self {
+            linger: Mutex::new(*lock(&self.linger)),
+            ..Self::new(self.dead_letters.clone(), chain, LingerMs::default())
+        }
+    }
+
     /// Runs until the feed has no further record, and all records are finished. An error leaves the window useless.
     pub(crate) async fn drain<F: Feed>(&self, feed: &mut F, window: &mut Window) -> Result<(), F::Error> {
         let mut pipeline = Pipeline::default();

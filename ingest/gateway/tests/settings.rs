@@ -1,6 +1,6 @@
 //! Tests that an invalid configuration is refused with its reason.
 
-use cybermesh_gateway::{PRESETS, Settings};
+use cybermesh_gateway::{PRESETS, Settings, ShortOptions};
 
 use crate::records::{EVENT, labels, only_event, parse};
 
@@ -17,11 +17,25 @@ fn invalid_mapping_is_refused_with_its_reason() {
         ("", format!("{EVENT}[source.labels]{many_labels}"), "at most 16"),
         ("", "preset = 'snort'".to_owned(), "choose one of suricata, "),
         ("time_zone = 'UTC+1'", EVENT.to_owned(), "no time zone UTC+1"),
+        ("linger_ms = 5001", EVENT.to_owned(), "lingers for at most 5000 ms"),
         ("home_networks = ['lan']", EVENT.to_owned(), "`home_networks` has lan"),
     ] {
         let refusal = parse(top, &source).unwrap_err();
         assert!(refusal.note.contains(why), "{source}: {refusal}");
     }
+}
+
+#[test]
+fn linger_comes_from_the_file_or_from_the_option() {
+    let options = ShortOptions { linger_ms: "7".parse().unwrap(), ..ShortOptions::default() };
+    let of_option = Settings::from_presets("n", "t", &options, &[("sshd", "auth.log")]).unwrap();
+    let of_file = |top| {
+        Settings::parse(&format!(
+            "network = 'n'\ntenant = 't'\n{top}\n[[source]]\nfile = 'log'\nnumber = 1\npreset = 'sshd'"
+        ))
+    };
+    let all = [of_option, of_file("linger_ms = 0").unwrap(), of_file("").unwrap()];
+    assert_eq!(all.map(|settings| settings.linger_ms.period().as_millis()), [7, 0, 250]);
 }
 
 #[test]

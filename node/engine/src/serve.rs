@@ -233,5 +233,10 @@ mod tests {
         node.shared.payload.expire_signatures(Height::new(1));
         batch(&node.shared, Peer(2), id);
         assert_eq!(*node.network.sent.lock().unwrap(), [Kind::Batch, Kind::Pruned]);
+        // The peer penalizes only a message that it refuses.
+        let answer = node.network.last.lock().unwrap().clone();
+        let decoded =
+            codec::decode_and_verify(Kind::Pruned, &answer, &node.shared.committees, &cybermesh_keys::Fast);
+        assert!(matches!(decoded, codec::Inbound::Pruned(Height::ZERO)));
     }
 }

@@ -114,7 +114,9 @@ mod tests {
 
     fn held(events: usize, bytes: usize, is_critical: bool) -> Held {
         let mut held = Held::default();
-        (0..events).for_each(|_| held.add(bytes, is_critical));
+        for _ in 0..events {
+            held.add(bytes, is_critical);
+        }
         held
     }
 

@@ -55,7 +55,7 @@ impl Order {
 /// request in each minute, instead of all requests of one second.
 pub(crate) struct CommonOrder {
     common: Vec<usize>,
-    pub(crate) present: Order,
+    present: Order,
     /// The time of the next trial, during a detour.
     trial_at: Mutex<Option<Instant>>,
 }
@@ -65,8 +65,16 @@ impl CommonOrder {
         Self { present: Order::of(common.clone()), common, trial_at: Mutex::default() }
     }
 
-    /// Returns the order for a trial, if one is due. Every request calls this function first.
-    pub(crate) fn trial(&self, now: Instant) -> Option<Order> {
+    /// Runs a request in the present order, or as a trial of the common one.
+    pub(crate) async fn run<T>(&self, now: Instant, request: impl AsyncFnOnce(&Order) -> T) -> T {
+        let Some(trial) = self.trial(now) else { return request(&self.present).await };
+        let answer = request(&trial).await;
+        self.present.lock().clone_from(&trial.lock());
+        answer
+    }
+
+    /// Returns the order for a trial, if one is due.
+    fn trial(&self, now: Instant) -> Option<Order> {
         let mut trial_at = lock(&self.trial_at);
         if *self.present.lock() == self.common {
             *trial_at = None;
@@ -78,11 +86,6 @@ impl CommonOrder {
         }
         *trial_at = Some(now + DETOUR);
         Some(Order::of(self.common.clone()))
-    }
-
-    /// Continues with the order that a finished trial has left.
-    pub(crate) fn adopt(&self, trial: &Order) {
-        self.present.lock().clone_from(&trial.lock());
     }
 }
 
@@ -239,27 +242,26 @@ mod tests {
         assert_eq!(*order.lock(), [1, 2, 0]);
     }
 
-    #[test]
-    fn one_request_in_each_minute_of_a_detour_tries_the_common_order() {
+    #[tokio::test]
+    async fn one_request_in_each_minute_of_a_detour_tries_the_common_order() {
         let start = Instant::now();
         let order = CommonOrder::new(vec![2, 0, 1]);
-        let trial = |seconds| order.trial(start + Duration::from_secs(seconds));
-        assert!(trial(0).is_none() && trial(100).is_none());
-        order.present.demote(2);
-        order.present.demote(0);
-        assert!(trial(100).is_none() && trial(159).is_none());
+        // Returns the first node of a request, in which these nodes are late.
+        let first = async |seconds, late: &[usize]| {
+            let request = async |order: &Order| {
+                let first = order.lock()[0];
+                for node in late {
+                    order.demote(*node);
+                }
+                first
+            };
+            order.run(start + Duration::from_secs(seconds), request).await
+        };
 
+        assert_eq!([first(0, &[2, 0]).await, first(1, &[]).await, first(60, &[]).await], [2, 1, 1]);
         // Node 2 is still slow, and node 0 has recovered.
-        let first = trial(160).unwrap();
-        assert!(trial(160).is_none());
-        assert_eq!((first.lock().clone(), order.present.lock().clone()), (vec![2, 0, 1], vec![1, 2, 0]));
-        first.demote(2);
-        order.adopt(&first);
-        assert_eq!(*order.present.lock(), [0, 1, 2]);
-
-        order.adopt(&trial(220).unwrap());
-        assert_eq!(*order.present.lock(), [2, 0, 1]);
-        assert!(trial(900).is_none());
+        assert_eq!([first(61, &[2]).await, first(61, &[]).await, first(120, &[]).await], [2, 0, 0]);
+        assert_eq!([first(121, &[]).await, first(121, &[]).await], [2, 2]);
     }
 
     fn round_trip(length_ms: u64, age_ms: u64) -> Option<RoundTrip> {

@@ -69,6 +69,14 @@ fn running_node_passes_doctor_and_exports_all_dashboard_metrics() {
     security_metrics::count_the_periods_of_a_reader(&dev);
     node_exports_every_metric_of_the_dashboards_and_alerts(&dev);
     bench_reads_the_cpu_time_of_nodes_without_their_process_ids(&dev);
+    status_says_how_long_the_disk_holds_events(&dev);
+}
+
+fn status_says_how_long_the_disk_holds_events(dev: &Dev) {
+    dev.cli("status")
+        .until_json(|status| rows(status, "nodes").all(|node| !node["capacity_seconds"].is_null()));
+    let status = dev.cli("status").run().stdout;
+    assert!(status.contains(" of events at the present rate, as reported by node-"), "{status}");
 }
 
 fn node_exports_every_metric_of_the_dashboards_and_alerts(dev: &Dev) {

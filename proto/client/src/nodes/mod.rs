@@ -82,14 +82,8 @@ impl Nodes {
         let Some(index) = (partition as usize).checked_rem(self.partition_orders.len()) else {
             return self.deliver(bundle).await;
         };
-        let order = &self.partition_orders[index];
-        let Some(trial) = order.trial(tokio::time::Instant::now()) else {
-            return self.deliver_in(&order.present, bundle).await;
-        };
-
-        let delivery = self.deliver_in(&trial, bundle).await;
-        order.adopt(&trial);
-        delivery
+        let deliver = async |order: &Order| self.deliver_in(order, bundle).await;
+        self.partition_orders[index].run(tokio::time::Instant::now(), deliver).await
     }
 
     async fn deliver_in(&self, order: &Order, bundle: &Arc<Bundle>) -> Delivery {

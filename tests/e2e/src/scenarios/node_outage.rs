@@ -14,8 +14,8 @@ use crate::{Plan, TestCluster, TestError};
 
 /// The maximum number of events in flight for each session.
 const IN_FLIGHT: usize = 100;
-/// A quiet chain has 3 events a second, so most of their certificates miss the one sync of each second.
-const QUIET_RATE: u64 = 3;
+/// A quiet chain has 8 events a second, two for each node, so most of their certificates miss the one sync of each second.
+const QUIET_RATE: u64 = 8;
 /// The period in which no block may be decided. With a quorum, the period would span many views.
 const STALL: Duration = Duration::from_secs(5);
 /// The limit of the time from the start of the lost half to the next decision. Even four starts have taken at most 2.5 s.

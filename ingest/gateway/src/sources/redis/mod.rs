@@ -12,7 +12,7 @@ mod entry;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use cybermesh_client::{BATCH_EVENTS_MAX, Backoff, KeySigner, LingerMs};
+use cybermesh_client::{BATCH_EVENTS_MAX, Backoff, KeySigner};
 use cybermesh_service::Failure;
 use cybermesh_service::credentials::Access;
 use cybermesh_service::time::now_ms;
@@ -239,7 +239,7 @@ impl RedisSource {
             let mut dead =
                 Self::new(&delivery.mapping, self.encryptor.clone(), self.reading.clone(), event_stream);
             let chain = Nodes::of_stream(self.encryptor.clone(), event_stream);
-            let delivery = Delivery::new(delivery.dead_letters.clone(), chain, LingerMs::default());
+            let delivery = delivery.for_stream(chain);
             while dead.drain(connection, &delivery, Duration::ZERO).await?.is_none() {}
         } else {
             let ids: Vec<_> = pending.iter().filter(|entry| entry.1 == *owner).map(|(id, ..)| id).collect();
