@@ -46,6 +46,17 @@ pub(crate) fn set_option(cluster: &mut TestCluster, index: usize, name: &str, va
     arguments.push(format!("{name}={value}"));
 }
 
+/// Restarts the bridges, each in groups with the name of its node, as owners do who do not trust each other.
+pub(crate) fn restart_in_own_groups(cluster: &mut TestCluster) -> Result<(), TestError> {
+    cluster.stop_bridges()?;
+    for index in 0..cluster.n() {
+        let owner = cluster.name(index);
+        set_option(cluster, index, "--group", &owner);
+    }
+    cluster.start_bridges()?;
+    Ok(())
+}
+
 /// Waits until a bridge has logged `what`, and returns the line. All bridges must have been started before.
 pub(crate) async fn await_log(cluster: &mut TestCluster, what: &str) -> Result<String, TestError> {
     let find = async |cluster: &TestCluster| {

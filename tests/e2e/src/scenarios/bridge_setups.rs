@@ -47,12 +47,7 @@ pub async fn add_kafka(plan: &Plan) -> Result<Vec<(&'static str, String)>, TestE
 /// Gives each bridge its own group, and counts the copies that the chain stores of events that arrive one by one.
 pub async fn separate_groups(plan: &Plan) -> Result<Vec<(&'static str, String)>, TestError> {
     TestCluster::run(plan, async |cluster| {
-        cluster.stop_bridges()?;
-        for index in 0..cluster.n() {
-            let owner = cluster.name(index);
-            bridges::set_option(cluster, index, "--group", &owner);
-        }
-        cluster.start_bridges()?;
+        bridges::restart_in_own_groups(cluster)?;
 
         let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
         for _ in 0..SINGLE_EVENTS {

@@ -52,12 +52,7 @@ pub async fn run(plan: &Plan) -> Result<Report, TestError> {
 
 async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     let connection = cluster.brokers.clone().ok_or_else(broker::missing)?;
-    cluster.stop_bridges()?;
-    for index in 0..cluster.n() {
-        let owner = cluster.name(index);
-        bridges::set_option(cluster, index, "--group", &owner);
-    }
-    cluster.start_bridges()?;
+    bridges::restart_in_own_groups(cluster)?;
     let (mut producers, mut control) = KafkaProducers::start(cluster).await?;
     producers.write(RECORDS)?;
     producers.check_outcomes(cluster, &mut control).await?;
