@@ -18,7 +18,6 @@ mod files;
 mod format;
 mod growth;
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::sync::OnceLock;
@@ -156,9 +155,8 @@ impl Db {
         };
 
         // A development build had the same format number, and other families.
-        let own = BTreeSet::from_iter(spec.families.iter().map(|family| family.name.to_owned()));
-        if inner.is_err() && DB::list_cf(&options, path).is_ok_and(|names| BTreeSet::from_iter(names) != own)
-        {
+        let is_foreign = |name: &String| spec.families.iter().all(|family| family.name != name);
+        if inner.is_err() && DB::list_cf(&options, path).is_ok_and(|names| names.iter().any(is_foreign)) {
             return Err(StateError::Unreleased { store: spec.name });
         }
 

@@ -342,14 +342,14 @@ fn each_event_is_found_among_bundles_of_all_sizes_and_other_items() {
 }
 
 #[test]
-fn store_of_a_development_build_without_signatures_is_refused() {
+fn store_without_its_signatures_fails_open() {
     let (directory, store) = fresh();
     drop(store);
     let (path, options) = (directory.path().join("payload"), rocksdb::Options::default());
     let families = rocksdb::DB::list_cf(&options, &path).unwrap();
     rocksdb::DB::open_cf(&options, &path, families).unwrap().drop_cf("signatures").unwrap();
 
-    assert!(matches!(PayloadStore::open(&path, &owner(), &memory()), Err(StateError::Unreleased { .. })));
+    assert!(matches!(PayloadStore::open(&path, &owner(), &memory()), Err(StateError::Disk { .. })));
 }
 
 #[test]
