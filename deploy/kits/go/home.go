@@ -101,8 +101,32 @@ func (h *Home) Producer(passphrase string) (config ProducerConfig, err error) {
 		Kafka: h.Kafka, Topic: "ai.anomalies.v1", Network: opened.Network, Tenant: h.tenant,
 		Stream: homeStream, Journal: h.keyFile + ".journal", Highest: h.highest,
 	}
-	config.Keys, err = OpenKeyFile(h.keyFile, passphrase)
+	if config.Keys, err = OpenKeyFile(h.keyFile, passphrase); err != nil {
+		return config, err
+	}
+	config.Types, err = opened.typesOf(config.Keys.Public().KID())
 	return config, err
+}
+
+// typesOf returns the patterns of the types that the genesis allows this key, or none if the key was registered later.
+func (g *genesis) typesOf(kid Hash) ([]string, error) {
+	var registry []struct {
+		_                               struct{} `cbor:",toarray"`
+		Role                            uint8
+		Keys                            KeyList
+		Tenant, Subject                 string
+		Types                           []string
+		Demand, Standing, Reach, Groups cbor.RawMessage
+	}
+	if err := cborDecoder.Unmarshal(g.Registry, &registry); err != nil {
+		return nil, fmt.Errorf("the keys in the genesis are unreadable: %w", err)
+	}
+	for _, key := range registry {
+		if key.Keys.KID() == kid {
+			return key.Types, nil
+		}
+	}
+	return nil, nil
 }
 
 // Reader returns a reader of the folder's tenant.

@@ -166,11 +166,39 @@ func TestCriticalEventOtherTypeAndSizeEndABundle(t *testing.T) {
 	entries[4].event.Type = "A.C.v1"
 	entries[6].size, entries[7].size = 60<<10, 60<<10
 	var sizes []int
-	for _, bundle := range cutIntoBundles(entries) {
+	for _, bundle := range cutIntoBundles(entries, nil) {
 		sizes = append(sizes, len(bundle))
 	}
 	if !slices.Equal(sizes, []int{3, 1, 1, 2, 2}) {
 		t.Errorf("the bundles have %v events", sizes)
+	}
+}
+
+func TestOnlyTypesThatTheKeyMaySignShareABundle(t *testing.T) {
+	var entries []queued
+	for index, name := range []string{"A.B.v1", "A.C.v1", "D.E.v1", "D.F.v1", "D.F.v1", "Rule.Deny.v1", "A.B.v1"} {
+		entries = append(entries, queued{event: Event{Type: name, Seq: uint64(index + 1)}})
+	}
+	for patterns, expected := range map[string][]int{"A.* D.E.v1": {3, 2, 1, 1}, "*": {5, 1, 1}, "* Rule.*": {7}} {
+		var sizes []int
+		for _, bundle := range cutIntoBundles(entries, strings.Fields(patterns)) {
+			sizes = append(sizes, len(bundle))
+		}
+		if !slices.Equal(sizes, expected) {
+			t.Errorf("with the types %s, the bundles have %v events", patterns, sizes)
+		}
+	}
+}
+
+func TestTypesComeFromTheKeyInTheGenesis(t *testing.T) {
+	own := producerConfig(t, nil).Keys.Public()
+	key := func(keys KeyList, types ...string) []any { return []any{1, keys, "acme", "model", types, 1, 0, 0, []string{}} }
+	founding := genesis{Registry: canonical([]any{key(own[:1], "*"), key(own, "A.*", "B.C.v1")})}
+	if types := must(founding.typesOf(own.KID())); !slices.Equal(types, []string{"A.*", "B.C.v1"}) {
+		t.Errorf("the key has the types %v", types)
+	}
+	if types := must(founding.typesOf(Hash{})); types != nil {
+		t.Errorf("a later key has the types %v", types)
 	}
 }
 
@@ -181,7 +209,7 @@ func TestEventWithCustodyTravelsAlone(t *testing.T) {
 	}
 	entries[2].event.Custody = []CustodyHop{{}}
 	var sizes []int
-	for _, bundle := range cutIntoBundles(entries) {
+	for _, bundle := range cutIntoBundles(entries, nil) {
 		sizes = append(sizes, len(bundle))
 	}
 	if !slices.Equal(sizes, []int{2, 1, 2}) {

@@ -40,6 +40,9 @@ type ProducerConfig struct {
 	Topic           string
 	Keys            *Keys
 	Network, Tenant string
+	// Types has the patterns of the types that the key may sign, such as `Anomaly.*`. Events of these types share bundles.
+	// [Home.Producer] takes them from the genesis, if the key is there.
+	Types []string
 	// Stream must differ between all programs that share the keys.
 	Stream uint32
 	// Journal is the path of the file that keeps the stream's numbers and its undelivered bundles.
@@ -228,7 +231,7 @@ func (p *Producer) run(undelivered []storedBundle) {
 		entries, flushed := p.gather()
 		if len(entries) > 0 {
 			var bundles []storedBundle
-			for _, events := range cutIntoBundles(entries) {
+			for _, events := range cutIntoBundles(entries, p.config.Types) {
 				bundles = append(bundles, storedBundle{events[len(events)-1].Seq, SignBundle(p.config.Keys, events)})
 			}
 			var cursor []byte
@@ -289,15 +292,27 @@ func (e Event) isCritical() bool { return e.SeverityID == 5 || e.SeverityID == 6
 // travelsAlone is true for an event with a chain of custody, because one bad hop refuses the whole bundle.
 func (e Event) travelsAlone() bool { return len(e.Custody) > 0 }
 
-// cutIntoBundles keeps types apart, because a node refuses a whole bundle for one type that the key may not send. A critical
-// event closes its bundle, and joins none that would be too large for the critical lane.
-func cutIntoBundles(entries []queued) (bundles [][]Event) {
+// isCovered reports whether one of a key's patterns covers the type. The pattern `*` covers no reserved type.
+func isCovered(patterns []string, eventType string) bool {
+	return slices.ContainsFunc(patterns, func(pattern string) bool {
+		if pattern == "*" {
+			return !strings.HasPrefix(eventType, "Rule.") && !strings.HasPrefix(eventType, "Verdict.")
+		}
+		prefix, isPrefix := strings.CutSuffix(pattern, "*")
+		return pattern == eventType || isPrefix && strings.HasPrefix(eventType, prefix)
+	})
+}
+
+// cutIntoBundles keeps a type that the key may lack apart from the others, because a node would refuse the whole bundle. A
+// critical event closes its bundle, and joins none that would be too large for the critical lane.
+func cutIntoBundles(entries []queued, types []string) (bundles [][]Event) {
 	var previous Event
 	size := 0
 	for _, entry := range entries {
 		event := entry.event
 		wouldLoseItsLane := event.isCritical() && len(bundles) > 0 && len(bundles[len(bundles)-1]) >= smallBundleEventsMax
-		if size += entry.size; event.Type != previous.Type || !event.mayFollow(previous) || event.travelsAlone() ||
+		mayMix := event.Type == previous.Type || isCovered(types, event.Type) && isCovered(types, previous.Type)
+		if size += entry.size; len(bundles) == 0 || !mayMix || !event.mayFollow(previous) || event.travelsAlone() ||
 			previous.travelsAlone() || previous.isCritical() || wouldLoseItsLane || size > bundleBytesSafe-proofBytesMax {
 			bundles, size = append(bundles, nil), entry.size
 		}

@@ -15,7 +15,7 @@ use cybermesh_client::{
     BundleSize, DRAFT_BYTES_MAX, Draft, Endpoints, Held, Linger, LingerMs, OwnStream, Place, UnsignedEvent,
 };
 use cybermesh_keys::{KeySet, Signer as _};
-use cybermesh_proto::event_type::{is_evidence, is_reserved};
+use cybermesh_proto::event_type::{is_covered, is_evidence, is_reserved};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::GENESIS_BYTES_MAX;
@@ -34,6 +34,8 @@ pub(super) struct LineSigner<'a> {
     key_file: &'a Path,
     genesis: TrustedGenesis,
     pub(super) tenant: String,
+    /// The patterns of the key's types in the genesis. The command is offline, so it knows none for a later key.
+    types: Vec<String>,
 }
 
 impl<'a> LineSigner<'a> {
@@ -55,7 +57,8 @@ impl<'a> LineSigner<'a> {
         let tenant = founding.map(|key| key.tenant.to_string()).or(own.map(|own| own.tenant));
         let remedy = r#"add "producer": {"tenant": …, "key": …} to endpoints.json, or sign with --out"#;
         let tenant = tenant.ok_or_else(|| Failure::usage("the key's tenant is unknown", remedy))?;
-        Ok(Self { keys, key_file, genesis, tenant })
+        let types = founding.iter().flat_map(|key| key.types.iter()).map(ToString::to_string).collect();
+        Ok(Self { keys, key_file, genesis, tenant, types })
     }
 
     /// Signs all good lines, and names each bad one. `reader` gives the present keys for encryption.
@@ -151,7 +154,12 @@ impl<'a> LineSigner<'a> {
     /// A node refuses a bundle whole, so a type that the key may lack stays apart from the others.
     fn write(&self, events: &[UnsignedEvent]) -> Result<(), Failure> {
         let source = format!("urn:cybermesh:key:{}", self.keys.key_list().kid());
-        for events in events.chunk_by(|one, next| one.event_type == next.event_type) {
+        let is_allowed =
+            |event: &UnsignedEvent| is_covered(self.types.iter().map(String::as_str), &event.event_type);
+        let may_mix = |event: &UnsignedEvent, next: &UnsignedEvent| {
+            event.event_type == next.event_type || (is_allowed(event) && is_allowed(next))
+        };
+        for events in events.chunk_by(may_mix) {
             for (bundle, _) in BundleSize::MAX.sign(self.keys, events.to_vec())? {
                 let line = json!({
                     "specversion": "1.0",

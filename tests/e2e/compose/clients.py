@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 from urllib.request import ProxyHandler, Request, build_opener
 
+from confluent_kafka.admin import AdminClient, ConfigResource
 from support import KIT, TIMEOUT_S, Process, assert_equal, assert_in, run, run_checks, until
 
 COMPOSE = [sys.executable, Path(__file__).with_name("docker.py"), "compose"]
@@ -33,6 +34,27 @@ def ask(*command, **options) -> dict:
 def a_first_start_logs_no_error() -> None:
     for service in ("node-1", "bridge-1", "bridge-2", "bridge-3", "bridge-4", "gateway", "forward"):
         assert_equal(re.findall('.*"level":"error".*', run([*COMPOSE, "logs", service])), [], service)
+
+
+def proofs_stay_for_a_day_and_outlive_the_other_records() -> None:
+    admin = AdminClient({"bootstrap.servers": "127.0.0.1:9092"})
+
+    def retention(topic: str) -> tuple[float, int]:
+        """Returns the hours for which the topic keeps a closed segment, and its limit of bytes."""
+        (answer,) = admin.describe_configs([ConfigResource("topic", topic)]).values()
+        settings = answer.result(TIMEOUT_S)
+        return int(settings["retention.ms"].value) / 3_600_000, int(settings["retention.bytes"].value)
+
+    assert_equal(retention("control.commits.v1"), (24, -1))
+    assert_equal(retention("control.events.v1"), (20, 256 << 20))
+    assert_equal(retention("ai.anomalies.v1")[0], 7 * 24)
+
+
+def alternating_types_of_the_key_share_a_bundle() -> None:
+    types = ["Anomaly.Scan.v1", "Anomaly.Flood.v1", "Anomaly.Scan.v1", "Rule.Other.v1", "Anomaly.Scan.v1"]
+    Path("types.jsonl").write_text("".join(finding("198.51.100.26", type=name) for name in types))
+    # The key may not sign the fourth event, so that event travels alone.
+    assert_equal(len(run(["cybermesh", "event", "sign", "types.jsonl"]).splitlines()), 3)
 
 
 def bad_lines_are_named_and_use_no_number() -> None:
@@ -262,6 +284,7 @@ def a_bridge_is_healthy_until_it_reaches_too_few_nodes() -> None:
 
 CHECKS = (
     a_first_start_logs_no_error,
+    proofs_stay_for_a_day_and_outlive_the_other_records,
     bad_lines_are_named_and_use_no_number,
     the_json_topic_drops_no_mistake_silently,
     a_line_is_signed_before_the_input_ends,
@@ -271,6 +294,7 @@ CHECKS = (
     protoc_names_each_field_of_the_type_in_the_header,
     reflection_knows_events_and_the_details_of_errors,
     the_console_admits_a_fresh_code_and_signs_after_a_preview,
+    alternating_types_of_the_key_share_a_bundle,
     a_bridge_is_healthy_until_it_reaches_too_few_nodes,
 )
 sys.exit(run_checks(CHECKS))

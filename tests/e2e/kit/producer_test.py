@@ -5,6 +5,7 @@
 The script prints one line for each check, then `N passed, M failed`.
 """
 
+import asyncio
 import sqlite3
 import sys
 import threading
@@ -218,9 +219,10 @@ def result_close_and_exit_end_the_lingering(_settings: dict, folder: Path) -> No
         third = send()
         first.result(0)
         assert_equal(third.done(), False, "an earlier result sends nothing")
+        asyncio.run(asyncio.wait_for(third, 60))
         with producer:
             send()
-        assert_equal([len(events) for events in _received(settings)], [1, 2, 2])
+        assert_equal([len(events) for events in _received(settings)], [1, 2, 1, 1])
 
         file = folder / "exit"
         command = [sys.executable, "-c", ENDING, settings["bootstrap.servers"], file, "exit"]

@@ -3,6 +3,7 @@
 `settings` is the client configuration, such as `{"bootstrap.servers": "broker:9092"}` plus any credentials.
 """
 
+import asyncio
 import threading
 import time
 import zlib
@@ -61,6 +62,10 @@ class _Stored(Future):
     def exception(self, timeout: float | None = None):
         self._store(self)
         return super().exception(timeout)
+
+    def __await__(self):
+        self._store(self)
+        return asyncio.wrap_future(self).__await__()
 
 
 class SignedProducer:
