@@ -31,6 +31,10 @@ begin_chain() {
         mv "$net"/new/* "$net"/ && rmdir "$net/new"
 }
 
+kafka_java() {
+    java=(java -Xmx512m -Dorg.slf4j.simpleLogger.defaultLogLevel=warn -cp "$(KAFKA_VERSION=$kafka_version bash scripts/kafka.sh fetch)/*")
+}
+
 # Starts the broker with the settings of its container, on loopback. KAFKA_LOG_DIRS stands for log.dirs, and so on.
 broker() {
     local name value java
@@ -39,9 +43,19 @@ broker() {
         echo "${name,,}=$value"
     done | sed -E -e 's#://(kafka)?:#://127.0.0.1:#g' -e '/^(heap.opts|log.dirs)=/d' >"$net/kafka.properties"
     echo "log.dirs=$net/kafka" >>"$net/kafka.properties"
-    java=(java -Xmx512m -Dorg.slf4j.simpleLogger.defaultLogLevel=warn -cp "$(KAFKA_VERSION=$kafka_version bash scripts/kafka.sh fetch)/*")
+    kafka_java
     "${java[@]}" kafka.tools.StorageTool format --ignore-formatted -t 5L6g3nShT-eMCtK--X86sw -c "$net/kafka.properties" &&
         exec "${java[@]}" kafka.Kafka "$net/kafka.properties"
+}
+
+# Creates the topics that keep their records for 7 days, as compose's service `topics` does. The tool waits for the broker.
+create_topics() {
+    local topic java
+    kafka_java
+    for topic in ai.{anomalies,evidence,policy}.v1{:4,.dlq:1}; do
+        "${java[@]}" org.apache.kafka.tools.TopicCommand --bootstrap-server 127.0.0.1:9092 --create --if-not-exists \
+            --topic "${topic%:*}" --partitions "${topic#*:}" --config compression.type=uncompressed --config retention.ms=604800000 || return
+    done
 }
 
 # Starts Prometheus with the settings of its container, and with the ports of nodes and bridges on loopback.
@@ -98,6 +112,7 @@ step chain begin_chain || finish
 
 trap 'kill $(jobs -p) 2>/dev/null; wait' EXIT
 start kafka broker
+step topics create_topics || finish
 max_gib=$(sed -n 's/^ *CYBERMESH_STORAGE__MAX_GIB: //p' compose.yaml)
 export CYBERMESH_STORAGE__MAX_GIB=$max_gib
 for number in 1 2 3 4; do
