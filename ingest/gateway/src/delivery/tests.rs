@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use cybermesh_client::UnsignedEvent;
 use cybermesh_kafka::source::Record;
@@ -39,8 +40,10 @@ impl Chain for Batches {
     }
 }
 
-/// Each read returns the records with the next list of severities. `None` is a crash.
+/// Each read returns the records with the next list of severities. `None` is a crash. After an empty list, the script goes
+/// on only when the delivery waits for an arrival.
 struct Script {
+    is_paused: AtomicBool,
     reads: VecDeque<Option<Vec<u32>>>,
     records: u64,
     /// The last record that the stored position has passed.
@@ -51,7 +54,11 @@ impl Feed for Script {
     type Error = Failure;
 
     async fn read(&mut self, _: &mut Cursor, _: Option<Location>) -> Result<Vec<Item>, Failure> {
+        if self.is_paused.load(Ordering::Relaxed) {
+            return Ok(Vec::new());
+        }
         let next = self.reads.pop_front().unwrap_or(Some(Vec::new()));
+        self.is_paused.store(next == Some(Vec::new()) && !self.reads.is_empty(), Ordering::Relaxed);
         let mut items = Vec::new();
         for severity in next.ok_or_else(|| Failure::usage("crash", ""))? {
             self.records += 1;
@@ -62,6 +69,12 @@ impl Feed for Script {
             ));
         }
         Ok(items)
+    }
+
+    async fn arrival(&self) {
+        if !self.is_paused.swap(false, Ordering::Relaxed) {
+            pending::<()>().await;
+        }
     }
 
     async fn reserve(&mut self, _: &Cursor) -> Result<(), Failure> {
@@ -88,7 +101,8 @@ async fn deliver(linger_ms: u64, scripts: Vec<Vec<Option<Vec<u32>>>>) -> (Vec<us
 
     let origin = Origin { producer: Kid(Digest::ZERO), mapping: "m".into() };
     let mut window = Window::new(Cursor::new(Location::default(), origin), 64);
-    let mut feed = Script { reads: VecDeque::new(), records: 0, finished: 0 };
+    let mut feed =
+        Script { is_paused: AtomicBool::new(false), reads: VecDeque::new(), records: 0, finished: 0 };
     for script in scripts {
         let crashes = script.contains(&None);
         feed.reads = script.into();
