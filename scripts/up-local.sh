@@ -6,7 +6,7 @@
 # PROFILE=dev takes the demo's program in place of the release program.
 . "$(dirname "$0")/steps.sh"
 net=$PWD/deploy/net
-kafka_version=$(sed -n 's|.*image: apache/kafka:||p' compose.yaml)
+kafka_version=$(sed -n 's|.* apache/kafka:||p' compose.yaml)
 
 health() { "$program" node doctor --ready --home "$net/$1"; }
 

@@ -232,12 +232,20 @@ fn warn_if_proofs_expire_first(
 
     for (topic, proofs) in windows(Retention::Proofs) {
         let needed = proofs.needed_to_outlive(windows(Retention::Proven).map(|(_, window)| window));
-        if !needed.is_empty() && warned.insert(format!("{topic} {needed}")) {
+        if is_news(warned, topic, &needed) {
             let note = "a consumer that starts late cannot verify the older records of the other topics";
             let remedy = format!("set {needed} on {topic}; see docs/operating/kafka.md#retention");
             tracing::warn!(event = "proofs_expire_first", topic, note, remedy);
         }
     }
+}
+
+/// Returns whether a topic lacks other settings than at the last check. A mistake that returns is thus logged again.
+fn is_news(warned: &mut BTreeSet<String>, topic: &str, needed: &str) -> bool {
+    let prefix = format!("{topic} needs ");
+    let warning = format!("{prefix}{needed}");
+    warned.retain(|known| *known == warning || !known.starts_with(&prefix));
+    !needed.is_empty() && warned.insert(warning)
 }
 
 fn window(resource: &ConfigResource) -> Option<Window> {
@@ -285,7 +293,14 @@ fn check_settings(spec: &TopicSpec, resource: &ConfigResource) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::single_copy;
+    use super::{is_news, single_copy};
+
+    #[test]
+    fn short_retention_is_reported_again_after_it_was_fixed() {
+        let mut warned = Default::default();
+        let checks = ["retention.ms=9", "retention.ms=9", "", "retention.ms=9"];
+        assert_eq!(checks.map(|needed| is_news(&mut warned, "proofs", needed)), [true, false, false, true]);
+    }
 
     #[test]
     fn single_copy_setting_is_reported() {

@@ -51,6 +51,17 @@ pub enum NodeState {
 /// The view, the height and the block that a QC certifies.
 pub type QcSummary = (View, Height, BlockId);
 
+/// The history that a node's disk holds at the present rate.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Capacity {
+    /// The time for which the disk holds events.
+    pub time: std::time::Duration,
+    /// The bytes that the disk and the size limit leave to the stores.
+    pub bytes: u64,
+    /// The time over which the node has measured the rate.
+    pub measured: std::time::Duration,
+}
+
 /// The progress and readiness of the engine.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Status {
@@ -81,8 +92,8 @@ pub struct Status {
     /// Whether the node has caught up with the chain since the engine started. Unlike readiness, this needs neither a
     /// quorum nor a place among the validators.
     pub has_caught_up: bool,
-    /// The time for which the disk holds events at the present rate, once that is measured.
-    pub capacity: Option<std::time::Duration>,
+    /// The history that the disk holds, once the rate is measured.
+    pub capacity: Option<Capacity>,
 }
 
 impl Status {

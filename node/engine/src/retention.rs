@@ -22,7 +22,7 @@ use prometheus::Registry;
 
 use crate::clock;
 use crate::disk::DiskReading;
-use crate::handle::NodeState;
+use crate::handle::{Capacity, NodeState};
 use crate::mailbox::Taken;
 use crate::messages::ApplyMsg;
 use crate::shared::Shared;
@@ -172,9 +172,13 @@ impl Pruner {
             (state.stored_bytes()? + payload.stored_bytes()?).saturating_add(free).saturating_sub(reserve);
         let capacity =
             self.retention.capacity(room, rate(|growth| growth.blocks), rate(|growth| growth.events));
-        let capacity = capacity.min(CAPACITY_MAX);
+        let capacity = Capacity {
+            time: capacity.min(CAPACITY_MAX),
+            bytes: room.min(self.retention.bytes_max.unwrap_or(u64::MAX)),
+            measured: Duration::from_secs_f64(seconds),
+        };
 
-        self.metrics.capacity.set(capacity.as_secs_f64());
+        self.metrics.capacity.set(capacity.time.as_secs_f64());
         // No subscriber waits for this field.
         status.send_if_modified(|status| {
             status.capacity = Some(capacity);
@@ -244,13 +248,18 @@ mod tests {
             node.shared.payload.put(&[batch]).unwrap();
             pruner.last_sample = Instant::now().checked_sub(Duration::from_secs(100)).unwrap();
             pruner.estimate_capacity().unwrap();
-            node.shared.status.borrow().capacity.map(|capacity| capacity.as_secs() / 86_400)
+            node.shared.status.borrow().capacity.map(|capacity| capacity.time.as_secs() / 86_400)
         };
 
         assert_eq!(days_after(NodeState::Waiting("behind".into()), 1, 2_000_000), None);
         assert_eq!(days_after(NodeState::Ready, 2, 2_000_000), None);
         // One TiB lasts 1,272 days at 10 KB a second.
         assert!(matches!(days_after(NodeState::Ready, 3, 1_000_000), Some(1265..1300)));
+
+        pruner.retention.bytes_max = Some(20 << 30);
+        pruner.estimate_capacity().unwrap();
+        let Capacity { bytes, measured, .. } = node.shared.status.borrow().capacity.unwrap();
+        assert_eq!((bytes, measured.as_secs() / 100), (20 << 30, 1));
     }
 
     #[test]

@@ -12,9 +12,9 @@ const SHOWN_DAYS_MAX: u64 = 3650;
 pub(super) fn sentence(replies: &[(&str, Result<&pb::Status, String>)]) -> String {
     let measured = replies.iter().filter_map(|(name, reply)| {
         let status = reply.as_ref().ok().filter(|status| status.state() == pb::NodeState::Ready)?;
-        Some((status.capacity_seconds?, name))
+        Some((status.capacity_seconds?, name, status.capacity_bytes(), status.rate_seconds()))
     });
-    let Some((seconds, name)) = measured.min() else {
+    let Some((seconds, name, bytes, rate_s)) = measured.min() else {
         return "no ready node has measured its rate yet".into();
     };
 
@@ -24,7 +24,12 @@ pub(super) fn sentence(replies: &[(&str, Result<&pb::Status, String>)]) -> Strin
         _ if seconds >= HOUR_S => format!("about {}", plural(seconds / HOUR_S, "hour")),
         _ => "less than an hour".into(),
     };
-    format!("holds {time} of events at the present rate, as reported by {name}, which holds the least")
+    let span = if rate_s < 120 { plural(rate_s, "second") } else { plural(rate_s / 60, "minute") };
+    format!(
+        "holds {time} of events at the rate of the last {span}, in the {} GiB that the disk and storage.max_gib allow, \
+         as reported by {name}, which holds the least",
+        bytes.div_ceil(1 << 30)
+    )
 }
 
 #[cfg(test)]
@@ -35,6 +40,8 @@ mod tests {
         let [first, second] = nodes.map(|(state, capacity_seconds)| pb::Status {
             state: state.into(),
             capacity_seconds,
+            capacity_bytes: Some(20 << 30),
+            rate_seconds: Some(600),
             ..Default::default()
         });
         sentence(&[("node-1", Ok(&first)), ("node-2", Ok(&second)), ("node-3", Err("down".into()))])
@@ -45,7 +52,8 @@ mod tests {
         use pb::NodeState::{Ready, Waiting};
         assert_eq!(
             of([(Ready, Some(50 * DAY_S)), (Ready, Some(41 * DAY_S + 5))]),
-            "holds about 41 days of events at the present rate, as reported by node-2, which holds the least"
+            "holds about 41 days of events at the rate of the last 10 minutes, in the 20 GiB that the disk and \
+             storage.max_gib allow, as reported by node-2, which holds the least"
         );
         assert!(of([(Ready, Some(47 * HOUR_S)), (Waiting, Some(1))]).starts_with("holds about 47 hours of"));
         assert!(of([(Ready, Some(u64::MAX)), (Ready, None)]).starts_with("holds more than 10 years of"));

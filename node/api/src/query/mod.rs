@@ -226,7 +226,9 @@ impl Queries {
         // The checks cover the events, quotas and agents of all tenants.
         if rights.check().await.is_ok_and(|checked| checked.grants.allow(Permission::Node, Label::Mixed)) {
             status.troubles = monitor.troubles(&of_engine, peers());
-            status.capacity_seconds = of_engine.capacity.map(|capacity| capacity.as_secs());
+            status.capacity_seconds = of_engine.capacity.map(|capacity| capacity.time.as_secs());
+            status.capacity_bytes = of_engine.capacity.map(|capacity| capacity.bytes);
+            status.rate_seconds = of_engine.capacity.map(|capacity| capacity.measured.as_secs());
         } else {
             status.troubles_withheld = true;
         }

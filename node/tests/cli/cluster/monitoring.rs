@@ -76,7 +76,10 @@ fn status_says_how_long_the_disk_holds_events(dev: &Dev) {
     dev.cli("status")
         .until_json(|status| rows(status, "nodes").all(|node| !node["capacity_seconds"].is_null()));
     let status = dev.cli("status").run().stdout;
-    assert!(status.contains(" of events at the present rate, as reported by node-"), "{status}");
+    assert!(
+        status.contains(" GiB that the disk and storage.max_gib allow, as reported by node-"),
+        "{status}"
+    );
 }
 
 fn node_exports_every_metric_of_the_dashboards_and_alerts(dev: &Dev) {
