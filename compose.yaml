@@ -104,7 +104,7 @@ services:
     command: [bridge, --node, node-4, --metrics, "0.0.0.0:7403"]
     volumes: ["bridge-4:/srv/client:ro"]
 
-  # Signs the plain JSON of the topic ai.anomalies.json.
+  # Signs the JSON events of the topics ai.anomalies.json, ai.evidence.json and ai.policy.json.
   gateway:
     <<: *client
     hostname: gateway # Reports name the host, which must outlast the container.
@@ -186,7 +186,7 @@ services:
       - bash
       - -ec
       - >-
-        for topic in ai.anomalies.json:8 cybermesh.events.json:1 cybermesh.rules.json:1
+        for topic in ai.anomalies.json:8 ai.{evidence,policy}.json:1 cybermesh.{events,rules}.json:1
         ai.{anomalies,evidence,policy}.v1{:4,.dlq:1}; do
         /opt/kafka/bin/kafka-topics.sh --bootstrap-server kafka:19092 --create --if-not-exists --topic $${topic%:*}
         --partitions $${topic#*:} --config compression.type=uncompressed --config retention.ms=604800000; done

@@ -7,10 +7,9 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::{env, fs};
 
-const PROTOS: [&str; 9] = [
+const PROTOS: [&str; 8] = [
     "cybermesh/event/v1/agent.proto",
     "cybermesh/event/v1/event.proto",
-    "cybermesh/event/v1/evidence.proto",
     "cybermesh/event/v1/rule.proto",
     "cybermesh/control/v1/commit.proto",
     "cybermesh/control/v1/record.proto",

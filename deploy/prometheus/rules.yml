@@ -310,6 +310,11 @@ groups:
         for: 0s
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }}: no enabled policy can make a rule, so the sources' findings block nobody; sources: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#nopolicyacts}
+      - alert: EventsMissing
+        expr: increase(cybermesh_engine_stream_gaps_total[5m]) > 0
+        for: 0s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: signed events have not arrived, although later ones have; gaps in five minutes: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#eventsmissing}
       - alert: DetectorDoubted
         expr: cybermesh_policy_doubted_keys > 0
         for: 0s

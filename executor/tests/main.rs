@@ -26,6 +26,7 @@ mod partners;
 mod pending;
 mod policies;
 mod policy_changes;
+mod proposals;
 mod quotas;
 mod readers;
 mod redrive;

@@ -7,13 +7,17 @@ use cybermesh_effects::{Setup, TestChain, codes};
 use cybermesh_executor::context::applied::Applied;
 use cybermesh_executor::tree::memory::MemoryStore;
 use cybermesh_fixtures::fake::{AcceptAll, validator};
+use cybermesh_model::chain::Topic;
 use cybermesh_model::rows::{EpochRow, Space, ValidatorQuarantine, keys};
 use cybermesh_model::view::View as _;
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::{Item, ValidatorSet};
+use cybermesh_proto::message::pb::control::v1::Reputation;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, Epoch, Height, ValidatorIndex};
+
+use crate::subtrees::records;
 
 const NOW: u64 = BEGIN_MS + 1000;
 
@@ -172,7 +176,13 @@ fn offense_quarantines_the_validator_for_quarantine_heights() {
     let leaf: AuditLeaf = decode_canonical(&applied.audit_leaves[0]).unwrap();
     let AuditEntry::Isolation(entry) = leaf.entry else { panic!("{leaf:?}") };
     assert_eq!((entry.validator.as_str(), entry.until.get()), ("node-3", 102));
-    assert_eq!(applied.outbound.len(), 2, "one leaf for the offense, one for the audit log");
+    assert_eq!(applied.outbound.len(), 3, "the offense, the quarantine, and the entry of the audit log");
+    let [record] = records::<Reputation>(&applied, Topic::Reputation).try_into().unwrap();
+    let quarantine = record.quarantine.unwrap();
+    assert_eq!(
+        (record.subject.unwrap().value.as_str(), quarantine.first_height, quarantine.last_height),
+        ("node-3", 2, 101)
+    );
     to_height(&mut fixture, 100);
     assert_eq!(code(&mut fixture, second.clone()), Code::EvidenceRepeated, "height 101");
     assert_eq!(code(&mut fixture, first.clone()), Code::EvidenceRepeated, "height 102: known");
@@ -195,7 +205,7 @@ fn evidence_flood_against_one_validator_is_recorded_once() {
     let count = |code| codes(&applied).iter().filter(|one| **one == code).count();
     assert_eq!((count(Code::EvidenceApplied), count(Code::EvidenceRepeated)), (1, 2999));
     assert_eq!((rows(&fixture.store, Space::Offenses), rows(&fixture.store, Space::Quarantines)), (1, 1));
-    assert_eq!((applied.audit_leaves.len(), applied.outbound.len()), (1, 2));
+    assert_eq!((applied.audit_leaves.len(), applied.outbound.len()), (1, 3));
 }
 
 #[test]

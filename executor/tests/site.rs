@@ -42,9 +42,22 @@ pub const VAULT: &str = "192.0.2.7";
 /// The ready policy `score`.
 pub const SCORE: &str = include_str!("../../deploy/policies/score.yaml");
 
-const NAMES: [&str; 14] = [
-    "det", "det-2", "edge", "edge-2", "sole", "mute", "globex", "globex-2", "ann", "ann-2", "bob", "cy",
-    "analyst", "service",
+const NAMES: [&str; 15] = [
+    "det",
+    "det-2",
+    "edge",
+    "edge-2",
+    "sole",
+    "mute",
+    "globex",
+    "globex-2",
+    "ann",
+    "ann-2",
+    "bob",
+    "cy",
+    "analyst",
+    "service",
+    "ann-model",
 ];
 
 /// Returns an account. All belong to `acme`, except those that are named after another tenant.
@@ -59,6 +72,11 @@ pub fn account(name: &str) -> Account {
             let mut second_key = Account::operator(name, "acme").all_tenants();
             second_key.key.subject = Text::new("ann").unwrap();
             second_key
+        }
+        "ann-model" => {
+            let mut detector = Account::producer(name, "acme");
+            detector.key.subject = Text::new("ann").unwrap();
+            detector
         }
         "cy" => Account::operator(name, "acme"),
         "hooli" | "initech" | "umbrella" => Account::new(name, name, Role::Producer, &["*", "Rule.*"]),

@@ -278,6 +278,16 @@ export class Chain {
   }
 
   /**
+   * Returns the links between a finding and its evidence, as the node reports them. The page of each link proves its event.
+   * @param {string} id
+   * @param {AbortSignal} [signal]
+   * @returns {Promise<Pick<ItemDetails, 'links' | 'has_more_links'>>}
+   */
+  links(id, signal) {
+    return this.#api.json(`/v1/events/${encodeURIComponent(id)}`, { links: true }, signal);
+  }
+
+  /**
    * Returns an item with one request, without its records.
    * @param {string} id
    * @param {AbortSignal} [signal]

@@ -3,6 +3,7 @@
 import { failures } from './coverage.js';
 import { ApiError } from './api.js';
 import { failureSentence, proven, scopeName, severity } from './badges.js';
+import { evidenceCard, linksCard } from './evidence.js';
 import { h, isolated, kept, quoted, replace } from './dom.js';
 import { clock, listed, number, parseHash, percent, plural, sentence, short } from './format.js';
 import { card, facts, failedProof, lead, note, panel, refusalBox, toned } from './parts.js';
@@ -357,9 +358,11 @@ export function eventPage(view) {
       view.source((early) =>
         chain.score(event.entity_kind, event.entity_value, event.tenant, view.signal, early),
       );
+    const links = event && outcome.applied && view.source(() => chain.links(id, view.signal));
     const left = h(
       'div',
       { class: 'stack' },
+      evidenceCard(result.value.details),
       event && content(event, result.value.details),
       card('Timeline', timeline(result.value, result.report)),
     );
@@ -367,6 +370,7 @@ export function eventPage(view) {
     view.render(() => [
       lead(conclusion(result.value), !outcome.is_final && h('p', {}, COPY_REJECTED), idLine.cloneNode(true)),
       event && subject && effectCard(event, subject.value),
+      links && linksCard(event, links.value),
       columns,
     ]);
     view.redraw();

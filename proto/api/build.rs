@@ -15,7 +15,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         "control/v1/topics",
         "control/v1/governance",
         "event/v1/agent",
-        "event/v1/evidence",
     ];
     let descriptors = protox::compile(files.map(|file| format!("cybermesh/{file}.proto")), [".."])?;
     let out_dir = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("cargo names no OUT_DIR")?);

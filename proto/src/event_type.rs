@@ -50,6 +50,9 @@ pub const SOURCE_REPORT: &str = "Source.Report.v1";
 /// The type of the event that records the erasure of a person. Its subject is the person's pseudonym.
 pub const PERSON_ERASE: &str = "Person.Erase.v1";
 
+/// The type by which a detector proposes a block. It adds to no score, and only a clause that proposes counts it.
+pub const PROPOSAL: &str = "Policy.Proposed.v1";
+
 /// Returns whether events of this type are only recorded and published, and change no score and no subject.
 #[must_use]
 pub fn is_evidence(event_type: &str) -> bool {

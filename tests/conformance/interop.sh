@@ -26,7 +26,7 @@ in_rust() { CYBERMESH_PASSPHRASE_FILE=$work/passphrase "$binary" "$@"; }
 cd "$work" || exit 1
 echo 'four words that two programs know' >passphrase
 cat >event.json <<'JSON'
-{"type": "Anomaly.Detected.v1", "schema_version": 1, "network": "lab", "tenant": "acme", "seq": 1,
+{"type": "Anomaly.Detected.v1", "schema_version": 1, "network": "lab", "tenant": "acme", "seq": 1, "confidence": 0.93,
  "created_at_ms": 1767225600000, "entity_kind": "ip", "entity_value": "203.0.113.9", "content_type": "text/plain",
  "title": "Failed login of Zoë", "labels": {"user": "Zoë", "service": "ssh"}}
 JSON

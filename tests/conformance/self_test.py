@@ -10,6 +10,7 @@ from urllib.error import HTTPError
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from jsonschema import Draft7Validator
 
 import later_versions
 import payloads
@@ -246,6 +247,7 @@ def _key_set():
 def _event_files():
     """Runs the cases that also test `cybermesh event sign`."""
     fixture = json.loads(Path(__file__).with_name("event_files.json").read_text(encoding="utf-8"))
+    schema = Draft7Validator(json.loads((Path(__file__).parents[2] / "proto/event.schema.json").read_text()))
     for case in fixture["cases"]:
         try:
             event = event_from_fields(fixture["base"] | case["with"], bytes(32))
@@ -253,3 +255,8 @@ def _event_files():
         except ValueError:
             found = None
         yield f"event file with {case['with']}", None if found == case["sha256"] else f"found {found}"
+        # The schema may miss a mistake that only the combination of fields makes, but it refuses no valid event.
+        errors = [error.message for error in schema.iter_errors(fixture["base"] | case["with"])]
+        is_combination = case["with"].keys() & {"payload_text", "resource"} or "\\n" in str(case["with"])
+        agrees = bool(errors) == (found is None) or (not errors and is_combination)
+        yield f"the schema with {case['with']}", None if agrees else f"the schema finds {errors}"

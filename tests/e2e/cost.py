@@ -127,7 +127,7 @@ def through_gateway(
 def over_http(cluster: KafkaNodes, seconds: int) -> dict[str, float]:
     """Returns the median time of a sender that waits for each outcome before its next request."""
     listen, metrics = (f"127.0.0.1:{free_port()}" for _ in range(2))
-    text = GATEWAY_SETTINGS.read_text().replace(f'topic = "{JSON_TOPIC}"', 'http = "/events"')
+    text = GATEWAY_SETTINGS.replace(f'topic = "{JSON_TOPIC}"', 'http = "/events"')
     (file := cluster.home / "http.toml").write_text(
         f'listen = "{listen}"\n' + text.replace('begin = "oldest"', "")
     )

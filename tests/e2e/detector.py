@@ -4,7 +4,7 @@ import sys
 
 from cybermesh import Home
 
-FINDING = {"type": "Anomaly.Detected.v1", "entity_kind": "ip", "severity_id": 3}
+FINDING = {"type": "Anomaly.Detected.v1", "entity_kind": "ip", "severity_id": 3, "confidence": 0.5}
 
 producer = Home(kafka={"bootstrap.servers": sys.argv[1]}).producer()
 sent = producer.cursor()

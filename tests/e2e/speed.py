@@ -35,7 +35,9 @@ PROBE_SECONDS = 6
 # Java's optimizing compiler competes with the nodes for about a minute.
 KAFKA_WARM_UP_SECONDS = 30
 KAFKA_SCRIPT = Path(__file__).resolve().parents[2] / "scripts/kafka.sh"
-GATEWAY_SETTINGS = Path(__file__).resolve().parents[2] / "deploy/compose/gateway.toml"
+# Compose's settings, up to the source of anomalies. The later sources need the keys of compose's volume.
+GATEWAY_FILE = Path(__file__).resolve().parents[2] / "deploy/compose/gateway.toml"
+GATEWAY_SETTINGS = "[[source]]".join(GATEWAY_FILE.read_text().split("[[source]]")[:2])
 # This size of a bundle stands for plain JSON, which the gateway bundles. Its topic has 8 partitions.
 JSON, JSON_TOPIC, JSON_PARTITIONS = "JSON", "ai.anomalies.json", 8
 SYNCS = [f"cybermesh_engine_{store}_sync_seconds_count" for store in ("record", "payload", "state")]
@@ -104,11 +106,12 @@ class KafkaNodes(AnyNodes):
 
         run([KAFKA_SCRIPT, "topic", folder / "kafka", JSON_TOPIC, json_partitions])
         metrics = f"127.0.0.1:{free_port()}"
+        (folder / "gateway.toml").write_text(GATEWAY_SETTINGS)
         command = [
             program,
             "gateway",
             "--config",
-            GATEWAY_SETTINGS,
+            folder / "gateway.toml",
             "--metrics",
             metrics,
             *self.bench_options,

@@ -137,6 +137,7 @@ func (p *Producer) Resumed() []byte { return p.resumed }
 // Send queues an event and returns its id. `cursor` is the event's place in the caller's input, and may be nil.
 //
 // Send fills in the network, tenant, producer, stream, number and content hash, and a missing time or schema version.
+// A finding about an IPv6 address counts for its /64.
 // An invalid event, or one that names another network or tenant, is refused and uses no number. The event may still linger in
 // memory when Send returns, so only Flush and the cursor say that a crash cannot lose it.
 func (p *Producer) Send(ctx context.Context, event Event, cursor []byte) (Hash, error) {
@@ -146,6 +147,7 @@ func (p *Producer) Send(ctx context.Context, event Event, cursor []byte) (Hash, 
 	if event.Tenant != "" && event.Tenant != p.config.Tenant {
 		return Hash{}, refuse("event.field", "the event has the tenant %q, but the producer has %q", event.Tenant, p.config.Tenant)
 	}
+	event = event.widened()
 	content := plainHash(event.Payload)
 	event.Network, event.Tenant, event.Producer, event.Stream = p.config.Network, p.config.Tenant, p.kid[:], p.config.Stream
 	event.ContentSHA256 = content[:]

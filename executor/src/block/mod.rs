@@ -9,9 +9,9 @@ pub mod genesis;
 mod transaction;
 
 use cybermesh_model::chain::Chain;
-use cybermesh_model::rows::{EpochRow, LogRow, Logs, RecentRoots, Space, keys};
+use cybermesh_model::rows::{EpochRow, FIRST_RESERVED_STREAM, LogRow, Logs, RecentRoots, Space, keys};
 use cybermesh_model::view::{Result, View, ViewError};
-use cybermesh_proto::audit::AuditLeaf;
+use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::{Decision, Header, LogState, ValidatorSet};
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::merkle::{Frontier, leaf_hash};
@@ -209,6 +209,9 @@ fn finish(
     let mut audit = frontier(&logs.audit)?;
     history.append(parent.decision.0.as_bytes());
     let before = log_state(&audit);
+    let is_gap =
+        |entry: &&AuditEntry| matches!(entry, AuditEntry::Gap(gap) if gap.stream < FIRST_RESERVED_STREAM);
+    let gaps = ctx.audit.iter().filter(is_gap).count() as u64;
     let audit_leaves = log_audit(&mut ctx, &mut audit, &mut logs.audit.last);
 
     let recent = RecentRoots {
@@ -270,6 +273,7 @@ fn finish(
         evicted: evicted.all,
         evicted_early: evicted.early,
         left_out: ctx.left_out.len() as u64,
+        gaps,
         quarantines,
         due,
     };

@@ -111,6 +111,8 @@ pub struct Applied {
     pub evicted_early: u64,
     /// The number of automatic rules that the limit of their scope prevented.
     pub left_out: u64,
+    /// The number of new gaps in the audit log, without those of the reserved streams.
+    pub gaps: u64,
     /// The current and past quarantines that can still affect leader selection.
     pub quarantines: Vec<Quarantined>,
     /// The earliest time at which a rule expires, or at which a review of policies or the agents' clock needs a block.

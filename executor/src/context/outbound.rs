@@ -6,7 +6,9 @@
 
 use cybermesh_model::chain::{COMMITS, Chain, EPOCHS, TOPICS, Topic};
 use cybermesh_model::parameters::Parameters;
-use cybermesh_model::rows::{AgentRow, Heads, Logs, Origin, RuleRow, Space, Watch, keys};
+use cybermesh_model::rows::{
+    AgentRow, Heads, Logs, Origin, RuleRow, Space, ValidatorQuarantine, Watch, keys,
+};
 use cybermesh_model::score::SubjectRow;
 use cybermesh_model::subject::Subject;
 use cybermesh_model::view::{Result, View, ViewError};
@@ -179,6 +181,21 @@ pub(crate) fn emit_offense(ctx: &mut BlockContext<'_>, id: &ItemId, item: &[u8],
         validator: validator.into(),
     };
     ctx.records.push(inline(Topic::Evidence, key("", validator), &record));
+}
+
+/// Queues the record of a validator's new quarantine.
+pub(crate) fn emit_quarantine(ctx: &mut BlockContext<'_>, row: &ValidatorQuarantine) {
+    let record = pb::Reputation {
+        subject: Some(pb::Subject { kind: "validator".into(), value: row.name.as_str().into() }),
+        at_ms: ctx.now_ms,
+        quarantine: Some(pb::Quarantine {
+            first_height: row.begin.get(),
+            last_height: row.end.get().saturating_sub(1),
+            offense: row.offense.0.as_bytes().to_vec(),
+        }),
+        ..pb::Reputation::default()
+    };
+    ctx.records.push(inline(Topic::Reputation, key("", row.name.as_str()), &record));
 }
 
 /// Queues the record of a created or lifted rule.

@@ -12,6 +12,7 @@ use cybermesh_model::rows::{Cause, Held, Origin, RuleAction, RuleRow, keys};
 use cybermesh_model::score::{HALVINGS_MAX, SubjectRow};
 use cybermesh_model::view::{Result, ViewError};
 use cybermesh_proto::Kid;
+use cybermesh_proto::event_type::PROPOSAL;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::wire::{Blob, List};
 
@@ -60,6 +61,7 @@ impl Counting<'_> {
         let is_doubted = policy.propose_if.as_ref().is_some_and(|condition| condition.holds(self.facts));
         let held = match found.clause.action {
             _ if !found.running.is_enabled() => Some(Held::Shadow),
+            Action::Propose if self.input.signed.event().r#type == PROPOSAL => Some(Held::Proposal),
             Action::Propose => Some(Held::Policy),
             _ if is_doubted => Some(Held::Doubted),
             _ => None,

@@ -7,7 +7,7 @@ use cybermesh_model::in_force::InForce;
 use cybermesh_model::policy::{Action, Clause};
 use cybermesh_model::rows::{Activity, Conduct, Meter, ProducerId, Usage, keys};
 use cybermesh_model::view::Result;
-use cybermesh_proto::event_type::{PERSON_ERASE, is_evidence, is_reserved};
+use cybermesh_proto::event_type::{PERSON_ERASE, PROPOSAL, is_evidence, is_reserved};
 use smallvec::SmallVec;
 
 use super::counting::{Counting, Match};
@@ -130,7 +130,8 @@ pub(crate) fn judge(
         && !is_quarantined
         && input.subject.producer() != Some(producer.kid);
 
-    let is_ignored = filters.iter().any(|found| found.does(Action::Ignore));
+    let is_proposal = event_type == PROPOSAL;
+    let is_ignored = is_proposal || filters.iter().any(|found| found.does(Action::Ignore));
     if is_heard && !is_ignored && !is_evidence(event_type) {
         subject::add(ctx, place, input, own.as_ref(), facts.conduct_bp);
     }
@@ -144,6 +145,8 @@ pub(crate) fn judge(
     }
     // An ignored event may be forged, and must not turn the findings of others into a rule.
     others.retain(|found| !(is_ignored && found.clause.reads_score()));
+    // A detector that asks for an approval must get no rule without one, whatever a clause's condition overlooks.
+    others.retain(|found| !is_proposal || found.clause.action == Action::Propose);
     if !is_heard || others.is_empty() {
         return Ok(None);
     }

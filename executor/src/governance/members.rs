@@ -211,10 +211,11 @@ pub(crate) fn apply_evidence(ctx: &mut BlockContext<'_>, evidence: &Evidence, it
         end,
         offense: id,
     };
+    outbound::emit_offense(ctx, &id, item, offender.name.as_str());
+    outbound::emit_quarantine(ctx, &row);
+
     ctx.state.put(keys::quarantine(&offender.ed25519.0, end), row)?;
     ctx.state.put(known, Offense { height: ctx.height })?;
-
-    outbound::emit_offense(ctx, &id, item, offender.name.as_str());
     ctx.audit.push(AuditEntry::Isolation(Isolation { validator: offender.name, offense: id, until: end }));
     Ok(Code::EvidenceApplied)
 }

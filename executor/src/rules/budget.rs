@@ -111,6 +111,8 @@ pub(crate) fn store(
         (Some(Held::Policy | Held::Doubted), Some(earlier)) if earlier.held == Held::TooMany => {
             return Ok(Fate::Needless);
         }
+        // A proposal would hide the events and the keys behind the earlier rule.
+        (Some(Held::Proposal), Some(_)) => return Ok(Fate::Needless),
         (Some(held), _) => pending::put(ctx, row.clone(), held)?,
         (None, _) => room::fits(ctx, &row, standing.as_ref(), None)?,
     };

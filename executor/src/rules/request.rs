@@ -135,6 +135,13 @@ fn approve(
         }
     }
 
+    // A detector must not approve a rule that its own events have caused.
+    for kid in found.rule.cause.iter().flat_map(|cause| cause.keys.iter()) {
+        if registry::row(ctx, kid)?.subject == input.producer.owner {
+            return Ok(Code::RuleOwnRequest);
+        }
+    }
+
     let approval = ctx.changed_rules.len();
     let change = ChangedRule::new(ChangeKind::Approved, &found.rule, Some(found.held));
     ctx.changed_rules.push(change.because(Some(&request.reason)));

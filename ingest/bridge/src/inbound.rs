@@ -6,18 +6,21 @@
 //! | a number is older than the marks | is done, counted and logged |
 //! | the cluster is busy, or the producer's share is full | is tried again, while later records go on |
 //! | a conflict, a closed number, or any other refusal | is done once its dead letter is stored |
+//!
+//! `ai.policy.v1` also carries the motions of administrators. They go to the nodes one at a time, because a later motion
+//! may depend on an earlier one. A flood of forged motions thus also takes nothing from the events of other topics.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use cybermesh_client::motion::Motion;
 use cybermesh_client::{Backoff, Delivery, Number, PATIENCE};
-use cybermesh_kafka::source::{Record, dead_letter, decode_bundle, shortened};
+use cybermesh_kafka::source::{Record, dead_letter, shortened};
 use cybermesh_kafka::{Connection, KafkaError, Reader, Sender, TopicPartition};
 use cybermesh_model::chain::SOURCES;
 use cybermesh_proto::event::Bundle;
-use cybermesh_proto::event_type::is_unnumbered;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::Failure;
 use cybermesh_service::process::blocking;
@@ -27,6 +30,7 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
 
 use crate::backlog::{Backlog, Place};
+use crate::content::Content;
 use crate::context::{Bridge, Interruption, pause};
 use crate::member::{Event, Member, Progress};
 use crate::metrics::Direction;
@@ -53,6 +57,7 @@ pub(crate) async fn run(bridge: &Bridge<'_>) -> Result<Infallible, Interruption>
             Some(step) = work.running.next() => work.on_step(step?),
         }
         work.submit();
+        work.submit_motion();
         work.write_letters();
     }
 }
@@ -92,6 +97,7 @@ impl Letter {
 enum Step {
     Answered { job: Job, delivery: Delivery, is_late: bool },
     JobDue(Job),
+    MotionEnded(Place, Record, Result<(), Refusal>),
     Written(LetterWriter, Vec<(Letter, Result<(), KafkaError>)>),
     LettersDue(Vec<Letter>),
     Measured { all: usize, own: BTreeMap<TopicPartition, u64> },
@@ -103,6 +109,9 @@ struct Assignment<'a> {
     ends: &'a Arc<Reader>,
     progress: watch::Sender<Progress>,
     backlog: Backlog<Job>,
+    /// The motions that wait for their turn. The backlog bounds their bytes.
+    motions: VecDeque<(Place, Record, Box<Motion>)>,
+    is_motion_in_flight: bool,
     letters: Vec<Letter>,
     /// The writer is away while it writes.
     writer: Option<LetterWriter>,
@@ -118,18 +127,32 @@ impl<'a> Assignment<'a> {
         let writer = Some(LetterWriter { connection: bridge.settings.connection.clone(), sender: None });
         let running = FuturesUnordered::new();
 
-        let assignment =
-            Self { bridge, ends, progress, backlog, letters: Vec::new(), writer, old: None, running };
+        let assignment = Self {
+            bridge,
+            ends,
+            progress,
+            backlog,
+            motions: VecDeque::new(),
+            is_motion_in_flight: false,
+            letters: Vec::new(),
+            writer,
+            old: None,
+            running,
+        };
         assignment.measure(Duration::ZERO);
         assignment
     }
 
     fn on_record(&mut self, tp: TopicPartition, record: Record) {
         let place = (tp, record.offset);
-        match producers_bundle(&record) {
-            Ok(bundle) => {
+        match Content::of(&place.0.topic, &record, self.bridge.nodes.cluster().chain) {
+            Ok(Content::Motion(motion)) => {
                 if self.backlog.open(&place, record.memory_size()) {
-                    let bundle = Arc::new(bundle);
+                    self.motions.push_back((place.clone(), record, motion));
+                }
+            }
+            Ok(Content::Bundle(bundle)) => {
+                if self.backlog.open(&place, record.memory_size()) {
                     self.queue(Job { place: place.clone(), record, bundle, backoff: Backoff::default() });
                 }
             }
@@ -168,6 +191,13 @@ impl<'a> Assignment<'a> {
                 self.on_delivery(job, delivery);
             }
             Step::JobDue(job) => self.queue(job),
+            Step::MotionEnded(place, record, result) => {
+                self.is_motion_in_flight = false;
+                match result {
+                    Ok(()) => self.finish(&place),
+                    Err(refusal) => self.letters.push(Letter::new(place, &record, &refusal)),
+                }
+            }
             Step::Written(writer, results) => {
                 self.writer = Some(writer);
                 self.on_written(results);
@@ -184,6 +214,7 @@ impl<'a> Assignment<'a> {
     fn on_delivery(&mut self, mut job: Job, delivery: Delivery) {
         match delivery {
             Delivery::Used(numbers) => self.on_used(job, &numbers),
+            Delivery::Applied => self.finish(&job.place),
             Delivery::Refused(refusal) => self.letters.push(Letter::new(job.place, &job.record, &refusal)),
             Delivery::Busy => self.running.push(Box::pin(async move {
                 job.backoff.wait().await;
@@ -256,6 +287,18 @@ impl<'a> Assignment<'a> {
         }
     }
 
+    fn submit_motion(&mut self) {
+        if !self.is_motion_in_flight
+            && let Some((place, record, motion)) = self.motions.pop_front()
+        {
+            self.is_motion_in_flight = true;
+            let nodes = &self.bridge.nodes;
+            self.running.push(Box::pin(async move {
+                Ok(Step::MotionEnded(place, record, nodes.deliver_motion(&motion).await))
+            }));
+        }
+    }
+
     fn write_letters(&mut self) {
         if let Some(writer) = self.writer.take_if(|_| !self.letters.is_empty()) {
             let letters = self.letters.drain(..self.letters.len().min(LETTERS_MAX)).collect();
@@ -311,18 +354,6 @@ impl<'a> Assignment<'a> {
             tracing::warn!(event = "old_events", total = metrics.old_events.get(), partition = %tp, offset, note);
         }
     }
-}
-
-/// Decodes a record's bundle. The events of agents use no number, so nothing could prove them.
-fn producers_bundle(record: &Record) -> Result<Bundle, Refusal> {
-    let bundle = decode_bundle(record)?;
-    if bundle.events().iter().any(|signed| is_unnumbered(&signed.event().r#type)) {
-        return Err(Refusal::new(
-            Code::AuthzDenyType,
-            "the events of agents and the reports of sources go to a node, and not to Kafka",
-        ));
-    }
-    Ok(bundle)
 }
 
 /// Writes dead letters. The writer connects when it is first used, and again after an error.

@@ -18,6 +18,7 @@
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 mod backlog;
+mod content;
 mod context;
 pub mod dlq;
 mod inbound;

@@ -55,9 +55,12 @@ impl Parser {
         Ok(Self { patterns, reads_headers: rules.cloudevents.unwrap_or(false), members })
     }
 
-    /// Returns `None` for a line that no pattern matches.
-    pub(crate) fn parse<'a>(&self, record: &'a Record) -> Result<Option<Document<'a>>, Refusal> {
-        let bytes = record.value.as_deref().unwrap_or_default();
+    /// Parses the bytes that a record has inside its envelope. Returns `None` for a line that no pattern matches.
+    pub(crate) fn parse<'a>(
+        &self,
+        record: &Record,
+        bytes: &'a [u8],
+    ) -> Result<Option<Document<'a>>, Refusal> {
         let mut text = if bytes.len() <= RECORD_BYTES_MAX {
             // The strict check is several times as fast as the lossy one.
             str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Cow::Borrowed)

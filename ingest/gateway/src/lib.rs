@@ -32,6 +32,7 @@ mod dead_retry;
 mod delivery;
 mod document;
 mod encryption;
+mod envelope;
 mod keys;
 mod mapping;
 mod person;

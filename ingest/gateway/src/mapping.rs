@@ -5,28 +5,34 @@
 //! ```
 //!
 //! **Guarantees**: mappings with the same fingerprint give the same bytes for the same record. No text in a record
-//! makes an event invalid or too large, because a refusal would hide an attacker from all policies.
+//! makes an event invalid or too large, because a refusal would hide an attacker from all policies. A source with
+//! `format = "event"` has no templates. It refuses a record with a mistake, as `event sign` does, and changes no field.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use cybermesh_client::{Draft, too_large};
 use cybermesh_kafka::source::Record;
 use cybermesh_keys::PersonSecret;
 use cybermesh_mapping::{MappingError, Scope, Transforms, Versioned};
 use cybermesh_model::subject::Subject;
+use cybermesh_proto::event_type::{PERSON_ERASE, is_covered, is_exempt};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::{EVENT_TEXT_MAX, LABELS_BYTES_MAX, VALUE_BYTES_MAX};
 use cybermesh_proto::message::pb::event::v1::{Event, Label, Tlp, Trace};
 use cybermesh_proto::message::text_is_clean;
 use cybermesh_proto::reader::OVERHEAD_MAX;
 use cybermesh_proto::{Code, Refusal};
+use cybermesh_service::Failure;
 use cybermesh_service::traces::{TRACEPARENT, parse_traceparent};
 use ipnet::IpNet;
+use prost::Message as _;
 use serde_json::Value;
 use tz::TimeZone;
 
 use crate::document::{Document, Parser};
+use crate::envelope;
 use crate::person::PersonPaths;
 use crate::rules::{Field, Rules};
 use crate::tally::Tally;
@@ -38,6 +44,8 @@ const VERSION: u8 = 1;
 pub const RECORD_EVENTS_MAX: usize = 16;
 /// All fields of a mapped event but its payload take less than 4 KiB.
 const HEADER_BYTES_MAX: usize = 4096;
+/// The producer, the stream and the sequence number add at most 64 bytes to an event.
+const PLACE_BYTES_MAX: usize = 64;
 /// The length of a W3C `traceparent`.
 const TRACEPARENT_BYTES: usize = 55;
 
@@ -177,7 +185,14 @@ impl Mapping {
     /// Maps a record without counting it, with this pseudonym or an example. Producer, stream and sequence number are
     /// left unset, and the payload is not encrypted.
     pub fn map(&self, record: &Record, pseudonym: Option<&str>) -> Result<Mapped, Refusal> {
-        let Some(document) = self.parser.parse(record)? else {
+        let value = record.value.as_deref().unwrap_or_default();
+        let bytes = if self.rules.is_topic { envelope::open(value)? } else { value.into() };
+        if let Some(types) = &self.rules.event_types {
+            let event = self.read_event(&bytes, types, record).map_err(|failure| self.refusal(&failure))?;
+            return Ok(Mapped::Events(vec![event], None));
+        }
+
+        let Some(document) = self.parser.parse(record, &bytes)? else {
             return Ok(Mapped::Filtered("no pattern matches"));
         };
 
@@ -224,6 +239,47 @@ impl Mapping {
         Ok(Mapped::Events(events, name))
     }
 
+    /// Reads a record in the JSON form of an event. Its sender chooses the type, so the source limits that choice.
+    fn read_event(&self, json: &[u8], types: &[String], record: &Record) -> Result<Event, Failure> {
+        let Site { network, tenant, home_networks, event_bytes, .. } = &*self.site;
+        let draft = Draft::parse(json)?.of_tenant(network, tenant)?;
+        let event_type = draft.event_type();
+        if is_exempt(event_type) || event_type == PERSON_ERASE {
+            let what = "the field `type` names a command, a report or an erasure";
+            return Err(Failure::usage(what, "sign it with a key of its own, or use the command line"));
+        }
+        if !is_covered(types.iter().map(String::as_str), event_type) {
+            let what = format!("the field `type` is none of {}", types.join(", "));
+            return Err(Failure::usage(what, "send the event to the topic or path for its type"));
+        }
+
+        let is_kept =
+            |prefix: &Subject| self.rules.widen_ipv6 == Some(false) || is_home(prefix, home_networks);
+        let mut event = draft.sparing(is_kept).into_event(record.time_ms);
+        if let Some(traceparent) = header_traceparent(record) {
+            let trace = event.trace.get_or_insert_default();
+            if trace.traceparent.is_empty() {
+                trace.traceparent = traceparent;
+            }
+        }
+
+        let overhead = if self.reader().is_some() { OVERHEAD_MAX } else { 0 };
+        let room = event_bytes.saturating_sub(PLACE_BYTES_MAX).saturating_sub(overhead);
+        if event.encoded_len() > room {
+            return Err(too_large(room));
+        }
+        Ok(event)
+    }
+
+    /// Turns a mistake in an event into its refusal. The name of a field is a part of the record, and may be secret.
+    fn refusal(&self, failure: &Failure) -> Refusal {
+        let note = match self.reader() {
+            Some(_) => "the event is invalid; `cybermesh event sign` names the mistake".to_owned(),
+            None => format!("{}; {}", failure.what, failure.next_step()),
+        };
+        Refusal::new(Code::EventField, note)
+    }
+
     /// Returns the event of one item, unless the item has no subject. In `texts`, the record has the pseudonym.
     fn event(&self, scope: &Scope<'_>, texts: &Scope<'_>, record: &Record) -> Result<Option<Event>, Refusal> {
         let subject = self.text(Field::EntityValue, texts)?;
@@ -236,12 +292,9 @@ impl Mapping {
             traceparent: cleaned(self.text(Field::Traceparent, texts)?),
             ..Trace::default()
         };
-        if trace.traceparent.is_empty()
-            && let Some((_, Some(header))) = record.headers.iter().find(|(name, _)| name == TRACEPARENT)
-        {
-            trace.traceparent = cleaned(String::from_utf8_lossy(header).into_owned());
-        }
-        if trace.traceparent.len() != TRACEPARENT_BYTES || parse_traceparent(&trace.traceparent).is_none() {
+        if trace.traceparent.is_empty() {
+            trace.traceparent = header_traceparent(record).unwrap_or_default();
+        } else if !is_traceparent(&trace.traceparent) {
             trace.traceparent.clear();
         }
 
@@ -372,13 +425,27 @@ impl Mapping {
 fn widen_subject(event: &mut Event, home_networks: &[IpNet]) {
     let Some(subject) = Subject::parse(&event.entity_kind, &event.entity_value) else { return };
     let attacker = subject.of_attacker();
-    if attacker != subject
-        && let Ok(prefix) = attacker.value.as_str().parse::<IpNet>()
-        && !home_networks.iter().any(|home| home.contains(&prefix) || prefix.contains(home))
-    {
+    if attacker != subject && !is_home(&attacker, home_networks) {
         event.entity_kind = attacker.kind.as_str().into();
         event.entity_value = attacker.value.as_str().into();
     }
+}
+
+/// Returns whether a prefix has a home address.
+pub(crate) fn is_home(prefix: &Subject, home_networks: &[IpNet]) -> bool {
+    let overlaps =
+        |prefix: IpNet| home_networks.iter().any(|home| home.contains(&prefix) || prefix.contains(home));
+    prefix.value.as_str().parse().is_ok_and(overlaps)
+}
+
+/// Returns the valid `traceparent` in a record's headers.
+fn header_traceparent(record: &Record) -> Option<String> {
+    let (_, value) = record.headers.iter().find(|(name, _)| name == TRACEPARENT)?;
+    String::from_utf8(value.clone()?).ok().filter(|text| is_traceparent(text))
+}
+
+fn is_traceparent(text: &str) -> bool {
+    text.len() == TRACEPARENT_BYTES && parse_traceparent(text).is_some()
 }
 
 /// Cleans the labels, and shortens the longest values until all fit. A long value cannot displace a short one.

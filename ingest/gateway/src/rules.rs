@@ -77,6 +77,14 @@ impl fmt::Display for Field {
     }
 }
 
+/// The form of records that need no mapping.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Format {
+    /// The JSON form of an event.
+    Event,
+}
+
 /// The fields that need a template, because they give an event its subject and its weight.
 const REQUIRED: [Field; 5] =
     [Field::Type, Field::EntityKind, Field::EntityValue, Field::SeverityId, Field::ConfidenceBp];
@@ -85,6 +93,12 @@ const REQUIRED: [Field; 5] =
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Rules {
+    /// The patterns of the allowed types, if each record is an event in its JSON form.
+    #[serde(skip_deserializing)]
+    pub(crate) event_types: Option<Vec<String>>,
+    /// Whether the records come from Kafka, whose tools put envelopes around them.
+    #[serde(skip_deserializing)]
+    pub(crate) is_topic: bool,
     pub(crate) patterns: Option<Vec<String>>,
     /// Whether headers may carry the attributes of a CloudEvent.
     pub(crate) cloudevents: Option<bool>,
@@ -111,6 +125,8 @@ impl Rules {
     pub(crate) fn over(self, preset: Preset) -> Result<Self, String> {
         let base = preset.rules()?;
         Ok(Self {
+            event_types: self.event_types,
+            is_topic: self.is_topic,
             patterns: self.patterns.or(base.patterns),
             cloudevents: self.cloudevents.or(base.cloudevents),
             when: self.when.or(base.when),
@@ -149,8 +165,13 @@ impl Rules {
 
     /// Refuses rules that could map no record.
     pub(crate) fn check(&self) -> Result<(), String> {
+        if self.event_types.is_some() {
+            return Ok(());
+        }
         if let Some(missing) = REQUIRED.iter().find(|field| !self.event.contains_key(field)) {
-            return Err(format!("{missing} has no value; set it in [source.event], or name a `preset`"));
+            return Err(format!(
+                "{missing} has no value; set it in [source.event], name a `preset`, or set `format`"
+            ));
         }
         if self.person.is_some() && (self.encrypt_for.is_none() || self.person_paths().is_empty()) {
             return Err("`person` needs `encrypt_for`, and a path unless its preset has one".into());

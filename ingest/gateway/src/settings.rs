@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use cybermesh_client::LingerMs;
 use cybermesh_mapping::{Template, Transforms};
-use cybermesh_proto::event_type::is_type_pattern;
 use cybermesh_proto::limits::EVENT_BYTES_MAX;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::credentials::Access;
@@ -18,7 +17,7 @@ use serde::Deserialize;
 
 use crate::mapping::{Mapping, Site};
 use crate::person::PersonsTable;
-use crate::rules::{Field, Preset, Rules};
+use crate::rules::{Field, Format, Preset, Rules};
 use crate::source::{DirectSource, RedisUrl, Reported, STREAMS_MAX, SocketSource, Source, Transport};
 use crate::source_table::SourceTable;
 use crate::tally::Tally;
@@ -276,17 +275,15 @@ impl Settings {
         let encrypt_for = table.encrypt_for.take();
         let stream = number.saturating_mul(STREAMS_MAX);
 
+        let types = table.take_types()?;
         if table.socket.is_some() {
-            let types = table.types.unwrap_or_else(|| vec!["*".to_owned()]);
-            if types.is_empty() || !types.iter().all(|pattern| is_type_pattern(pattern)) {
-                return Err("`types` must list patterns such as Entity.Action.v1, Entity.* or *".into());
-            }
             let tally = Arc::new(Tally::new(&name));
             self.sockets.push(SocketSource {
                 path: name.into(),
                 stream,
                 types,
                 encrypt_for,
+                home_networks: site.home_networks.clone(),
                 group_access: table.group_access.unwrap_or(false),
                 counter: table.counter,
                 key,
@@ -296,6 +293,8 @@ impl Settings {
         }
 
         let mut rules = Rules {
+            event_types: table.format.map(|Format::Event| types),
+            is_topic: table.topic.is_some(),
             patterns: table.patterns.take(),
             when: table.when.take(),
             each: table.each.take(),

@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use serde::Deserialize;
 
 use crate::mapping::Mapping;
@@ -89,6 +90,8 @@ pub struct SocketSource {
     pub types: Vec<String>,
     /// The reader for which each payload is encrypted.
     pub encrypt_for: Option<String>,
+    /// The addresses that never count for their /64.
+    pub(crate) home_networks: Vec<IpNet>,
     /// Whether the socket has mode 0660 instead of 0600.
     pub group_access: bool,
     pub(crate) tally: Arc<Tally>,

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use cybermesh_mapping::{Expression, Template};
+use cybermesh_proto::event_type::is_type_pattern;
 use cybermesh_proto::scope::is_short_name;
 use serde::Deserialize;
 
 use crate::person::PersonSetting;
-use crate::rules::{Field, Preset};
+use crate::rules::{Field, Format, Preset};
 use crate::source::{RedisUrl, StartAt, Transport};
 
 /// The limit on source numbers, which keeps all stream numbers well within `u32`.
@@ -34,8 +35,10 @@ pub(crate) struct SourceTable {
     /// The source's own key file, instead of `--key`. Findings reinforce each other only across producers, so give
     /// each independent detector a key with its own owner.
     pub(crate) key: Option<PathBuf>,
-    /// The event types that a socket signs, such as `Anomaly.Detected.v1` or `Rule.*`. The pattern `*` excludes rules
-    /// and verdicts.
+    /// With `"event"`, each record is an event in its JSON form, and the source has no mapping.
+    pub(crate) format: Option<Format>,
+    /// The event types that a socket or a source with `format` signs, such as `Anomaly.*`. Only a socket can sign rules
+    /// and verdicts, which the default `*` excludes.
     pub(crate) types: Option<Vec<String>>,
     /// Whether a socket has mode 0660 instead of 0600.
     pub(crate) group_access: Option<bool>,
@@ -66,8 +69,8 @@ pub(crate) struct SourceTable {
     pub(crate) schema: Option<u32>,
     /// With `false`, the event has no payload. Otherwise the payload is the record.
     pub(crate) payload: Option<bool>,
-    /// With `true`, the subject is the /64 of an IPv6 address, unless that overlaps `home_networks`. Each preset but
-    /// `cloudevents` turns this on.
+    /// With `true`, the subject is the /64 of an IPv6 address, unless that overlaps `home_networks`. `format` and each preset but
+    /// `cloudevents` turn this on.
     pub(crate) widen_ipv6: Option<bool>,
     /// The reader for which the source encrypts each payload.
     pub(crate) encrypt_for: Option<String>,
@@ -119,7 +122,6 @@ impl SourceTable {
             || self.preset.is_some()
             || self.schema.is_some()
             || self.payload.is_some()
-            || self.widen_ipv6.is_some()
             || self.person.is_some()
             || !self.event.is_empty()
             || !self.labels.is_empty();
@@ -135,12 +137,28 @@ impl SourceTable {
             (self.consumer_group.is_some() && self.redis.is_none(), "`consumer_group` applies only to Redis"),
             (self.token_file.is_some() && !is_http, "`token_file` applies only to an HTTP path"),
             (self.watcher.is_some() && !is_http, "`watcher` applies only to an HTTP path"),
-            (maps && is_socket, "a socket takes event files, so it has no mapping"),
-            (self.types.is_some() && !is_socket, "`types` applies only to a socket"),
+            (
+                (maps || self.format.is_some() || self.widen_ipv6.is_some()) && is_socket,
+                "a socket takes event files, so it has no mapping",
+            ),
+            (maps && self.format.is_some(), "a source with `format` takes events, so it has no mapping"),
+            (
+                self.types.is_some() && !is_socket && self.format.is_none(),
+                "`types` applies only to a socket, or to a source with `format`",
+            ),
             (self.group_access.is_some() && !is_socket, "`group_access` applies only to a socket"),
         ];
         let first = misplaced.into_iter().find(|(is_misplaced, _)| *is_misplaced);
         first.map_or(Ok(()), |(_, why)| Err(why.into()))
+    }
+
+    /// Takes the patterns of `types`.
+    pub(crate) fn take_types(&mut self) -> Result<Vec<String>, String> {
+        let types = self.types.take().unwrap_or_else(|| vec!["*".to_owned()]);
+        if types.is_empty() || !types.iter().all(|pattern| is_type_pattern(pattern)) {
+            return Err("`types` must list patterns such as Entity.Action.v1, Entity.* or *".into());
+        }
+        Ok(types)
     }
 
     pub(crate) fn transport(self, name: &str, url: Option<&RedisUrl>) -> Result<Transport, String> {

@@ -3,6 +3,7 @@
 
 #[cfg(feature = "gate")]
 mod broker;
+mod event_form;
 mod hostile;
 mod ignored;
 mod presets;

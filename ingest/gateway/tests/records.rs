@@ -205,3 +205,23 @@ fn fingerprint_changes_with_each_input_of_an_event() {
     assert!(fingerprints().eq(fingerprints()));
     assert_eq!(fingerprints().collect::<std::collections::BTreeSet<_>>().len(), files.len());
 }
+
+#[test]
+fn mapping_of_the_reference_refuses_a_record_without_its_required_fields() {
+    let page =
+        include_str!("../../../docs/reference/gateway.md").split_once("### Required fields").unwrap().1;
+    let source = page.split("```").nth(1).unwrap().strip_prefix("toml").unwrap();
+    let mapping = Settings::parse(&format!("network = 'n'\ntenant = 'acme'{source}"))
+        .unwrap()
+        .sources
+        .remove(0)
+        .mapping;
+
+    assert_eq!(only_event(&mapping, r#"{"user": "ann", "order": "7", "amount": 12.5}"#).entity_value, "ann");
+    for (value, name) in
+        [(r#"{"user": "ann", "amount": 1}"#, "order"), (r#"{"user": "ann", "order": "7"}"#, "amount")]
+    {
+        let note = events(&mapping, &record(value)).unwrap_err().note;
+        assert!(note.contains(name), "{note}");
+    }
+}

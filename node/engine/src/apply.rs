@@ -197,6 +197,7 @@ impl Applier {
         metrics.evicted.inc_by(applied.evicted);
         metrics.evicted_early.inc_by(applied.evicted_early);
         metrics.left_out.inc_by(applied.left_out);
+        metrics.gaps.inc_by(applied.gaps);
 
         self.shared.handle.recent.add(&block.batches, &batches);
         self.shared.status.send_modify(|status| status.applied = height);

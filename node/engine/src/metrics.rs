@@ -22,6 +22,7 @@ cybermesh_metrics::metrics! {
         evicted: IntCounter = "scores_evicted_total", "Scores deleted because their tenant had too many, or too many bytes of them";
         evicted_early: IntCounter = "scores_evicted_early_total", "Evicted scores that had changed within the last hour";
         left_out: IntCounter = "rules_left_out_total", "Automatic rules for which their scope had no room";
+        gaps: IntCounter = "stream_gaps_total", "Gaps in the producers' sequence numbers that the audit log has recorded";
         pins: IntGauge = "snapshot_pins", "Versions of the state that are kept for joining peers";
         finality: Histogram = "finality_seconds" in FINALITY_SECONDS,
             "Time from an event's admission at this node to its certificate";

@@ -33,8 +33,12 @@ use crate::{bridge_clients, first_changes, presets};
 const NODES: [&str; 4] = ["node-1", "node-2", "node-3", "node-4"];
 const GATEWAY: &str = "gateway";
 const CONSOLE: &str = "console";
-/// The producer with whose key the service `gateway` signs.
-const JSON_GATEWAY: &str = "json-gateway";
+/// The producers with whose keys the service `gateway` signs, each with its types and its group. The first is the default.
+const JSON_PRODUCERS: [(&str, &str, &str); 3] = [
+    ("json-gateway", "Anomaly.*", "anomalies"),
+    ("json-evidence", "Evidence.*", "evidence"),
+    ("json-policy", "Policy.Proposed.v1", "anomalies"),
+];
 const FIRST_PORT: u16 = 7400;
 const BROKER: &str = "kafka:19092";
 /// The address at which the host reaches Kafka.
@@ -86,12 +90,15 @@ fn clients() -> Vec<ClientPlan> {
     clients
 }
 
-/// Completes the folders of the services. The console gets the operator's key, and the gateway a key that no other
+/// Completes the folders of the services. The console gets the operator's key, and the gateway the keys that no other
 /// volume keeps.
 fn write_services(folder: &Path, cluster: &Cluster, listed: &Endpoints) -> Result<(), Failure> {
-    let key = PathBuf::from(format!("producers/{JSON_GATEWAY}.key"));
-    copy_file(&folder.join(&key), &folder.join(GATEWAY).join(&key))?;
-    fs::remove_file(folder.join(&key)).map_err(|error| Failure::file(&key, &error))?;
+    let keys = JSON_PRODUCERS.map(|(name, ..)| PathBuf::from(format!("producers/{name}.key")));
+    for key in &keys {
+        copy_file(&folder.join(key), &folder.join(GATEWAY).join(key))?;
+        fs::remove_file(folder.join(key)).map_err(|error| Failure::file(key, &error))?;
+    }
+    let [key, ..] = keys;
     copy_file(&folder.join(OPERATOR_KEY), &folder.join(CONSOLE).join(OPERATOR_KEY))?;
 
     for ClientPlan { name, .. } in clients() {
@@ -178,6 +185,10 @@ fn plan() -> ClusterPlan {
         let groups: &[&str] = if name == SENSOR { &presets::SENSOR_GROUPS } else { &["anomalies"] };
         ProducerPlan::detector(name, TENANT).in_groups(groups)
     };
+    let of_topic = |(name, types, group): (&str, &str, &str)| ProducerPlan {
+        types: vec![types.to_owned()],
+        ..ProducerPlan::detector(name, TENANT).in_groups(&[group])
+    };
     let settings = [
         ("access.token_replaces_certificate", "true"),
         // Only the services of the private network reach the admin port, and Docker chooses their addresses.
@@ -186,7 +197,7 @@ fn plan() -> ClusterPlan {
 
     ClusterPlan {
         nodes: NODES.map(node).into(),
-        producers: [DETECTOR, SENSOR, JSON_GATEWAY].map(producer).into(),
+        producers: [DETECTOR, SENSOR].map(producer).into_iter().chain(JSON_PRODUCERS.map(of_topic)).collect(),
         operator_tenant: Some(TENANT.to_owned()),
         partitions: 4,
         clients: clients(),

@@ -46,12 +46,12 @@ enum Command {
     Show(show::Show),
     /// Sign lines of JSON, and write lines for the topic ai.anomalies.v1.
     ///
-    /// Example: `echo '{"type":"Anomaly.Detected.v1","entity_kind":"ip","entity_value":"203.0.113.7","severity_id":5,"confidence_bp":9000}'
+    /// Example: `echo '{"type":"Anomaly.Detected.v1","entity_kind":"ip","entity_value":"203.0.113.7","severity_id":5,"confidence":0.9}'
     /// | cybermesh event sign | kcat -b 127.0.0.1:9092 -P -k detector -t ai.anomalies.v1`
     ///
     /// Key, network, tenant and numbers come from the folder in CYBERMESH_HOME. The weight of a finding depends on severity_id (1
-    /// to 6) and confidence_bp (1 to 10000). The payload is `payload_text` or `payload_hex`. Policies read `labels`, such as
-    /// `{"service": "ssh"}`, and `title` is one line for people. The command names each bad line, signs the others, and then exits with 2.
+    /// to 6) and `confidence` (0 to 1). Your own fields go in `payload`, which takes any JSON. Policies read `labels`, such as
+    /// `{"service": "ssh"}`, and `title` is one line for people. docs/reference/events.md has all fields. The command names each bad line, signs the others, and then exits with 2.
     Sign(Sign),
     /// Send a signed bundle, and wait for the outcome of each event.
     ///
@@ -88,7 +88,7 @@ struct Sign {
     /// Write at most one bundle in this many milliseconds, unless it is full or critical.
     ///
     /// The first line after a pause leaves at once, and so do the last lines of the input. Pass 0 if your program
-    /// waits for the bundle of each line.
+    /// waits for the bundle of each line. A signal ends the command without the lines that linger.
     #[arg(long, value_name = "MS", default_value_t, conflicts_with = "out")]
     linger_ms: LingerMs,
     #[command(flatten)]
@@ -137,11 +137,11 @@ fn sign_event(sign: &Sign) -> Result<Answer, Failure> {
     }
 
     let signer = LineSigner::new(&keys, &file, &folder, endpoints)?;
-    signer.run(&sign.event, sign.linger_ms, || reader(sign, &signer.tenant)).map(|()| Answer::empty())
+    signer.run(&sign.event, sign.linger_ms, |tenant| reader(sign, tenant)).map(|()| Answer::empty())
 }
 
 fn sign_file(sign: &Sign, keys: &KeySet, out: &Path) -> Result<Answer, Failure> {
-    let drafts = Draft::all_from_json(&files::read(&sign.event, DRAFT_BYTES_MAX)?)?;
+    let drafts = Draft::parse_all(&files::read(&sign.event, DRAFT_BYTES_MAX)?)?;
     let reader = reader(sign, drafts.first().map_or("", Draft::tenant))?;
     let bundle = Draft::sign_for(reader.as_ref(), drafts, keys, &DenyClauses::default())?;
     let record = bundle.received();

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use cybermesh_answers::evidence::TYPE_PREFIX;
 use cybermesh_answers::{format_bp, pb, plural};
 use cybermesh_client::Client;
 use cybermesh_client::operator::about;
@@ -58,8 +59,15 @@ pub(super) fn run(arguments: &Show) -> Result<Answer, Failure> {
     let prefix = outcome::identity(event)?;
     let found = block_on(cluster.query(async |mut client| {
         let id = prefix.item(&mut client).await?;
-        let (item, proven) = client.event(id).await?;
-        Ok((decided(&mut client, outcome::describe(&proven), &item).await?.of(&item), proven))
+        let (mut item, proven) = client.event(id).await?;
+        let answer = decided(&mut client, outcome::describe(&proven), &item).await?;
+        let answer = match client.add_links(&mut item).await {
+            Ok(()) => with_links(answer, &item).of(&item),
+            Err(failure) if failure.exit == Exit::VerificationFailed => return Err(failure),
+            // The event is proven, also if the node is too busy to search.
+            Err(failure) => answer.of(&item).field("links unknown", failure.what),
+        };
+        Ok((answer, proven))
     }));
     let (mut answer, proven) = match found {
         Err(failure) if failure.exit == Exit::NotFound && brokers.are_known(&cluster) => {
@@ -125,6 +133,26 @@ async fn decided(client: &mut Client, answer: Answer, item: &pb::Item) -> Result
         Err(failure) if matches!(failure.exit, Exit::Access | Exit::NotFound) => Ok(answer),
         subject => Ok(with_weight(answer, &subject?, &event.id)),
     }
+}
+
+fn with_links(answer: Answer, item: &pb::Item) -> Answer {
+    let is_evidence = item.event.as_ref().is_some_and(|event| event.r#type.starts_with(TYPE_PREFIX));
+    let line = |link: &pb::EventLink| {
+        let time = link.time.map(|time| time.to_string()).unwrap_or_default();
+        vec![time, link.producer_name().into(), link.r#type.clone(), link.title().into(), link.id.clone()]
+    };
+    let columns =
+        ["time", "producer", "type", if is_evidence { "supported finding" } else { "evidence" }, "event"];
+
+    let alone = "no finding that you may read; both need the same tenant and subject, and `evidence.supports` or the \
+                 same `trace.correlation_id`";
+    answer
+        .optional("linked with", (is_evidence && item.links.is_empty()).then_some(alone))
+        .optional(
+            "left out",
+            item.has_more_links.then_some("further links may exist; see `event list --subject`"),
+        )
+        .table("links", &columns, item.links.iter().map(line).collect())
 }
 
 fn with_weight(answer: Answer, subject: &pb::Subject, id: &str) -> Answer {

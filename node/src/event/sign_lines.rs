@@ -13,6 +13,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use cybermesh_answers::plural;
 use cybermesh_client::{
     BundleSize, DRAFT_BYTES_MAX, Draft, Endpoints, Held, Linger, LingerMs, OwnStream, Place, UnsignedEvent,
+    too_large,
 };
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_proto::event_type::{is_covered, is_evidence, is_reserved};
@@ -23,17 +24,22 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::reader::Reader;
 use cybermesh_server::home::GENESIS;
 use cybermesh_service::{Failure, files};
-use serde_json::{Map, Value, json};
+use rustix::fs::FileType;
+use serde_json::json;
 
 /// One read takes at most 128 KiB, which fills a bundle.
 const READ_BYTES: usize = 128 * 1024;
+
+/// kcat reads its input in blocks of 1,024 bytes, and waits until a block is full.
+const KCAT_READ_BYTES: usize = 1024;
 
 /// A key, with the fields that all its events have.
 pub(super) struct LineSigner<'a> {
     keys: &'a KeySet,
     key_file: &'a Path,
     genesis: TrustedGenesis,
-    pub(super) tenant: String,
+    /// The tenant of a key that the genesis or endpoints.json has. For another key, each line names it.
+    tenant: Option<String>,
     /// The patterns of the key's types in the genesis. The command is offline, so it knows none for a later key.
     types: Vec<String>,
 }
@@ -55,18 +61,16 @@ impl<'a> LineSigner<'a> {
             .producer
             .filter(|own| folder.join(&own.key).canonicalize().ok() == key_file.canonicalize().ok());
         let tenant = founding.map(|key| key.tenant.to_string()).or(own.map(|own| own.tenant));
-        let remedy = r#"add "producer": {"tenant": …, "key": …} to endpoints.json, or sign with --out"#;
-        let tenant = tenant.ok_or_else(|| Failure::usage("the key's tenant is unknown", remedy))?;
         let types = founding.iter().flat_map(|key| key.types.iter()).map(ToString::to_string).collect();
         Ok(Self { keys, key_file, genesis, tenant, types })
     }
 
-    /// Signs all good lines, and names each bad one. `reader` gives the present keys for encryption.
+    /// Signs all good lines, and names each bad one. `reader` gives a tenant's present keys for encryption.
     pub(super) fn run(
         &self,
         input: &Path,
         linger: LingerMs,
-        reader: impl Fn() -> Result<Option<Reader>, Failure>,
+        reader: impl Fn(&str) -> Result<Option<Reader>, Failure>,
     ) -> Result<(), Failure> {
         let unread = |error| Failure::file(input, &error);
         let uncounted = |error| Failure::file(&self.key_file.with_added_extension("stream"), &error);
@@ -80,18 +84,26 @@ impl<'a> LineSigner<'a> {
         let mut numbers = 1_u64..;
         let mut bad = 0_u64;
         while let lines @ [_, ..] = source.next().map_err(unread)?.as_slice() {
-            let reader = reader()?;
+            let mut drafts = Vec::new();
+            for (line, number) in lines.iter().zip(&mut numbers) {
+                if !line.trim_ascii().is_empty() {
+                    drafts.push((number, self.draft(line)));
+                }
+            }
+            // A key has one tenant, so one call to a node serves all lines.
+            let tenant = drafts.iter().find_map(|(_, draft)| draft.as_ref().ok()).map(Draft::tenant);
+            let reader = tenant.map(&reader).transpose()?.flatten();
+
             let mut own = OwnStream::lock(self.key_file).map_err(uncounted)?;
             let mut events = Vec::new();
-            for (line, number) in
-                lines.iter().zip(&mut numbers).filter(|(line, _)| !line.trim_ascii().is_empty())
-            {
-                match self.event(line, &own, reader.as_ref()) {
+            for (number, draft) in drafts {
+                match draft.and_then(|draft| self.event(draft, &own, reader.as_ref())) {
                     Ok(event) => {
                         events.push(event);
                         own.next_seq += 1;
                     }
-                    Err(why) => {
+                    Err(failure) => {
+                        let why = format!("{}; {}", failure.what, failure.next_step());
                         eprintln!("line {number}: {}", why.replace(char::is_control, "?"));
                         bad += 1;
                     }
@@ -109,43 +121,29 @@ impl<'a> LineSigner<'a> {
         Err(Failure::usage(format!("{} could not be signed", plural(bad, "line")), remedy))
     }
 
-    fn event(&self, line: &[u8], own: &OwnStream, reader: Option<&Reader>) -> Result<UnsignedEvent, String> {
-        if line.len() > DRAFT_BYTES_MAX {
-            return Err(format!("the line has more than {DRAFT_BYTES_MAX} bytes"));
+    fn draft(&self, line: &[u8]) -> Result<Draft, Failure> {
+        let draft = Draft::parse(line)?;
+        let tenant = self.tenant.clone().unwrap_or_else(|| draft.tenant().to_owned());
+        if tenant.is_empty() {
+            return Err(Failure::usage("the key's tenant is unknown", r#"add "tenant" to the event"#));
         }
-        let mut fields: Map<String, Value> = serde_json::from_slice(line.trim_ascii_end())
-            .map_err(|error| format!("invalid JSON: {error}").replace("line 1 ", ""))?;
-        for (name, value) in [("stream", own.stream.into()), ("seq", own.next_seq)] {
-            if fields.insert(name.into(), value.into()).is_some() {
-                return Err(format!("the command sets `{name}` itself, except with --out"));
-            }
-        }
+        draft.of_tenant(self.genesis.genesis().network.as_str(), &tenant)
+    }
 
-        let genesis = self.genesis.genesis();
-        for (name, known) in [("network", genesis.network.as_str()), ("tenant", &self.tenant)] {
-            if *fields.entry(name).or_insert(known.into()) != known {
-                return Err(format!("the key signs only for the {name} {known}"));
-            }
-        }
-
+    fn event(
+        &self,
+        draft: Draft,
+        own: &OwnStream,
+        reader: Option<&Reader>,
+    ) -> Result<UnsignedEvent, Failure> {
         let kid = self.keys.key_list().kid();
-        let event = Draft::from_value(fields.into())
-            .and_then(|draft| draft.complete(kid, reader))
-            .map_err(|failure| failure.to_string())?;
+        let event = draft.numbered(own.stream, own.next_seq).complete(kid, reader)?;
         let unsigned = UnsignedEvent::new(event.clone(), kid, own.stream, own.next_seq)
-            .map_err(|refusal| format!("{} is invalid; see docs/reference/policies.md", refusal.note))?;
+            .map_err(|refusal| Failure::refused(format!("the event is invalid: {refusal}"), refusal))?;
 
-        if ["ipv4", "ipv6"].contains(&event.entity_kind.as_str()) {
-            return Err("entity_kind: an address has the kind ip".into());
-        }
-        if event.created_at_ms <= u32::MAX.into() {
-            return Err("created_at_ms: write milliseconds, not seconds".into());
-        }
-        if cybermesh_model::subject::Subject::parse(&event.entity_kind, &event.entity_value).is_none() {
-            return Err(format!("entity_value: {} is not a valid {}", event.entity_value, event.entity_kind));
-        }
-        if unsigned.bytes.len() > genesis.limits.event_bytes as usize {
-            return Err(format!("the event has more than {} bytes", genesis.limits.event_bytes));
+        let bytes_max = self.genesis.genesis().limits.event_bytes as usize;
+        if unsigned.bytes.len() > bytes_max {
+            return Err(too_large(bytes_max));
         }
         warn_without_confidence([&event]);
         Ok(unsigned)
@@ -154,6 +152,8 @@ impl<'a> LineSigner<'a> {
     /// A node refuses a bundle whole, so a type that the key may lack stays apart from the others.
     fn write(&self, events: &[UnsignedEvent]) -> Result<(), Failure> {
         let source = format!("urn:cybermesh:key:{}", self.keys.key_list().kid());
+        let is_pipe = rustix::fs::fstat(io::stdout())
+            .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Fifo);
         let is_allowed =
             |event: &UnsignedEvent| is_covered(self.types.iter().map(String::as_str), &event.event_type);
         let may_mix = |event: &UnsignedEvent, next: &UnsignedEvent| {
@@ -169,12 +169,20 @@ impl<'a> LineSigner<'a> {
                     "datacontenttype": "application/protobuf",
                     "data_base64": BASE64_STANDARD.encode(bundle),
                 });
-                writeln!(io::stdout(), "{line}")
+                io::stdout()
+                    .write_all(padded(&line.to_string(), is_pipe).as_bytes())
                     .map_err(|error| Failure::file("standard output".as_ref(), &error))?;
             }
         }
         Ok(())
     }
+}
+
+/// Ends a line of JSON. In a pipe, spaces fill the line to whole blocks, so that no line waits in kcat for the next one.
+fn padded(json: &str, is_pipe: bool) -> String {
+    let length = json.len() + 1;
+    let spaces = if is_pipe { length.next_multiple_of(KCAT_READ_BYTES) - length } else { 0 };
+    format!("{json}{}\n", " ".repeat(spaces))
 }
 
 /// The input, which a thread reads so that the wait for a further line can end.
@@ -262,9 +270,7 @@ fn arrived_lines(source: &mut BufReader<impl Read>) -> io::Result<Vec<Vec<u8>>> 
 pub(super) fn warn_without_confidence<'a>(events: impl IntoIterator<Item = &'a Event>) {
     let is_finding = |event: &Event| !is_reserved(&event.r#type) && !is_evidence(&event.r#type);
     if events.into_iter().any(|event| is_finding(event) && event.confidence_bp == 0) {
-        eprintln!(
-            "warning: this finding has confidence 0 and changes no score; set confidence_bp (1 to 10000)"
-        );
+        eprintln!("warning: this finding has confidence 0 and changes no score; set `confidence` (0 to 1)");
     }
 }
 

@@ -72,7 +72,8 @@ pub(super) fn run(arguments: &Show) -> Result<Answer, Failure> {
 
     RowName::parse(kind, &value, tenant.as_deref()).ok_or_else(|| invalid("invalid row name"))?;
     let tenant = tenant.clone().unwrap_or_default();
-    let question = pb::GetRowRequest { kind: kind.clone(), value, tenant, height: *at_height, proof: true };
+    let question =
+        pb::GetRowRequest { kind: kind.clone(), value, tenant, height: *at_height, proof: true, holes: true };
     let row = block_on(nodes.find()?.ask(question))?;
 
     let answer = match &row.value {
@@ -118,6 +119,8 @@ fn describe(answer: Answer, row: &pb::Row) -> Answer {
     let numbers = row.numbers.iter().map(|(name, number)| vec![name.clone(), number.to_string()]);
     let validators = row.validators.iter().map(|member| vec![member.name.clone(), member.ed25519.clone()]);
     let answer = answer.table("numbers", &["name", "value"], numbers.collect());
+    let holes = row.holes.iter().map(|hole| vec![hole.first.to_string(), hole.last.to_string()]);
+    let answer = answer.table("holes", &["missing from", "to"], holes.collect());
     answer.table("validators", &["validator", "key (Ed25519)"], validators.collect())
 }
 

@@ -18,6 +18,14 @@ pub(crate) fn with_content(answer: Answer, event: &pb::Event, details: &pb::Even
     }
     answer = answer.optional("encrypted for", reader);
 
+    if let Some(pb::EvidenceContent { summary, sha256, location, supports }) = &details.evidence {
+        answer = answer
+            .field("summary", summary)
+            .optional("sha256", sha256.as_ref())
+            .optional("location", location.as_ref())
+            .optional("supports", supports.as_ref());
+    }
+
     if let Some(pb::Migration { operator, from_version }) = &event.migration {
         let text = format!(
             "from version {from_version} to {}: the service key {operator} signed the labels and the payload, and the \

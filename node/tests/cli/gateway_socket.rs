@@ -19,7 +19,8 @@ const FROM_ONE: &str = "--first-seq 1";
 fn gateway(workspace: &Workspace, keys: &str, options: &str) -> Cli {
     let number = if keys.contains("number") { "" } else { "number = 0" };
     let text = format!(
-        "network = 'cybermesh'\ntenant = 'acme'\n[[source]]\nsocket = 'signer.sock'\n{number}\n{keys}"
+        "network = 'cybermesh'\ntenant = 'acme'\nhome_networks = ['2001:db8:1::/48']\n\
+         [[source]]\nsocket = 'signer.sock'\n{number}\n{keys}"
     );
     fs::write(workspace.path("gateway.toml"), text).unwrap();
 
@@ -73,7 +74,7 @@ fn workspace() -> Workspace {
 
 fn finding(changes: Value) -> String {
     let mut event = json!({
-        "type": "Anomaly.Found.v1", "entity_kind": "ip", "entity_value": "203.0.113.7",
+        "type": "Anomaly.Found.v1", "entity_kind": "ip", "entity_value": "203.0.113.7", "confidence": 0,
     });
     event.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
     event.to_string()
@@ -110,6 +111,17 @@ fn signed_event_verifies_and_refused_requests_use_no_number() {
     }
     assert_eq!(signer.request(&" ".repeat(6 * 64 * 1024 + 1)).status, 413);
     assert_eq!(signer.sign(), (0, 2));
+}
+
+#[test]
+fn address_at_home_does_not_count_for_its_prefix() {
+    let workspace = workspace();
+    let signer = Signer::start(&workspace, "", FROM_ONE);
+    let subject = |address: &str| {
+        let bundle = signer.request(&finding(json!({"entity_value": address}))).body;
+        workspace.cli("event show --offline -").stdin(bundle).json()["entity_value"].clone()
+    };
+    assert_eq!([subject("2001:db8:1::7"), subject("2001:db8:2::7")], ["2001:db8:1::7", "2001:db8:2::7/64"]);
 }
 
 #[test]

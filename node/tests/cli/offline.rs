@@ -49,7 +49,8 @@ impl Home {
     fn draft(&self, name: &str, more: &str) {
         let base = r#""type": "Anomaly.Detected.v1", "network": "lab", "tenant": "acme", "entity_kind": "ip",
             "entity_value": "203.0.113.9", "severity_id": 4, "payload_text": "ports 22 and 23""#;
-        fs::write(self.path(name), format!("{{{base}, {more}}}")).unwrap();
+        let confidence = if more.contains("confidence") { "" } else { r#""confidence": 0,"# };
+        fs::write(self.path(name), format!("{{{base}, {confidence} {more}}}")).unwrap();
     }
 }
 
@@ -206,7 +207,7 @@ fn a_finding_without_confidence_gets_a_warning_and_force_replaces_it() {
     let sign = home.cli("event sign event.json --key det-1.key --out event.bin");
     let force = sign.clone().arg("--force");
     home.draft("event.json", r#""seq": 1"#);
-    assert_snapshot!(sign.ok().stderr, @"warning: this finding has confidence 0 and changes no score; set confidence_bp (1 to 10000)");
+    assert_snapshot!(sign.ok().stderr, @"warning: this finding has confidence 0 and changes no score; set `confidence` (0 to 1)");
     home.draft("event.json", r#""seq": 1, "confidence_bp": 9000"#);
     assert_snapshot!(sign.run(), @"
     --- stderr

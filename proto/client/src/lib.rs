@@ -76,7 +76,7 @@ pub use connect::{Channels, connect, is_loopback};
 pub use counter::Counter;
 pub use cybermesh_verify::heights::Detail;
 pub use deny_clauses::DenyClauses;
-pub use draft::{DRAFT_BYTES_MAX, Draft, marking};
+pub use draft::{DRAFT_BYTES_MAX, Draft, Members, marking, too_large};
 pub use endpoints::{Endpoint, Endpoints, LoginSettings, OwnProducer, genesis_as_hex};
 pub use error::ClientError;
 pub use heights::HeightSource;

@@ -3,9 +3,11 @@
 //! A node proves a height only for some seconds. A read of several calls therefore begins again at a newer height
 //! when the node answers `api.pruned`.
 
+use cybermesh_answers::evidence::{LINKS_MAX, are_linked};
 use cybermesh_answers::{Error, ProvenRows, Question, State};
 use cybermesh_api::pb;
 use cybermesh_model::rows::{Space, keys};
+use cybermesh_proto::Digest;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, ItemId};
@@ -86,6 +88,22 @@ impl Client {
         let item =
             self.rebuild(&proof, 0, |state| state.event(&receipt.leaf, &receipt.decision, &[])).await?;
         Ok((item, proven))
+    }
+
+    /// Adds the links that the node reports for a proven item. Each link is proven, but the node may leave some out.
+    pub async fn add_links(&mut self, item: &mut pb::Item) -> Result<(), Failure> {
+        let request = pb::GetEventRequest { id: item.id.clone(), links: true, ..Default::default() };
+        let reported = self.reply_of(self.queries().get_event(request).await)?;
+        for link in reported.links.iter().take(LINKS_MAX) {
+            let id = Digest::from_hex(&link.id).ok_or_else(|| self.mismatch("a link has no id"))?;
+            let (other, _) = self.event(ItemId(id)).await?;
+            if !are_linked(item, &other) {
+                return Err(self.mismatch("a linked event belongs to another finding").into());
+            }
+            item.links.push(pb::EventLink::to(&other));
+        }
+        item.has_more_links = reported.has_more_links;
+        Ok(())
     }
 
     /// Returns a decision with a page of its items; height 0 means the newest certified one.

@@ -171,7 +171,8 @@ impl Submitter {
                 on_refusal(events, &refusal, &self.state().await);
                 (nodes.numbers(&bundle).await, Some(refusal))
             }
-            Delivery::Busy => return None,
+            // Only a motion is applied without a number.
+            Delivery::Busy | Delivery::Applied => return None,
         };
 
         for (event, number) in events.iter_mut().zip(numbers) {

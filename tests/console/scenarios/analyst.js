@@ -33,6 +33,23 @@ function readScores(cluster) {
 }
 
 export const tests = {
+  async 'evidence shows its content, links with its anomaly, and never makes its location a link'(t) {
+    const cluster = await ownCluster(t);
+    const anomaly = await cluster.send({ entity_value: DENIED, title: 'Crawls /admin' });
+    const location = 'https://pcaps.example/7';
+    const evidence = { summary: '200 requests <b>', sha256: 'ab'.repeat(32), location, supports: anomaly.id };
+    await cluster.send({ type: 'Evidence.Captured.v1', entity_value: DENIED, evidence });
+
+    const tab = await openConsole(cluster.origin, cluster.genesis);
+    await tab.visitUntil(`/event/${anomaly.id}`, /^Supporting evidence$/m);
+    await tab.page.getByRole('link', { name: evidence.summary }).click();
+    await tab.shows('Supported findings', evidence.sha256, location);
+    assert.equal(await tab.page.locator('a[href*="pcaps.example"]').count(), 0);
+    await expectAccessible(tab, 'evidence');
+    await tab.page.getByRole('link', { name: 'Crawls /admin' }).click();
+    await tab.shows(`event ${anomaly.id}`);
+  },
+
   async 'the page Now of a tenant ranks attackers, counts blocks, and shows no refusal'(t) {
     const cluster = await ownCluster(t, '--operator');
     await cluster.ask('auth', 'register', 'viewer', '--role', 'viewer', '--tenant', 'acme', ...KEYS);

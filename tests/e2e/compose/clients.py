@@ -126,6 +126,14 @@ def a_line_is_signed_before_the_input_ends() -> None:
         assert_equal(ask("event", "show", "--offline", "-", input=signer.stdout.readline())["seq"], 3)
 
 
+def a_line_passes_kcat_while_the_pipe_stays_open() -> None:
+    pipe = f"timeout {TIMEOUT_S} cybermesh event sign | {' '.join(KCAT)} -P -k detector -t ai.anomalies.v1"
+    with subprocess.Popen(["sh", "-c", pipe], stdin=subprocess.PIPE, text=True, bufsize=1) as signer:
+        signer.stdin.write(finding("198.51.100.27"))
+        until("the event", lambda: ask("event", "list", "--subject", "198.51.100.27")["events"])
+        assert_equal(signer.poll(), None, "the input has not ended")
+
+
 def the_kit_needs_no_program_and_works_beside_stock_stubs() -> None:
     protos = Path("proto/cybermesh").rglob("*.proto")
     run(
@@ -288,6 +296,7 @@ CHECKS = (
     bad_lines_are_named_and_use_no_number,
     the_json_topic_drops_no_mistake_silently,
     a_line_is_signed_before_the_input_ends,
+    a_line_passes_kcat_while_the_pipe_stays_open,
     the_kit_needs_no_program_and_works_beside_stock_stubs,
     a_registered_folder_suffices_to_sign_and_send,
     the_gateway_names_a_missing_policy_and_a_wrong_token,

@@ -29,6 +29,7 @@ from support import TIMEOUT_S, assert_equal, run
 KEYS = from_seeds("producer", [bytes([1]) * 32, bytes([2]) * 32])
 FINDING = {
     "type": "Anomaly.Detected.v1",
+    "confidence": 0.5,
     "network": "vectors",
     "tenant": "acme",
     "entity_kind": "ip",
@@ -268,12 +269,17 @@ def doubtful_events_do_not_endanger_their_neighbours(_settings: dict, folder: Pa
     with _gathering(folder / "doubtful", event_bytes=1024) as (send, producer, settings):
         send()
         codes = []
-        for fields in ({"severity_id": 7}, {"payload_text": "x" * 1024}, {"content_sha256": "00" * 32}):
+        for fields in (
+            {"severity_id": 7},
+            {"created_at_ms": 1_800_000_000},
+            {"payload_text": "x" * 1024},
+            {"content_sha256": "00" * 32},
+        ):
             try:
                 send(**fields)
             except Refusal as refusal:
                 codes.append(refusal.code)
-        assert_equal(codes, ["event.field", "event.too_large", "event.content_hash"])
+        assert_equal(codes, ["event.field", "event.field", "event.too_large", "event.content_hash"])
         for fields in (
             {},
             {"type": "Malware.Found.v1"},

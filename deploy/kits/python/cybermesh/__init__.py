@@ -15,6 +15,7 @@ from pkgutil import extend_path
 
 from .encryption import ReaderKeys
 from .epochs import EpochMemory
+from .event_json import sign_custody
 from .home import Home
 from .kafka import follow
 from .key_file import open_key_file, read_passphrase, read_public_file
@@ -50,5 +51,6 @@ __all__ = [
     "open_key_file",
     "read_passphrase",
     "read_public_file",
+    "sign_custody",
     "verify_receipt",
 ]

@@ -1,20 +1,25 @@
-"""Reads events from JSON objects that use the field names of `event.proto`.
+"""Reads the JSON form of an event, which `proto/event.schema.json` describes.
 
-The payload is `payload_text` or `payload_hex`, and other byte fields are hex. `tlp` is a name such as `amber` or
-`TLP_AMBER`. `labels` is an object of texts. `producer`, `content_sha256`, `schema_version`, `created_at_ms` and
-`content_type` have defaults.
-`cybermesh event sign` reads the same files, and `tests/conformance/event_files.json` tests both readers.
+`cybermesh event sign` reads the same form, and `tests/conformance/event_files.json` tests both readers. The kit also takes the
+other fields of `event.proto`, such as `custody`, with bytes in hex.
 
 Unknown fields and wrong types raise `ValueError`. `event_rules` validates the values.
 """
 
+import ipaddress
 import json
+import numbers
 import re
 import time
+from collections import Counter
+from collections.abc import Mapping
+from contextlib import suppress
 
-from . import hashes
-from .messages import EVENT
-from .protobuf import BYTES, ENUM, MESSAGE, STRING
+from . import cbor, hashes
+from .event_rules import CONFIDENCE_MAX, UNNUMBERED
+from .keyring import KeySet
+from .messages import CUSTODY_HOP, EVENT, text_is_clean
+from .protobuf import BYTES, ENUM, MESSAGE, STRING, encode
 
 ENUMS = {
     "tlp": ("TLP_UNSPECIFIED", "TLP_CLEAR", "TLP_GREEN", "TLP_AMBER", "TLP_AMBER_STRICT", "TLP_RED"),
@@ -27,33 +32,179 @@ ENUMS = {
     ),
 }
 RANGES = {"uint32": (0, 2**32 - 1), "uint64": (0, 2**64 - 1), ENUM: (-(2**31), 2**31 - 1)}
+# The fields that the JSON form has beyond `event.proto`.
+OWN_FIELDS = {"confidence", "evidence", "payload_text", "payload_hex"}
+EVIDENCE_TYPE = "application/vnd.cybermesh.evidence.v1+json"
+EVIDENCE_TEXT_MAX = 1024
+HASH = re.compile(r"[0-9a-fA-F]{64}\Z")
+# The owner of an address in global unicast has its whole /64. In Teredo, strangers share one.
+GLOBAL_UNICAST, TEREDO = ipaddress.ip_network("2000::/3"), ipaddress.ip_network("2001::/32")
 
 
 def event_from_json(text: str, producer: bytes):
     """The event that a JSON text describes, for this producer."""
-    return event_from_fields(json.loads(text), producer)
+    return event_from_fields(json.loads(text, object_pairs_hook=_without_repeats), producer)
 
 
-def event_from_fields(content: dict, producer: bytes):
+def _without_repeats(members: list) -> dict:
+    if repeated := [name for name, count in Counter(name for name, _ in members).items() if count > 1]:
+        raise ValueError(f"the field {repeated[0]} appears twice")
+    return dict(members)
+
+
+def event_from_fields(content: Mapping[str, object], producer: bytes):
     """Builds an event from a parsed JSON object."""
     defaults = {"schema_version": 1, "created_at_ms": time.time_ns() // 1_000_000}
-    content = defaults | _typed(content, dict, "event")
-    if "payload" in content or {"payload_text", "payload_hex"} <= content.keys():
-        raise ValueError("the payload is ambiguous: write either payload_text or payload_hex")
-    if "payload_text" in content:
-        content["payload"] = _typed(content.pop("payload_text"), str, "payload_text").encode("utf-8").hex()
-        content.setdefault("content_type", "text/plain")
-    elif "payload_hex" in content:
-        content["payload"] = content.pop("payload_hex")
-        content.setdefault("content_type", "application/octet-stream")
-    if "tlp" in content:
-        content["tlp"] = _marking(_typed(content["tlp"], str, "tlp"))
-    labels = _typed(content.get("labels", {}), dict, "labels")
-    content["labels"] = [{"name": name, "value": labels[name]} for name in sorted(labels)]
-    event = _message(EVENT, content, "event")
+    fields = defaults | _present(content, "event", EVENT.names.keys() | OWN_FIELDS)
+    _take_confidence(fields)
+    if "evidence" in fields:
+        _take_evidence(fields)
+    else:
+        _take_payload(fields)
+    if "tlp" in fields:
+        fields["tlp"] = _marking(_typed(fields["tlp"], str, "tlp"))
+    labels = _present(fields.get("labels", {}), "labels")
+    fields["labels"] = [{"name": name, "value": labels[name]} for name in sorted(labels)]
+
+    event = _message(EVENT, fields, "event")
     event.producer = event.producer or producer
     event.content_sha256 = event.content_sha256 or hashes.sha256(event.payload)
+    _widen(event)
     return event
+
+
+def sign_custody(event: Mapping[str, object], keys: KeySet, note: str) -> dict[str, object]:
+    """Returns the event with one more hop in its chain of custody, which a registered key signs now.
+
+    The hop covers the payload, and so the summary, the hash and the location of evidence. The result is plain JSON, which the
+    next custodian can sign, and a producer can send.
+    """
+    kid = keys.key_list.kid()
+    built = event_from_fields(event, kid)
+    previous = built.custody[-1] if built.custody else None
+    # A custodian whose clock is behind must not invalidate the chain.
+    at_ms = max(time.time_ns() // 1_000_000, previous.at_ms if previous else 0)
+    before = hashes.sha256(encode(CUSTODY_HOP, previous)) if previous else bytes(32)
+
+    statement = cbor.encode([built.content_sha256, before, kid, at_ms, hashes.sha256(note.encode())])
+    signatures = keys.sign(hashes.pae("cybermesh/custody/v1", statement))
+    hop = {
+        "kid": kid.hex(),
+        "at_ms": at_ms,
+        "note": note,
+        "signatures": [{"kid": kid.hex(), "alg": alg, "sig": sig.hex()} for alg, sig in signatures],
+    }
+    return {**event, "custody": [*_typed(event.get("custody") or [], list, "custody"), hop]}
+
+
+def _take_confidence(fields: dict) -> None:
+    """A forgotten confidence would be 0, and the anomaly would silently block nothing."""
+    if "confidence" not in fields:
+        if "confidence_bp" not in fields and str(fields.get("type")).startswith("Anomaly."):
+            raise ValueError("an anomaly needs `confidence`, a number from 0 to 1")
+        if _typed(fields.get("confidence_bp", 0), int, "confidence_bp") > CONFIDENCE_MAX:
+            raise ValueError("confidence_bp is above 10000")
+        return
+
+    confidence = fields.pop("confidence")
+    if "confidence_bp" in fields:
+        raise ValueError("write either confidence or confidence_bp")
+    # The comparison also refuses NaN.
+    if (
+        isinstance(confidence, bool)
+        or not isinstance(confidence, numbers.Real)
+        or not 0 <= float(confidence) <= 1
+    ):
+        raise ValueError("confidence must be a number from 0 to 1, such as 0.93")
+    fields["confidence_bp"] = int(float(confidence) * CONFIDENCE_MAX + 0.5)
+
+
+def _take_payload(fields: dict) -> None:
+    if len(fields.keys() & {"payload", "payload_text", "payload_hex"}) > 1:
+        raise ValueError("write only one of payload, payload_text and payload_hex")
+    if "payload" in fields:
+        fields["payload"] = _json_hex(fields["payload"])
+        fields.setdefault("content_type", "application/json")
+    elif "payload_text" in fields:
+        fields["payload"] = _typed(fields.pop("payload_text"), str, "payload_text").encode().hex()
+        fields.setdefault("content_type", "text/plain")
+    elif "payload_hex" in fields:
+        fields["payload"] = fields.pop("payload_hex")
+        fields.setdefault("content_type", "application/octet-stream")
+
+
+def _take_evidence(fields: dict) -> None:
+    """Makes the evidence the payload, and the supported event the resource. The sender's `payload` becomes `details`."""
+    evidence = _present(fields.pop("evidence"), "evidence", {"summary", "sha256", "location", "supports"})
+    if not str(fields.get("type")).startswith("Evidence."):
+        raise ValueError("evidence is an event of its own, with a type such as Evidence.Captured.v1")
+    if fields.keys() & {"payload_text", "payload_hex", "content_type"}:
+        raise ValueError("the details of evidence go in payload")
+
+    if "supports" in evidence:
+        if fields.get("resource"):
+            raise ValueError("write either resource or evidence.supports")
+        fields["resource"] = "urn:cybermesh:event:" + _hash(evidence["supports"], "evidence.supports")
+
+    content = {"summary": _line(evidence.get("summary"), "evidence.summary")}
+    if "sha256" in evidence:
+        content["sha256"] = _hash(evidence["sha256"], "evidence.sha256")
+    if "location" in evidence:
+        content["location"] = _line(evidence["location"], "evidence.location")
+    if "payload" in fields:
+        content["details"] = fields["payload"]
+    fields.update(payload=_json_hex(content), content_type=EVIDENCE_TYPE)
+
+
+def _line(text, path: str) -> str:
+    if not text_is_clean(_typed(text, str, path), 1, EVIDENCE_TEXT_MAX):
+        raise ValueError(f"{path} must be one line of 1 to 1,024 bytes, without control characters")
+    return text
+
+
+def _hash(value, path: str) -> str:
+    """Takes the bytes that `send` and `hashlib` return, or their hex digits."""
+    digits = value.hex() if isinstance(value, bytes) else _typed(value, str, path)
+    if not HASH.match(digits):
+        raise ValueError(f"{path} must have 64 hex digits")
+    return digits.lower()
+
+
+def _json_hex(value) -> str:
+    try:
+        text = json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_listed)
+    except (TypeError, ValueError) as error:
+        raise ValueError(f"payload is not JSON: {error}") from None
+    # A lone surrogate in an attacker's text becomes its JSON escape.
+    return text.encode(errors="backslashreplace").hex()
+
+
+def _listed(value):
+    """Converts the arrays and numbers of NumPy."""
+    if not hasattr(value, "tolist"):
+        raise TypeError(f"it contains a value of the type {type(value).__name__}")
+    return value.tolist()
+
+
+def _widen(event) -> None:
+    """A report about an IPv6 address counts for its /64. The value keeps the address, and a command is never widened."""
+    is_command = event.type.startswith(("Rule.", "Verdict.")) or event.type in (
+        *UNNUMBERED,
+        "Person.Erase.v1",
+    )
+    if event.entity_kind == "ip" and not is_command and "%" not in event.entity_value:
+        with suppress(ValueError):
+            address = ipaddress.IPv6Address(event.entity_value)
+            if address in GLOBAL_UNICAST and address not in TEREDO:
+                event.entity_kind, event.entity_value = "cidr", event.entity_value + "/64"
+
+
+def _present(content, path: str, known=None) -> dict:
+    """Returns the members of an object that are not null. Refuses a name that is not among the `known` ones."""
+    names = _typed(content, Mapping, path).keys()
+    if unknown := names - (known or names):
+        raise ValueError(f"{path} has no field {', '.join(sorted(unknown))}")
+    return {name: value for name, value in content.items() if value is not None}
 
 
 def _marking(word: str) -> str:
@@ -64,10 +215,7 @@ def _marking(word: str) -> str:
 
 
 def _message(kind, content, path: str):
-    _typed(content, dict, path)
-    unknown = content.keys() - kind.names.keys()
-    if unknown:
-        raise ValueError(f"{path} has no field {', '.join(sorted(unknown))}")
+    content = _present(content, path, kind.names.keys())
     values = {}
     for name, value in content.items():
         field, inner = kind.names[name], f"{path}.{name}"

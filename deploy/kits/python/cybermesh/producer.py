@@ -113,7 +113,7 @@ class SignedProducer:
         self._resend()
 
     def send(self, event: Mapping[str, object], cursor: int | None = None) -> Future[bytes]:
-        """Sends an event with the field names of `event.proto`; numbers and time are filled in.
+        """Sends an event in its JSON form; numbers and time are filled in.
 
         The future yields the event's id once its bundle is on disk. From then on a crash cannot lose the event.
         A wait for the future's result sends the bundle at once. `cursor` is the event's position in the caller's input,
@@ -132,6 +132,8 @@ class SignedProducer:
             "event.too_large",
             f"an event has at most {self.event_bytes} bytes",
         )
+        # Times in seconds have at most 32 bits until the year 2106.
+        ensure(draft.created_at_ms >= 2**32, "event.field", "created_at_ms takes milliseconds, not seconds")
         check_fields(draft)
         check_payload(draft)
         entry = _Gathered(draft, len(encoded), cursor, _Stored(self._close_for), encrypt)

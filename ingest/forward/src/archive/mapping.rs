@@ -222,7 +222,7 @@ fn state_row(decision: &Decision, leaf: &Leaf) -> Option<StateRow> {
         let rule = RuleRecord::decode(&leaf.value[..]).ok()?;
         ("rules", rule.row_key, (!rule.lifted).then_some(rule.row_value))
     } else if leaf.topic == outbound::name(Topic::Reputation as u16) {
-        let score = Reputation::decode(&leaf.value[..]).ok()?;
+        let score = Reputation::decode(&leaf.value[..]).ok().filter(|score| score.quarantine.is_none())?;
         let subject = score.subject.and_then(|subject| Subject::parse(&subject.kind, &subject.value))?;
         ("scores", keys::score(&score.scope, &subject), Some(leaf.value.clone()))
     } else if leaf.topic == outbound::name(Topic::Agents as u16) {

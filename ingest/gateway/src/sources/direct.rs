@@ -44,11 +44,11 @@ pub(crate) async fn run(
     // The servers end by themselves after `stop`, once they have answered their requests and removed their sockets.
     let mut servers = Vec::new();
     for (source, counter) in settings.sockets.iter().zip(socket_counters(gateway, start).await?) {
-        let defaults = [("network", settings.network.clone()), ("tenant", settings.tenant.clone())];
+        let (network, tenant) = (settings.network.clone(), settings.tenant.clone());
         let key = Arc::clone(gateway.key(&source.key)?);
         let encryptor =
             gateway.encryptor(&key, &source.path.to_string_lossy(), source.encrypt_for.as_deref());
-        let stream = StreamSigner { key, encryptor, source: source.clone(), defaults, counter };
+        let stream = StreamSigner { key, encryptor, source: source.clone(), network, tenant, counter };
         servers.push(socket::serve(stream, folder.join(&source.path), stop.clone()).boxed_local());
     }
 

@@ -22,7 +22,7 @@ use axum::routing::post;
 use cybermesh_client::{Counter, DRAFT_BYTES_MAX, Draft};
 use cybermesh_proto::event::{Bundle, SignedEvent};
 use cybermesh_proto::event_type::is_covered;
-use cybermesh_proto::limits::{BUNDLE_BYTES_SAFE, BUNDLE_EVENTS_MAX};
+use cybermesh_proto::limits::BUNDLE_BYTES_SAFE;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::http::{self, Accepted, Limits, WhenFull};
 use cybermesh_service::listen::accept;
@@ -32,7 +32,7 @@ use cybermesh_service::{Exit, Failure, traces};
 use futures::stream;
 use rustix::fs::Mode;
 use rustix::process::umask;
-use serde_json::{Map, Value, json};
+use serde_json::json;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -40,6 +40,7 @@ use tokio::time::timeout;
 use crate::SocketSource;
 use crate::encryption::Encryptor;
 use crate::keys::Key;
+use crate::mapping::is_home;
 
 /// A socket serves 64 connections, whose requests take 24 MiB at most. Further clients wait in the socket's queue.
 const CONNECTIONS_MAX: usize = 64;
@@ -51,38 +52,22 @@ pub(crate) struct StreamSigner {
     pub(crate) key: Arc<Key>,
     pub(crate) encryptor: Encryptor,
     pub(crate) source: SocketSource,
-    /// The network and the tenant of an event that names none.
-    pub(crate) defaults: [(&'static str, String); 2],
+    pub(crate) network: String,
+    pub(crate) tenant: String,
     pub(crate) counter: Counter,
 }
 
 impl StreamSigner {
     /// Gives an event its stream, its sequence number and the defaults.
-    fn complete(&self, mut fields: Map<String, Value>, seq: u64) -> Result<Draft, Failure> {
-        for (name, number) in [("stream", u64::from(self.counter.stream)), ("seq", seq)] {
-            if fields.insert(name.to_owned(), number.into()).is_some() {
-                return Err(Failure::usage(format!("the gateway assigns {name}"), "leave the field out"));
-            }
-        }
-        for (name, default) in &self.defaults {
-            fields.entry(*name).or_insert_with(|| default.as_str().into());
-        }
-
-        if let Some(event_type) = fields.get("type").and_then(Value::as_str)
-            && !is_covered(self.source.types.iter().map(String::as_str), event_type)
-        {
-            let what = format!("this socket does not sign the type {event_type}");
+    fn complete(&self, draft: Draft, seq: u64) -> Result<Draft, Failure> {
+        let draft = draft.of_tenant(&self.network, &self.tenant)?;
+        if !is_covered(self.source.types.iter().map(String::as_str), draft.event_type()) {
+            let what = format!("this socket does not sign the type {}", draft.event_type());
             return Err(Failure::usage(what, "list the type in `types` of the source"));
         }
-        Draft::from_value(Value::Object(fields)).map_err(|failure| self.unquoted(failure))
-    }
-
-    /// Drops the parser's words if the source encrypts, because they quote a misplaced payload.
-    fn unquoted(&self, failure: Failure) -> Failure {
-        match self.source.encrypt_for {
-            Some(_) => Failure::usage("invalid event JSON", "`cybermesh event sign` names the mistake"),
-            None => failure,
-        }
+        Ok(draft
+            .sparing(|prefix| is_home(prefix, &self.source.home_networks))
+            .numbered(self.counter.stream, seq))
     }
 
     /// Signs the events of an event file without streams and sequence numbers, as one bundle.
@@ -90,12 +75,8 @@ impl StreamSigner {
         let start_us = now_us();
         let mut drafts = Vec::new();
         let mut next_seq = self.counter.next_seq;
-        // One event too many is enough for the refusal.
-        for fields in serde_json::Deserializer::from_slice(json).into_iter().take(BUNDLE_EVENTS_MAX + 1) {
-            let invalid = |error| {
-                Failure::usage(format!("invalid event JSON: {error}"), "send JSON objects, in no array")
-            };
-            drafts.push(self.complete(fields.map_err(|error| self.unquoted(invalid(error)))?, next_seq)?);
+        for draft in Draft::parse_all(json)? {
+            drafts.push(self.complete(draft, next_seq)?);
             next_seq = next_seq.saturating_add(1);
         }
 

@@ -22,6 +22,19 @@ impl Queries {
         rights: &Rights,
         request: pb::GetEventRequest,
     ) -> Result<pb::Item, Status> {
+        let wants_links = request.links;
+        let mut item = self.get_item(rights, request).await?;
+        if wants_links {
+            self.add_links(rights, &mut item).await?;
+        }
+        Ok(item)
+    }
+
+    pub(super) async fn get_item(
+        &self,
+        rights: &Rights,
+        request: pb::GetEventRequest,
+    ) -> Result<pb::Item, Status> {
         let id = request.item_id().map_err(refused)?.0;
         let pb::GetEventRequest { wait_ms, records, proof, .. } = request;
         let wanted =

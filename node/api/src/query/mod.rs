@@ -4,6 +4,7 @@ mod detectors;
 mod event;
 pub(crate) mod feed;
 mod grpc;
+mod links;
 mod source;
 pub(crate) mod watch;
 

@@ -134,9 +134,11 @@ impl Audience {
             Topic::Events | Topic::Dlq => item.map_or(UNKNOWN, Self::of_transaction),
             Topic::Evidence => item.map_or(NODE, Self::of_transaction),
             Topic::Policy => RuleRecord::decode(value).map_or(UNKNOWN, |rule| Self::of_rule(&rule.scope)),
-            Topic::Reputation => {
-                Reputation::decode(value).map_or(UNKNOWN, |score| Self::of_score(&score.scope))
-            }
+            Topic::Reputation => match Reputation::decode(value) {
+                Ok(Reputation { quarantine: Some(_), .. }) => NODE,
+                Ok(score) => Self::of_score(&score.scope),
+                Err(_) => UNKNOWN,
+            },
             Topic::Agents => {
                 AgentRecord::decode(value).map_or(UNKNOWN, |record| Self::of_fleet(&record.agent))
             }

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use cybermesh_answers::evidence::TYPE_PREFIX;
 use cybermesh_answers::{Timestamp, argument, ms, parse_scope, parse_subject};
 use cybermesh_api::pb;
 use cybermesh_executor::tree::TreeView as _;
@@ -75,6 +76,7 @@ pub(super) fn describe(filter: &pb::Filter) -> String {
         ("case", nameless(&filter.correlation_id).to_owned()),
         ("title", nameless(&filter.title).to_owned()),
         ("only", if filter.findings { "findings".into() } else { String::new() }),
+        ("only", if filter.evidence { "evidence".into() } else { String::new() }),
         ("producer", filter.producers.join(",")),
         ("type", filter.types.join(",")),
         ("severity", if filter.severity == 0 { String::new() } else { filter.severity.to_string() }),
@@ -201,6 +203,9 @@ fn conditions(filter: &pb::Filter) -> Result<Vec<Condition>, Refusal> {
         conditions.push(Condition::new(events::TYPE, |_, name| {
             str::from_utf8(name).is_ok_and(|name| !is_exempt(name) && !is_evidence(name))
         }));
+    }
+    if filter.evidence {
+        conditions.push(Condition::new(events::TYPE, |_, name| name.starts_with(TYPE_PREFIX.as_bytes())));
     }
     if !outcomes.is_empty() {
         let numbers: Result<Vec<_>, _> = outcomes.iter().map(|name| outcome_number(name)).collect();

@@ -206,7 +206,7 @@ fn as_json(event: &Event, title: &str) -> Vec<u8> {
         "confidence_bp": event.confidence_bp,
         "created_at_ms": event.created_at_ms,
         "title": title,
-        "log": String::from_utf8_lossy(&event.payload),
+        "payload": {"log": String::from_utf8_lossy(&event.payload)},
     });
     record.to_string().into_bytes()
 }

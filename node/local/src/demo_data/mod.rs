@@ -98,8 +98,12 @@ async fn report(cluster: &Cluster) -> Result<Vec<(ItemId, String)>, Failure> {
         for _ in 0..times.unwrap_or(1) {
             *seq += 1;
             event["seq"] = json!(seq);
-            let signed =
-                Draft::sign_for(None, vec![Draft::from_value(event.clone())?], &keys, &Default::default())?;
+            let signed = Draft::sign_for(
+                None,
+                vec![Draft::parse(event.to_string().as_bytes())?],
+                &keys,
+                &Default::default(),
+            )?;
             let item = ItemKind::Event.item(signed.received().to_vec());
             ids.push(client.submit(&item.ok_or_else(|| failed("an event is too large"))?).await?);
         }

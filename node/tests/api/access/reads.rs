@@ -333,7 +333,10 @@ fn is_record_visible(model: &Model, member: &Member, topic: Topic, message: &Str
         Topic::Dlq => sees(&control::DeadLetter::decode(value).unwrap().event_id),
         Topic::Evidence => sees(&control::EvidenceRecord::decode(value).unwrap().item_id),
         Topic::Policy => member.sees_rule(&control::RuleRecord::decode(value).unwrap().scope),
-        Topic::Reputation => member.has_for("rules", &control::Reputation::decode(value).unwrap().scope),
+        Topic::Reputation => match control::Reputation::decode(value).unwrap() {
+            control::Reputation { quarantine: Some(quarantine), .. } => sees(&quarantine.offense),
+            score => member.has_for("rules", &score.scope),
+        },
         Topic::Agents => {
             member.has_for("rules", tenant_of(&control::AgentRecord::decode(value).unwrap().agent))
         }

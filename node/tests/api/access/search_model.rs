@@ -252,6 +252,7 @@ impl World {
             correlation_id: some(rng, &CASES).pop().unwrap_or_default(),
             title: some(rng, &["sCAN", "4j a"]).pop().unwrap_or_default(),
             findings: false,
+            evidence: false,
         }
     }
 

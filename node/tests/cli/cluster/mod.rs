@@ -15,6 +15,7 @@ mod gateway_http;
 mod gateway_policies;
 mod gateway_secrets;
 mod lists;
+mod model;
 mod monitoring;
 mod motions;
 mod pending_rules;

@@ -96,7 +96,7 @@ fn policy_and_events_have_only_pseudonyms(dev: &Dev, store: &PersonStore, alice:
     assert!(!shown.to_string().contains("Jones") && store.by_name("acme", "nobody.").unwrap().is_none());
 
     let login = json!({
-        "type": "Anomaly.Detected.v1", "network": "cybermesh", "tenant": "acme", "seq": 1, "entity_kind": "ip",
+        "type": "Anomaly.Detected.v1", "network": "cybermesh", "tenant": "acme", "seq": 1, "confidence": 0, "entity_kind": "ip",
         "entity_value": "203.0.113.7", "labels": { "user": alice },
     });
     fs::write(dev.path("login.json"), login.to_string()).unwrap();

@@ -45,7 +45,7 @@ fn administrators_manage_policies_and_see_what_they_do() {
 
 fn send(cluster: &Cluster, seq: u64) {
     let event = json!({
-        "type": "Anomaly.Found.v1", "network": "cybermesh", "tenant": "acme", "seq": seq,
+        "type": "Anomaly.Found.v1", "network": "cybermesh", "tenant": "acme", "seq": seq, "confidence": 0,
         "entity_kind": "ip", "entity_value": "203.0.113.7", "labels": {"service": "ssh"},
     });
     fs::write(cluster.path("event.json"), event.to_string()).unwrap();

@@ -166,7 +166,7 @@ fn pages_add_up_to_the_export(dev: &Dev) {
 
 fn formula_in_a_title_is_defused_except_in_json(dev: &Dev) {
     let event = json!({
-        "type": "Anomaly.Found.v1", "network": "cybermesh", "tenant": "acme", "stream": 2, "seq": 1,
+        "type": "Anomaly.Found.v1", "network": "cybermesh", "tenant": "acme", "stream": 2, "seq": 1, "confidence": 0,
         "entity_kind": "user", "entity_value": "mallory", "title": "=HYPERLINK(\"x\")",
     });
     std::fs::write(dev.path("formula.json"), event.to_string()).unwrap();

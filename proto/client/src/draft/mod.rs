@@ -1,108 +1,180 @@
-//! Parses and signs a hand-written event: JSON with the field names of `event.proto`.
+//! The JSON form of an event, which `event sign`, the gateway's sockets and its sources with `format = "event"` read.
 //!
-//! The producer is derived from the key and the content hash from the payload. The time defaults to now. The
-//! Python kit reads the same format, and `tests/conformance/event_files.json` tests both parsers.
+//! ```
+//! let json = br#"{"type": "Anomaly.Detected.v1", "entity_kind": "ip", "entity_value": "203.0.113.7", "confidence": 0.93}"#;
+//! let draft = cybermesh_client::Draft::parse(json)?.of_tenant("cybermesh", "acme")?;
+//! assert_eq!(draft.into_event(1_800_000_000_000).confidence_bp, 9300);
+//! # Ok::<(), cybermesh_service::Failure>(())
+//! ```
+//!
+//! **Guarantees**: the parser drops no field, and each error names its field and a remedy, but quotes no value. The
+//! Python kit reads the same form, and `tests/conformance/event_files.json` tests both parsers and the schema.
 
-use std::collections::BTreeMap;
+mod fields;
+mod members;
 
 use cybermesh_keys::{KeySet, Randomness, Signer as _, encrypt_payload};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::event::{BareEvent, Bundle};
-use cybermesh_proto::hash::sha256;
-use cybermesh_proto::limits::EVENT_BYTES_MAX;
-use cybermesh_proto::message::pb::event::v1::{Event, Label, Tlp, Trace};
+use cybermesh_proto::event_type::{PERSON_ERASE, is_exempt};
+use cybermesh_proto::limits::{BUNDLE_EVENTS_MAX, EVENT_BYTES_MAX};
+use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::reader::Reader;
-use cybermesh_proto::{Kid, Refusal};
+use cybermesh_proto::{Code, Digest, Kid, Refusal};
 use cybermesh_service::Failure;
 use cybermesh_service::time::now_ms;
 use prost::Message as _;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 
-use crate::{DenyClauses, sign_bundle};
+pub use self::fields::marking;
+pub use self::members::Members;
+use crate::{DenyClauses, UnsignedEvent, sign_bundle};
 
 /// JSON escapes can make an event six times as long as its bytes.
 pub const DRAFT_BYTES_MAX: usize = 6 * EVENT_BYTES_MAX;
 
-/// An event to be signed.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+/// An event as its sender wrote it.
+#[derive(Clone, Debug)]
 pub struct Draft {
-    r#type: String,
-    #[serde(default = "one")]
-    schema_version: u32,
-    network: String,
-    tenant: String,
-    #[serde(default)]
-    stream: u32,
-    seq: u64,
+    event: Event,
     created_at_ms: Option<u64>,
-    entity_kind: String,
-    entity_value: String,
-    #[serde(default)]
-    resource: String,
-    #[serde(default)]
-    severity_id: u32,
-    #[serde(default)]
-    confidence_bp: u32,
-    trace: Option<DraftTrace>,
-    #[serde(default)]
-    layer: u32,
-    #[serde(default)]
-    device_id: String,
-    #[serde(default)]
-    clearance: u32,
-    tlp: Option<String>,
-    content_type: Option<String>,
-    #[serde(default)]
-    labels: BTreeMap<String, String>,
-    #[serde(default)]
-    title: String,
-    payload_text: Option<String>,
-    payload_hex: Option<String>,
-    /// This field is always refused, because "beef" could be text or hex.
-    payload: Option<IgnoredAny>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default, deny_unknown_fields)]
-struct DraftTrace {
-    correlation_id: String,
-    user: String,
-    tenant_user: String,
-    device: String,
-    traceparent: String,
-}
-
-fn one() -> u32 {
-    1
+    stream: Option<u32>,
+    seq: Option<u64>,
+    /// The /64 for which an IPv6 address counts.
+    prefix: Option<Subject>,
 }
 
 impl Draft {
-    /// Reads an event file with one or more events, one after the other.
-    pub fn all_from_json(bytes: &[u8]) -> Result<Vec<Self>, Failure> {
-        if bytes.trim_ascii_start().starts_with(b"[") {
-            let remedy = "write the events one after the other, without brackets and commas";
-            return Err(Failure::usage("the event file is a JSON array", remedy));
+    /// Reads one event.
+    pub fn parse(json: &[u8]) -> Result<Self, Failure> {
+        Self::read(Members::parse(text(json)?)?)
+    }
+
+    /// Reads the events of one bundle, which follow each other.
+    pub fn parse_all(json: &[u8]) -> Result<Vec<Self>, Failure> {
+        let mut rest = text(json)?;
+        let mut drafts = Vec::new();
+        // One event too many is enough for the refusal of the bundle.
+        while drafts.is_empty() || (!rest.trim_ascii().is_empty() && drafts.len() <= BUNDLE_EVENTS_MAX) {
+            let (members, after) = Members::parse_first(rest, "")?;
+            drafts.push(Self::read(members)?);
+            rest = after;
         }
-        let drafts =
-            serde_json::Deserializer::from_slice(bytes).into_iter().collect::<Result<Vec<Self>, _>>();
-        let drafts = drafts.map_err(|error| Self::invalid(&error))?;
-        if drafts.is_empty() { Err(Self::invalid(&"the file is empty")) } else { Ok(drafts) }
+        Ok(drafts)
     }
 
-    /// Reads JSON that is parsed already, so an error names no position.
-    pub fn from_value(value: serde_json::Value) -> Result<Self, Failure> {
-        serde_json::from_value(value).map_err(|error| Self::invalid(&error))
+    fn read(mut members: Members<'_>) -> Result<Self, Failure> {
+        let event = fields::read(&mut members)?;
+        Ok(Self {
+            prefix: attackers_prefix(&event),
+            event,
+            created_at_ms: members.number("created_at_ms")?,
+            stream: members.number("stream")?,
+            seq: members.number("seq")?,
+        })
     }
 
-    fn invalid(error: &dyn std::fmt::Display) -> Failure {
-        Failure::usage(format!("invalid event JSON: {error}"), "see `cybermesh event sign --help`")
-    }
-
-    /// Returns the event's tenant.
+    /// Returns the event's tenant, which is empty if the sender named none.
     #[must_use]
     pub fn tenant(&self) -> &str {
-        &self.tenant
+        &self.event.tenant
+    }
+
+    /// Returns the event's type.
+    #[must_use]
+    pub fn event_type(&self) -> &str {
+        &self.event.r#type
+    }
+
+    /// Adopts an event for a signer that numbers events itself, and refuses one that the nodes would refuse or reject.
+    pub fn of_tenant(mut self, network: &str, tenant: &str) -> Result<Self, Failure> {
+        for (name, is_set) in [("stream", self.stream.is_some()), ("seq", self.seq.is_some())] {
+            if is_set {
+                return Err(Failure::usage(
+                    format!("the signer sets the field `{name}` itself"),
+                    "leave it out",
+                ));
+            }
+        }
+        let Event { network: own_network, tenant: own_tenant, .. } = &mut self.event;
+        for (name, own, known) in [("network", own_network, network), ("tenant", own_tenant, tenant)] {
+            if !own.is_empty() && own != known {
+                let what = format!("the key signs only for the {name} {known}");
+                return Err(Failure::usage(what, format!("leave the field `{name}` out")));
+            }
+            known.clone_into(own);
+        }
+
+        self.check()?;
+        Ok(self)
+    }
+
+    fn check(&self) -> Result<(), Failure> {
+        let invalid = |name: &str, expected: &str| {
+            Failure::usage(format!("the field `{name}` is invalid"), format!("write {expected}"))
+        };
+        let event = Event { created_at_ms: self.created_at_ms.unwrap_or(0), ..self.event.clone() };
+        match UnsignedEvent::new(event, Kid(Digest::ZERO), 0, 1) {
+            Ok(_) => {}
+            Err(Refusal { code: Code::EventField, note, .. }) => {
+                return Err(invalid(&note, fields::valid_values(&note)));
+            }
+            Err(Refusal { code: Code::EventTooLarge, .. }) => return Err(too_large(EVENT_BYTES_MAX)),
+            Err(refusal) => {
+                return Err(Failure::refused(format!("the event is invalid: {refusal}"), refusal));
+            }
+        }
+
+        let Event { entity_kind: kind, entity_value: value, .. } = &self.event;
+        if ["ipv4", "ipv6"].contains(&kind.as_str()) {
+            return Err(invalid("entity_kind", "ip for an address"));
+        }
+        if Subject::parse(kind, value).is_none() {
+            return Err(invalid("entity_value", &format!("a valid {kind}")));
+        }
+        // Times in seconds have at most 32 bits until the year 2106.
+        if self.created_at_ms.is_some_and(|time| time <= u32::MAX.into()) {
+            return Err(invalid("created_at_ms", "milliseconds, not seconds"));
+        }
+        Ok(())
+    }
+
+    /// Gives the event its place in a stream.
+    #[must_use]
+    pub fn numbered(self, stream: u32, seq: u64) -> Self {
+        Self { stream: Some(stream), seq: Some(seq), ..self }
+    }
+
+    /// Keeps an IPv6 address from counting for its /64 if that prefix `is_home`.
+    #[must_use]
+    pub fn sparing(self, is_home: impl Fn(&Subject) -> bool) -> Self {
+        Self { prefix: self.prefix.filter(|prefix| !is_home(prefix)), ..self }
+    }
+
+    /// Returns the event without its producer. `now_ms` is the default of its time.
+    #[must_use]
+    pub fn into_event(self, now_ms: u64) -> Event {
+        let mut event = Event {
+            created_at_ms: self.created_at_ms.unwrap_or(now_ms),
+            stream: self.stream.unwrap_or(0),
+            seq: self.seq.unwrap_or(0),
+            ..self.event
+        };
+        // The value keeps the address, whose host bits the chain ignores.
+        if self.prefix.is_some() {
+            event.entity_kind = "cidr".into();
+            event.entity_value.push_str("/64");
+        }
+        event
+    }
+
+    /// Returns the event of a producer, with its payload encrypted for the reader, if one is given.
+    pub fn complete(self, kid: Kid, reader: Option<&Reader>) -> Result<Event, Failure> {
+        let mut event = Event { producer: kid.0.as_bytes().to_vec(), ..self.into_event(now_ms()) };
+        if let Some(reader) = reader {
+            let encrypted = encrypt_payload(&mut event, reader, now_ms(), None, Randomness::System);
+            encrypted.map_err(|refusal| Failure::refused("the event was not signed", refusal))?;
+        }
+        Ok(event)
     }
 
     /// Signs events as one bundle, unless an event is malformed, is out of sequence, or is denied by one of the rules.
@@ -118,6 +190,11 @@ impl Draft {
         let invalid = |refusal| Failure::refused("the event is invalid and was not signed", refusal);
         let mut events = Vec::new();
         for (index, draft) in drafts.into_iter().enumerate() {
+            if draft.event.network.is_empty() || draft.event.tenant.is_empty() || draft.seq.is_none() {
+                let remedy = "add them, or sign without --out";
+                return Err(Failure::usage("the event lacks `network`, `tenant` or `seq`", remedy));
+            }
+
             let blame = |refusal: Refusal| refusal.at_event(u8::try_from(index).unwrap_or(u8::MAX), count);
             let bytes = draft.complete(kid, reader)?.encode_to_vec();
             let event = BareEvent::decode(bytes.clone()).map_err(blame).map_err(invalid)?;
@@ -127,104 +204,145 @@ impl Draft {
         }
         Bundle::decode(sign_bundle(keys, events)?).map_err(invalid)
     }
-
-    /// Returns the event of a producer, with its payload encrypted for the reader, if one is given.
-    pub fn complete(self, kid: Kid, reader: Option<&Reader>) -> Result<Event, Failure> {
-        let mut event = self.into_event(kid.0.as_bytes())?;
-        if let Some(reader) = reader {
-            let encrypted = encrypt_payload(&mut event, reader, now_ms(), None, Randomness::System);
-            encrypted.map_err(|refusal| Failure::refused("the event was not signed", refusal))?;
-        }
-        Ok(event)
-    }
-
-    fn into_event(self, producer: &[u8; 32]) -> Result<Event, Failure> {
-        let (payload, media_type) = payload(&self)?;
-        let tlp = self.tlp.as_deref().map_or(Ok(Tlp::Unspecified), marking)?;
-        let trace =
-            self.trace.map(|DraftTrace { correlation_id, user, tenant_user, device, traceparent }| Trace {
-                correlation_id,
-                user,
-                tenant_user,
-                device,
-                traceparent,
-            });
-
-        Ok(Event {
-            r#type: self.r#type,
-            schema_version: self.schema_version,
-            network: self.network,
-            tenant: self.tenant,
-            producer: producer.to_vec(),
-            stream: self.stream,
-            seq: self.seq,
-            created_at_ms: self.created_at_ms.unwrap_or_else(now_ms),
-            entity_kind: self.entity_kind,
-            entity_value: self.entity_value,
-            resource: self.resource,
-            severity_id: self.severity_id,
-            confidence_bp: self.confidence_bp,
-            trace,
-            layer: self.layer,
-            device_id: self.device_id,
-            clearance: self.clearance,
-            tlp: tlp.into(),
-            content_type: self.content_type.unwrap_or_else(|| media_type.to_owned()),
-            content_sha256: sha256(&[&payload]).as_bytes().to_vec(),
-            payload: payload.into(),
-            encryption: None,
-            custody: Vec::new(),
-            labels: self.labels.into_iter().map(|(name, value)| Label { name, value }).collect(),
-            title: self.title,
-        })
-    }
 }
 
-/// Returns the payload and its default media type.
-fn payload(draft: &Draft) -> Result<(Vec<u8>, &'static str), Failure> {
-    match (&draft.payload_text, &draft.payload_hex, draft.payload) {
-        (None, None, None) => Ok((Vec::new(), "")),
-        (Some(text), None, None) => Ok((text.clone().into_bytes(), "text/plain")),
-        (None, Some(digits), None) => {
-            let invalid = |_| Failure::usage("invalid payload_hex", "write two hex digits for each byte");
-            Ok((hex::decode(digits).map_err(invalid)?, "application/octet-stream"))
-        }
-        _ => Err(Failure::usage("the payload is ambiguous", "write either payload_text or payload_hex")),
+/// An attacker can pick any address of its IPv6 /64, so a report counts for that prefix. A command is never widened.
+fn attackers_prefix(event: &Event) -> Option<Subject> {
+    if is_exempt(&event.r#type) || event.r#type == PERSON_ERASE || event.entity_kind != "ip" {
+        return None;
     }
+    let address = Subject::parse("ip", &event.entity_value)?;
+    let prefix = address.of_attacker();
+    if prefix == address { None } else { Some(prefix) }
 }
 
-/// Parses a TLP marking, such as `amber` or `TLP:AMBER+STRICT`.
-pub fn marking(word: &str) -> Result<Tlp, Failure> {
-    let name = word.to_uppercase().replace([' ', '+', '-', ':'], "_");
-    let name = format!("TLP_{}", name.strip_prefix("TLP_").unwrap_or(&name));
-    let unknown = || {
-        Failure::usage(format!("unknown TLP marking {word}"), "use clear, green, amber, amber_strict or red")
-    };
-    Tlp::from_str_name(&name).ok_or_else(unknown)
+/// Returns the error for an event above this size.
+#[must_use]
+pub fn too_large(bytes_max: usize) -> Failure {
+    let remedy = "shorten `payload`, and name a large file in `evidence.location`";
+    Failure::usage(format!("the event has more than {bytes_max} bytes"), remedy)
+}
+
+fn text(json: &[u8]) -> Result<&str, Failure> {
+    if json.len() > DRAFT_BYTES_MAX {
+        return Err(too_large(EVENT_BYTES_MAX));
+    }
+    str::from_utf8(json)
+        .map_err(|_| Failure::usage("invalid JSON: the text is not UTF-8", "send JSON in UTF-8"))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::Value;
 
-    #[test]
-    fn array_of_events_is_refused_with_the_right_form() {
-        let failure = Draft::all_from_json(b" [{}, {}]").err().unwrap();
-        assert!(failure.remedy.unwrap().contains("one after the other"));
+    use super::*;
+
+    const ANOMALY: &str =
+        r#""type": "Anomaly.Detected.v1", "entity_kind": "ip", "entity_value": "203.0.113.7""#;
+
+    fn adopt(more: &str) -> Result<Event, String> {
+        let draft = Draft::parse(format!("{{{ANOMALY}, {more}}}").as_bytes());
+        match draft.and_then(|draft| draft.of_tenant("net", "acme")) {
+            Ok(draft) => Ok(draft.into_event(1)),
+            Err(failure) => Err(format!("{}; {}", failure.what, failure.next_step())),
+        }
     }
 
     #[test]
     fn event_files_are_read_as_the_python_kit_reads_them() {
         let fixture: Value =
-            serde_json::from_str(include_str!("../../../tests/conformance/event_files.json")).unwrap();
+            serde_json::from_str(include_str!("../../../../tests/conformance/event_files.json")).unwrap();
         for case in fixture["cases"].as_array().unwrap() {
             let mut fields = fixture["base"].as_object().unwrap().clone();
             fields.extend(case["with"].as_object().unwrap().clone());
-            let draft = Draft::all_from_json(&serde_json::to_vec(&fields).unwrap());
-            let event = draft.and_then(|mut drafts| drafts.remove(0).into_event(&[0; 32])).ok();
-            let hash = event.map(|event| sha256(&[&event.encode_to_vec()]).to_string());
+            let draft = Draft::parse(&serde_json::to_vec(&fields).unwrap());
+            let event = draft.and_then(|draft| draft.complete(Kid(Digest::ZERO), None)).ok();
+            let hash =
+                event.map(|event| cybermesh_proto::hash::sha256(&[&event.encode_to_vec()]).to_string());
             assert_eq!(hash.as_deref(), case["sha256"].as_str(), "{case}");
         }
+    }
+
+    #[test]
+    fn schema_has_the_fields_that_the_parser_reads() {
+        let schema: Value = serde_json::from_str(include_str!("../../../event.schema.json")).unwrap();
+        let properties = &schema["properties"];
+        for (described, read) in [
+            (properties, &fields::FIELDS[..]),
+            (&properties["trace"]["properties"], &fields::TRACE_FIELDS),
+            (&properties["evidence"]["properties"], &fields::EVIDENCE_FIELDS),
+        ] {
+            let mut read = read.to_vec();
+            read.sort_unstable();
+            assert_eq!(Vec::from_iter(described.as_object().unwrap().keys()), read);
+        }
+    }
+
+    #[test]
+    fn each_mistake_names_its_field_and_a_remedy() {
+        let cases = [
+            (r#""severity_id": 5"#, "`confidence` is missing; an anomaly needs a number from 0 to 1"),
+            (r#""confidence": 93"#, "`confidence` is out of range; write a number from 0 to 1"),
+            (r#""confidence": "0.9""#, "`confidence` is invalid; write a number"),
+            (r#""confidence": NaN"#, "`confidence` has NaN or Infinity, which JSON lacks; write a number"),
+            (r#""confidence": 1, "payload": {"z": [1, -Infinity]}"#, "`payload` has NaN or Infinity"),
+            (r#""confidence": 1, "confidence_bp": 1"#, "`confidence` stands beside `confidence_bp`"),
+            (
+                r#""confidence_bp": 0.93"#,
+                "`confidence_bp` is invalid; write a whole number from 0 to 10000, or",
+            ),
+            (r#""confidence": 1, "confidence": 0"#, "`confidence` appears twice"),
+            (r#""confidence": 1, "severity": 5"#, "`severity` is unknown; put your own fields in `payload`"),
+            (
+                r#""confidence": 1, "correlation_id": "a""#,
+                r#"is unknown; write "trace": {"correlation_id": …}"#,
+            ),
+            (r#""confidence": 1, "trace": {"case": "a"}"#, "`trace.case` is unknown"),
+            (r#""confidence": 1, "labels": {"port": 22}"#, "`labels.port` is invalid; write a string"),
+            (r#""confidence": 1, "labels": {"Port": "22"}"#, "`labels` is invalid; write at most 16 labels"),
+            (r#""confidence": 1, "custody": []"#, "only the Python and Go kits sign a chain of custody"),
+            (r#""confidence": 1, "seq": 1"#, "the signer sets the field `seq` itself"),
+            (r#""confidence": 1, "stream": 0"#, "the signer sets the field `stream` itself"),
+            (r#""confidence": 1, "tenant": "globex""#, "the key signs only for the tenant acme"),
+            (r#""confidence": 1, "network": "other""#, "the key signs only for the network net"),
+            (r#""confidence": 1, "created_at_ms": 1800000000"#, "write milliseconds, not seconds"),
+            (r#""confidence": 1, "evidence": {"summary": "a"}"#, "needs a type that begins with `Evidence.`"),
+            (r#""confidence": 1} {"#, "text follows the object"),
+            (r#""confidence": 1,"#, "the object is broken"),
+        ];
+        for (more, expected) in cases {
+            let message = adopt(more).unwrap_err();
+            assert!(message.contains(expected), "{more}: {message}");
+        }
+    }
+
+    #[test]
+    fn payload_keeps_the_text_of_any_json() {
+        let deep = "[".repeat(500) + &"]".repeat(500);
+        for json in [r#"{"id": 123456789012345678901234567890, "id": 1e999}"#, r#""\ud800""#, "0.10", &deep] {
+            let event = adopt(&format!(r#""payload": {json} , "confidence": 0.5"#)).unwrap();
+            assert_eq!(
+                (&event.payload[..], event.content_type.as_str()),
+                (json.as_bytes(), "application/json")
+            );
+        }
+    }
+
+    #[test]
+    fn findings_and_evidence_count_for_the_ipv6_prefix_but_commands_do_not() {
+        let subject = |event_type: &str, kind: &str, value: &str, is_home: bool| {
+            let json = serde_json::json!({"type": event_type, "entity_kind": kind, "entity_value": value});
+            let event = Draft::parse(json.to_string().as_bytes()).unwrap().sparing(|_| is_home).into_event(1);
+            Subject::parse(&event.entity_kind, &event.entity_value).unwrap().value.to_string()
+        };
+        for event_type in ["Scan.Seen.v1", "Evidence.Captured.v1", "Policy.Proposed.v1"] {
+            assert_eq!(subject(event_type, "ip", "2001:db8:0:1::7", false), "2001:db8:0:1::/64");
+        }
+        for event_type in ["Rule.Deny.v1", "Verdict.Refute.v1"] {
+            assert_eq!(subject(event_type, "ip", "2001:db8:0:1::7", false), "2001:db8:0:1::7");
+        }
+        assert_eq!(subject("Scan.Seen.v1", "ip", "2001:db8:0:1::7", true), "2001:db8:0:1::7");
+        assert_eq!(subject("Scan.Seen.v1", "cidr", "2001:db8:0:1::7/128", false), "2001:db8:0:1::7");
+        assert_eq!(subject("Scan.Seen.v1", "ip", "fd00::7", false), "fd00::7");
     }
 }

@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use cybermesh_model::rows::{KeyRow, RowName, Space, keys};
+use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::event::Bundle;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::{Code, Height, Refusal};
@@ -22,12 +23,16 @@ pub use self::votes::{Delivery, Number};
 use self::votes::{StreamRows, Votes};
 use crate::cluster::Quorums;
 use crate::error::Result;
+use crate::motion::Motion;
 use crate::race::{CommonOrder, Order, Race, RoundTrip};
 use crate::readers::check_recent;
 use crate::{Client, ClientError, Cluster};
 
 /// The log gets one line in 10 s about a node, because all requests in flight fail together.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A node gets 5 s for the outcome of a motion, before it is asked again.
+const MOTION_WAIT: Duration = Duration::from_secs(5);
 
 /// The nodes of a cluster. A link opens when it is first used.
 pub struct Nodes {
@@ -100,6 +105,53 @@ impl Nodes {
                 }
                 return delivery;
             }
+        }
+    }
+
+    /// Submits a motion until f + 1 nodes report the same outcome or refusal. A bridge may not read a motion's receipt.
+    pub async fn deliver_motion(&self, motion: &Motion) -> Result<(), Refusal> {
+        let mut race = Race::new(&self.order, |node| self.vote_on_motion(node, motion));
+        let mut votes = Votes::default();
+        loop {
+            let (node, vote) = self.next_answer(&mut race).await;
+            match votes.add(node, vote, self.quorums()) {
+                Some(Delivery::Applied) => return Ok(()),
+                Some(Delivery::Refused(refusal)) => return Err(refusal),
+                Some(Delivery::Busy | Delivery::Used(_)) | None => {}
+            }
+        }
+    }
+
+    async fn vote_on_motion(&self, node: usize, motion: &Motion) -> Result<Delivery> {
+        let client = self.cluster.connect(node).await?;
+        let id = motion.signed.id();
+        let outcome_within = async |wait| match client.outcomes([id].into_iter(), wait).await.remove(&id) {
+            Some(Err(ClientError::Refused { refusal, .. })) if refusal.code == Code::ApiPruned => Ok(None),
+            answer => answer.transpose(),
+        };
+
+        // A replay needs no block. An outcome that is not final belongs to a copy with other signatures.
+        let mut outcome = outcome_within(Duration::ZERO).await?.filter(|outcome| outcome.is_final());
+        if outcome.is_none() {
+            let too_large = || ClientError::unsent(Refusal::new(Code::GovernanceTooLarge, "the motion"));
+            match client.submit(&ItemKind::Governance.item(motion.bytes.clone()).ok_or_else(too_large)?).await
+            {
+                Ok(_) => outcome = outcome_within(MOTION_WAIT).await?,
+                Err(ClientError::Refused { refusal, .. })
+                    if !concerns_the_node(refusal.code)
+                        && !matches!(refusal.code, Code::MempoolFull | Code::MempoolShare) =>
+                {
+                    return Ok(Delivery::Refused(refusal));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+
+        match outcome.ok_or_else(|| client.no_outcome(id))? {
+            outcome if outcome == Code::GovernanceApplied || outcome == Code::GovernanceRepeated => {
+                Ok(Delivery::Applied)
+            }
+            outcome => Ok(Delivery::Refused(outcome.refusal(&format!("the motion {id}")))),
         }
     }
 

@@ -32,12 +32,14 @@ pub enum Number {
     Old,
 }
 
-/// The end of an attempt to get a bundle decided.
+/// The end of an attempt to get a bundle or a motion decided.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Delivery {
     /// The numbers of all events are used. The list has one entry for each event.
     Used(Vec<Number>),
-    /// The nodes refuse the bundle. Some of its events may have used their numbers.
+    /// The chain has applied the motion, now or earlier.
+    Applied,
+    /// The nodes refuse the bundle or the motion. Some of its events may have used their numbers.
     Refused(Refusal),
     /// The pools are full, or the producer has used its share of them. A later attempt may succeed.
     Busy,
@@ -77,7 +79,9 @@ impl Delivery {
     fn agrees_with(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Refused(own), Self::Refused(other)) => own.code == other.code,
-            (Self::Used(_), Self::Used(_)) | (Self::Busy, Self::Busy) => true,
+            (Self::Used(_), Self::Used(_)) | (Self::Applied, Self::Applied) | (Self::Busy, Self::Busy) => {
+                true
+            }
             _ => false,
         }
     }
@@ -95,10 +99,14 @@ impl Votes {
             // A node that is behind may lack a key or its new terms, and a liar may repeat that node's refusal.
             Delivery::Refused(Refusal {
                 code:
-                    Code::AuthnDenyUnknownKey | Code::AuthzDenyType | Code::AuthzDenyLimits | Code::EventCustody,
+                    Code::AuthnDenyUnknownKey
+                    | Code::AuthzDenyType
+                    | Code::AuthzDenyLimits
+                    | Code::EventCustody
+                    | Code::GovernanceQuorum,
                 ..
             }) => quorums.current,
-            Delivery::Used(_) | Delivery::Refused(_) | Delivery::Busy => quorums.honest,
+            Delivery::Used(_) | Delivery::Applied | Delivery::Refused(_) | Delivery::Busy => quorums.honest,
         };
 
         self.0.remove(&node);

@@ -23,7 +23,7 @@ use prost::Message as _;
 use crate::{Backoff, Client, Cluster, ProvenItem, next_seq, sign_bundle, tenant_of_key};
 
 /// Commands have a stream of their own, so that they use up no numbers of a detector with the same key.
-pub const OPERATOR_STREAM: u32 = u32::MAX - 1;
+pub const OPERATOR_STREAM: u32 = cybermesh_model::rows::FIRST_RESERVED_STREAM;
 /// Maximum number of sequence numbers tried for one event. Up to 8 commands can therefore use one key
 /// concurrently.
 const ATTEMPTS_MAX: u32 = 8;

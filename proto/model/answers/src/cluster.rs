@@ -2,7 +2,7 @@
 
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
-    Conduct, EpochRow, Heads, KeyRow, RowName, Space, Stream, ValidatorQuarantine, decode, keys,
+    Conduct, EpochRow, Heads, KeyRow, ProducerId, RowName, Space, Stream, ValidatorQuarantine, decode, keys,
 };
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::{self, Decision, ValidatorSet};
@@ -209,7 +209,15 @@ impl Question for pb::GetRowRequest {
                     ("streams", conduct.streams.into()),
                 ]);
             }
-            RowName::Stream(..) => add(&[("highest_seq", decode::<Stream>(&key, value)?.top)]),
+            RowName::Stream(tenant, kid, number) => {
+                let stream: Stream = decode(&key, value)?;
+                add(&[("highest_seq", stream.top)]);
+                if self.holes {
+                    let holes = state.holes(ProducerId { tenant: &tenant, kid }, number, &stream)?;
+                    add(&[("missing", holes.missing)]);
+                    row.holes = holes.newest.into();
+                }
+            }
             RowName::Reader(..) => {
                 let Reader { revision, periods, .. } = decode(&key, value)?;
                 add(&[("revision", revision), ("periods", periods.len() as u64)]);

@@ -108,6 +108,7 @@ impl pb::EventDetails {
         }
 
         details.payload_text = str::from_utf8(&event.payload).ok().map(str::to_owned);
+        details.evidence = pb::EvidenceContent::of(event);
         if Role::of_event(&event.r#type) == Role::Agent
             && let Ok((_, content)) = AgentEvent::read(event)
         {

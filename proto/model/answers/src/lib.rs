@@ -22,6 +22,8 @@ mod audit;
 mod cluster;
 mod detectors;
 mod events;
+pub mod evidence;
+mod holes;
 pub mod json;
 mod page;
 mod policies;

@@ -82,7 +82,17 @@ fn content(leaf: &control::Leaf) -> Option<pb::Record> {
             found.message = optional(&record.message);
         }
         Topic::Policy => found.rule = Some(control::RuleRecord::decode(value).ok()?.into()),
-        Topic::Reputation => found.score = Some(score(control::Reputation::decode(value).ok()?)),
+        Topic::Reputation => match control::Reputation::decode(value).ok()? {
+            control::Reputation { subject, quarantine: Some(quarantine), .. } => {
+                found.quarantine = Some(pb::QuarantineChange {
+                    validator: subject?.value,
+                    first_height: quarantine.first_height,
+                    last_height: quarantine.last_height,
+                    offense: hex::encode(quarantine.offense),
+                });
+            }
+            record => found.score = Some(score(record)),
+        },
         Topic::Evidence => found.evidence = Some(evidence(&control::EvidenceRecord::decode(value).ok()?)),
         Topic::Agents => found.agent = Some(agent(control::AgentRecord::decode(value).ok()?)?),
         Topic::Audit => {

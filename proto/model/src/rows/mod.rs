@@ -35,7 +35,9 @@ pub use rule::{
     Cause, Due, Held, ListName, Marker, Offer, Origin, PendingRule, RuleAction, RuleCounts, RuleRow,
     SCOPES_MAX, ScopeRow,
 };
-pub use stream::{CHUNK_SEQS, Chunk, GROUP_SEQS, GROUPS_KEPT, Marks, STREAMS_MAX, Stream, USERS_MAX};
+pub use stream::{
+    CHUNK_SEQS, Chunk, FIRST_RESERVED_STREAM, GROUP_SEQS, GROUPS_KEPT, Marks, STREAMS_MAX, Stream, USERS_MAX,
+};
 
 use cybermesh_proto::wire::{Wire, decode_canonical, encode_canonical};
 use cybermesh_proto::{Refusal, numbered};

@@ -71,6 +71,8 @@ numbered! {
         Crowded = 7 "too many in one /48",
         /// The policy's `propose_if` holds.
         Doubted = 8 "propose_if holds",
+        /// A detector has asked for the rule with a proposal.
+        Proposal = 9 "proposed by a detector",
     }
 }
 
@@ -92,7 +94,7 @@ impl Held {
     /// Returns whether the pending rule counts in its keys' conduct. A doubted key must not clear itself by a flood.
     #[must_use]
     pub const fn affects_conduct(self) -> bool {
-        !matches!(self, Self::Shadow | Self::Doubted)
+        !matches!(self, Self::Shadow | Self::Doubted | Self::Proposal)
     }
 }
 

@@ -12,6 +12,9 @@ pub const CHUNK_SEQS: u64 = 1024;
 /// The maximum number of streams of a producer, which uses one stream for each partition that it writes to.
 pub const STREAMS_MAX: u16 = 64;
 
+/// Operators' commands and benchmarks use the last two streams. Their gaps are no lost findings, so they raise no alert.
+pub const FIRST_RESERVED_STREAM: u32 = u32::MAX - 1;
+
 /// The sequence numbers in one group. The marks of a group share a row of about 170 bytes.
 pub const GROUP_SEQS: u64 = USERS_MAX as u64;
 /// The number of groups whose marks are stored. These groups reach back 65,536 sequence numbers at least.

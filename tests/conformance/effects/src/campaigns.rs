@@ -99,7 +99,8 @@ impl Campaigns {
             };
             let mut finding = with_labels(self.event(signer, kind, &value), &[("service", "sweep")]);
             if rng.once_in(8) {
-                finding.r#type = "Evidence.Attach.v1".into();
+                finding.r#type =
+                    if number % 2 == 0 { "Evidence.Attach.v1" } else { "Policy.Proposed.v1" }.into();
             }
             steps.push(self.send(signer, &finding));
         }

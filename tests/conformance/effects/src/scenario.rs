@@ -275,6 +275,7 @@ impl Scenario {
             event.r#type = (*self.rng.pick(&[
                 "Evidence.Attach.v1",
                 "Person.Erase.v1",
+                "Policy.Proposed.v1",
                 "Verdict.Undo.v1",
                 "Rule.Deny.v2",
                 "Other.Thing.v1",

@@ -14,6 +14,7 @@ from .rules import (
     HELD_BY_POLICY,
     HELD_CROWDED,
     HELD_DOUBTED,
+    HELD_PROPOSAL,
     HELD_SHADOW,
     HELD_TOO_MANY,
     HELD_TOO_WIDE,
@@ -105,6 +106,8 @@ def store(state, name, policy, rule: Rule, held, budgets: list, now: int) -> Ans
     if held in LIMITS and rules.held(waiting) == held:
         return Answer(is_held_back=True)
     if held in (HELD_BY_POLICY, HELD_DOUBTED) and rules.held(waiting) == HELD_TOO_MANY:
+        return Answer()
+    if held == HELD_PROPOSAL and waiting in rules.pending:
         return Answer()
     most = state.parameters["rules_max"]
     if key[2] != SHARED and held not in (None, *LIMITS):

@@ -7,7 +7,18 @@ from typing import NamedTuple
 from . import automatic
 from .conditions import Facts
 from .policies import SHADOW, Clause, Policy
-from .rules import HELD_BY_POLICY, HELD_DOUBTED, HELD_SHADOW, POLICY, REQUESTED, Cause, Rule, rule_key
+from .rules import (
+    HELD_BY_POLICY,
+    HELD_DOUBTED,
+    HELD_PROPOSAL,
+    HELD_SHADOW,
+    POLICY,
+    PROPOSAL,
+    REQUESTED,
+    Cause,
+    Rule,
+    rule_key,
+)
 from .scores import HALVINGS
 
 MEMORY_MS = 7 * 86_400_000
@@ -32,7 +43,7 @@ class Match(NamedTuple):
         if self.policy.mode == SHADOW:
             return HELD_SHADOW
         if self.clause.action == "propose":
-            return HELD_BY_POLICY
+            return HELD_PROPOSAL if self.event.type == PROPOSAL else HELD_BY_POLICY
         return HELD_DOUBTED if self.is_doubted else None
 
 

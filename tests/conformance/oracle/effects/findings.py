@@ -3,6 +3,7 @@
 from . import counting
 from .parameters import BP_SCALE, UNIT_OF_WEIGHT
 from .policies import ENABLED
+from .rules import PROPOSAL
 from .scores import ENTRIES_MAX, Entry
 from .subjects import SCORED
 
@@ -29,7 +30,8 @@ def apply_finding(state, event, key, name, facts, now: int):
         is_heard = _is_heard(state, event, key, name) and event.time(now) >= subject.counts_from_ms
         conduct = state.conduct[key.kid].bp(now)
         state.reached["events with a lowered conduct"] += conduct < BP_SCALE
-        if is_heard and not is_evidence(event.type) and not _first_match(clauses, "ignore", facts):
+        is_proposal = event.type == PROPOSAL
+        if is_heard and not is_evidence(event.type) and not _is_ignored(event, clauses, facts):
             _weigh(state, subject, event, key.standing_bp * conduct // BP_SCALE, now)
 
         producers = len(subject.counting(now, state.parameters))
@@ -39,13 +41,20 @@ def apply_finding(state, event, key, name, facts, now: int):
             if not clause.matches(facts):
                 continue
             state.activity_of(event.tenant, policy).add_match(policy, clause)
-            is_skipped = clause.reads_score() and _first_match(clauses, "ignore", facts)
+            is_skipped = clause.reads_score() and _is_ignored(event, clauses, facts)
+            if is_proposal and clause.action != "propose":
+                state.reached["clauses that skip a proposal"] += clause.action in ("block", "quarantine")
+                continue
             if is_heard and not is_skipped and _counts(state, event.tenant, name, policy, clause):
                 match = counting.Match(event, name, facts, policy, clause, facts.value(policy.propose_if))
                 cited_keys.update(counting.count(state, subject, match, now))
     for kid in cited_keys:
         state.conduct[kid].rules.add(now, now)
     return None
+
+
+def _is_ignored(event, clauses: list, facts) -> bool:
+    return event.type == PROPOSAL or _first_match(clauses, "ignore", facts) is not None
 
 
 def _first_match(clauses: list, action: str, facts):

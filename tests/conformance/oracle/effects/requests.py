@@ -205,6 +205,8 @@ def _approve(state, target, event, approver, wanted: bytes, now: int):
         return "rule.pending_unknown"
     if proposer is not None and proposer.owner == approver.owner:
         return "rule.own_request"
+    if proposed.cause and any(state.keys[kid].owner == approver.owner for kid in proposed.cause.keys):
+        return "rule.own_request"
     if is_entry(key):
         target = key[:5]
     if held == HELD_LIFT:

@@ -239,6 +239,7 @@ pub fn block_with_state(
         evicted: 0,
         evicted_early: 0,
         left_out: 0,
+        gaps: 0,
         quarantines: Vec::new(),
         due: None,
     };

@@ -276,6 +276,19 @@ const ALERTS: &[Alert] = &[
         command: "cybermesh policy list",
     },
     Alert {
+        name: "EventsMissing",
+        check: "streams",
+        condition: Condition::Increase("cybermesh_engine_stream_gaps_total", 0.0),
+        for_s: 0,
+        severity: Severity::Warning,
+        seen: [
+            "no new gap in a producer's numbers",
+            "signed events have not arrived, although later ones have; gaps in five minutes: {}",
+        ],
+        remedy: "find the key and the stream in the entry gap, and list the holes with `cybermesh proof show stream`",
+        command: "cybermesh audit list",
+    },
+    Alert {
         name: "DetectorDoubted",
         check: "rules",
         condition: Condition::Above(DOUBTED_KEYS, 0.0),

@@ -157,7 +157,7 @@ async fn check_protection(site: &mut Site<'_>, attacker: IpAddr) -> Result<(), T
     await_verdict(site, "the cluster can block: 4 of 4").await?;
     ensure(site.network.passes(attacker)?, || format!("{attacker} is blocked before its attack"))?;
 
-    let finding = json!({"type": "Anomaly.Detected.v1", "entity_kind": "ip", "entity_value": attacker, "severity_id": 5});
+    let finding = json!({"type": "Anomaly.Detected.v1", "entity_kind": "ip", "entity_value": attacker, "severity_id": 5, "confidence": 0.9});
     let script = r#""$0" event sign --key producers/detector.key >event.bin && "$0" event send event.bin"#;
     let sent =
         site.cluster.cli("").through(["sh", "-c", script]).stdin(finding.to_string()).run_async().await;
