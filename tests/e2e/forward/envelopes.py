@@ -5,7 +5,7 @@ import os
 import shutil
 import sys
 import time
-from base64 import b64decode
+from base64 import b64decode, b64encode
 from pathlib import Path
 from secrets import token_hex
 
@@ -265,9 +265,17 @@ def qsl(setup: Setup) -> str:
         sqs.send_message(QueueUrl=urls["treasury"], MessageBody=json.dumps(old))
         assert_equal(results(2, 1), [("refused", record, "qsl.time_skew")], "the result of the redrive")
         cluster.cli("forward", "resend", "qsl", old["detail"]["id"], "--config", forwarder.config)
-        assert_equal(results(3, 1), [("accepted", record, None)], "the result of `forward resend`")
+        assert_equal(results(3, 1), [("skipped", record, None)], "the result of `forward resend`")
+        assert_equal(inbox.log.read_text().count("payment 'pay-1'"), 1, "calls of the handler")
+        # The same payment with another status is another business key.
+        settled = json.dumps(core | {"status": "settled"}).encode()
+        decided = cluster.decided[record]
+        decided = decided | {"event": decided["event"] | {"payload": b64encode(settled)}}
+        fresh = envelope(open_key_file(str(key)), decided, time.time_ns() // 10**6)
+        sqs.send_message(QueueUrl=urls["treasury"], MessageBody=json.dumps(fresh))
+        assert_equal(results(4, 1), [("accepted", record, None)], "the result of another status")
     assert_equal(peek(urls["treasury"]), [], "messages left in the queue")
-    return f"the payment is in {', '.join(messages)}; inbox.py accepted it and its resend, and refused a changed and an old copy"
+    return f"the payment is in {', '.join(messages)}; inbox.py accepted it, skipped its resend, and refused a changed and an old copy"
 
 
 def _apply_in_case(cluster, event: tuple, case: str) -> int:

@@ -4,7 +4,7 @@ python examples/inbox.py --queue qsl-treasury-inbox --keys http://127.0.0.1:7402
 
 The program needs `boto3`, which reads the region, the role and AWS_ENDPOINT_URL from the environment. A refused message
 moves to the queue's dead-letter queue, with the attribute `reason`. A message stays in the queue if its handler fails
-or the keys cannot be fetched, and SQS then delivers it again.
+or the keys cannot be fetched, and SQS then delivers it again. A message whose business key was handled is skipped.
 """
 
 import argparse
@@ -14,6 +14,8 @@ import os
 import signal
 import ssl
 import time
+from collections import OrderedDict
+from hashlib import sha256
 from http.client import HTTPException
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -31,10 +33,12 @@ PAUSE_S = 5
 # A revoked key is accepted for at most this time.
 KEYS_AGE_MAX_S = 60
 KEYS_BYTES_MAX = 4 << 20
+# A business key counts as handled for a day. The table has at most 100,000 keys, in about 20 MB.
+SEEN_S, SEEN_MAX = 24 * 3600, 100_000
 
 
 def on_payment(message: dict) -> None:
-    """A handler must be idempotent, because a message may arrive twice. Only `detailCore` is signed."""
+    """A handler must be idempotent, because a restart forgets the handled keys. Only `detailCore` is signed."""
     logging.info("payment %r: %s", message["detail"]["detailCore"].get("paymentId"), message["detail-type"])
 
 
@@ -50,6 +54,30 @@ HANDLERS = {
     ("qsl.workflow", f"Workflow.{action}.v1"): on_workflow
     for action in ("Started", "Completed", "Failed", "StatusUpdated", "Error")
 }
+
+
+class Seen:
+    """The business keys that this process has handled, oldest first."""
+
+    def __init__(self):
+        self.until = OrderedDict()
+
+    def has(self, key: bytes) -> bool:
+        return self.until.get(key, float("-inf")) > time.monotonic()
+
+    def add(self, key: bytes) -> None:
+        self.until[key] = time.monotonic() + SEEN_S
+        self.until.move_to_end(key)
+        if len(self.until) > SEEN_MAX:
+            self.until.popitem(last=False)
+
+
+def business_key(message: dict) -> bytes:
+    """Returns the hash of the type and of the payment or workflow with its status, or else of the whole `detailCore`."""
+    core = message["detail"]["detailCore"]
+    named = {name: core[name] for name in ("paymentId", "workflowId") if name in core}
+    fields = named | {"status": core.get("status")} if named else core
+    return sha256(qsl.canonical([message["detail-type"], fields])).digest()
 
 
 class KeysUnavailable(Exception):
@@ -94,7 +122,7 @@ class Inbox:
     """An SQS queue with the dead-letter queue that its redrive policy names."""
 
     def __init__(self, name: str, keys: Keys):
-        self.sqs, self.keys = boto3.client("sqs"), keys
+        self.sqs, self.keys, self.seen = boto3.client("sqs"), keys, Seen()
         self.url = self.sqs.get_queue_url(QueueName=name)["QueueUrl"]
         answer = self.sqs.get_queue_attributes(QueueUrl=self.url, AttributeNames=["RedrivePolicy"])
         policy = answer.get("Attributes", {}).get("RedrivePolicy")
@@ -122,7 +150,7 @@ class Inbox:
 
     def _handle(self, received: dict) -> bool:
         """Returns whether the message has left the queue."""
-        body, reason = received["Body"], None
+        body, result, reason = received["Body"], "accepted", None
         record_id, source, detail_type = labels(body)
         try:
             message = qsl.verify(body.encode(), self.keys.get, int(received["Attributes"]["SentTimestamp"]))
@@ -130,7 +158,7 @@ class Inbox:
                 (source, detail_type) in HANDLERS, "qsl.no_handler", "no handler takes this source and type"
             )
         except Refusal as refusal:
-            reason = refusal.code
+            result, reason = "refused", refusal.code
             attributes = {"reason": {"DataType": "String", "StringValue": reason}}
             fifo = (
                 {"MessageGroupId": "qsl", "MessageDeduplicationId": received["MessageId"]}
@@ -142,12 +170,15 @@ class Inbox:
             )
         else:
             try:
-                HANDLERS[source, detail_type](message)
+                if self.seen.has(key := business_key(message)):
+                    result = "skipped"
+                else:
+                    HANDLERS[source, detail_type](message)
+                    self.seen.add(key)
             except Exception:
                 logging.exception("the handler failed, and the message %r stays in the queue", record_id)
                 return False
         self.sqs.delete_message(QueueUrl=self.url, ReceiptHandle=received["ReceiptHandle"])
-        result = "refused" if reason else "accepted"
         print(
             json.dumps({"result": result, "id": record_id, "detail-type": detail_type, "reason": reason}),
             flush=True,
