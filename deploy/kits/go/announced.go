@@ -19,14 +19,6 @@ type commitValue struct {
 
 type timestamp struct{ Seconds, Nanos uint64 }
 
-// An epochValue is the value on control.epochs.v1.
-type epochValue struct {
-	Epoch, AfterHeight uint64
-	Protocol           uint32
-	Validators         []string
-	Proof              []byte
-}
-
 func decodeCommitValue(data []byte) (*commitsRecord, *decisionProof, error) {
 	var value commitValue
 	outer := decodeProto(data, commitsBytesMax+fieldsBytesMax, "wire", &value)
@@ -37,21 +29,6 @@ func decodeCommitValue(data []byte) (*commitsRecord, *decisionProof, error) {
 	d := &record.Decision
 	time := &timestamp{d.TimeUs / 1e6, d.TimeUs % 1e6 * 1e3}
 	return record, proof, checkFields(data, commitValue{d.Height, d.hash().String(), d.StateRoot.String(), d.Tx.Size, time, value.Proof})
-}
-
-func decodeEpochValue(data []byte) (*epochChange, error) {
-	var value epochValue
-	outer := decodeProto(data, epochChangeBytesMax+fieldsBytesMax, "wire", &value)
-	change, err := decodeEpochChange(value.Proof)
-	if err = cmp.Or(outer, err); err != nil {
-		return nil, err
-	}
-	d := &change.Decision
-	proven := epochValue{d.Epoch + 1, d.Height, d.NextProtocolVersion, nil, value.Proof}
-	for _, member := range change.Next {
-		proven.Validators = append(proven.Validators, member.Name)
-	}
-	return change, checkFields(data, proven)
 }
 
 func checkFields(data []byte, proven any) error {

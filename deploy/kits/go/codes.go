@@ -1,7 +1,7 @@
 // Package cybermesh sends signed events to a CyberMesh cluster, follows its records, and verifies its receipts.
 //
-// A [Producer] numbers, bundles and signs events, and writes them to Kafka. A [Follower] reads the records of `control.*`
-// and proves each one. [VerifyReceipt] proves the outcome of one event offline. The last two trust only the genesis hash.
+// A [Producer] numbers, bundles and signs events, and writes them to Kafka. [Home.Rules], [Home.Events] and [Home.Verdicts]
+// follow the cluster, and [VerifyReceipt] proves the outcome of one event offline. They trust only the genesis hash.
 //
 // A [Reader] encrypts payloads, and [ReaderKeys] decrypt them.
 //

@@ -5,6 +5,7 @@ import (
 	"crypto/ed25519"
 	"math/bits"
 	"slices"
+	"time"
 )
 
 const (
@@ -45,6 +46,8 @@ type decision struct {
 }
 
 func (d *decision) hash() Hash { return tagged("decision", canonical(d)) }
+
+func (d *decision) time() time.Time { return time.UnixMicro(int64(d.TimeUs)) }
 
 func (d *decision) endsEpoch() bool {
 	return d.NextValidatorSetHash != d.ValidatorSetHash || d.NextProtocolVersion != d.ProtocolVersion

@@ -3,280 +3,420 @@ package cybermesh
 import (
 	"cmp"
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
+	"iter"
+	"math"
 	"slices"
 	"time"
-
-	"github.com/twmb/franz-go/pkg/kerr"
-	"github.com/twmb/franz-go/pkg/kgo"
-	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
 const (
-	// A lying bridge can write a record just before its proof, so a record waits this long for one.
-	proofWait = time.Second
-	// A follower that waits for one source looks at the others this often.
-	pollWait = 50 * time.Millisecond
-	// The number of outboxes, of 104 bytes each, that a follower keeps before it drops the needless ones.
-	outboxesMin = 4096
+	patienceDefault = 15 * time.Second
+	// A record usually follows its commits record within this time.
+	usualWait = 250 * time.Millisecond
+	// A bridge may learn of an epoch this much earlier than the follower's nodes.
+	epochWait = time.Second
+	// A node may be a little behind Kafka, so a follower that starts at a node's height steps back this many records.
+	overlap = 32
 )
 
-// FollowerConfig configures a [Follower].
-type FollowerConfig struct {
-	// Kafka holds the brokers and any credentials.
-	Kafka []kgo.Opt
-	// Genesis is the file genesis.cbor of any node, and Chain is its trusted hash.
-	Genesis []byte
-	Chain   Hash
-	Topics  []string
-	// After holds the last number that the caller has of each partition. Other partitions begin at number 1.
-	After map[Partition]uint64
-}
-
-// Record is the result for one Kafka record.
+// Record is a proven record.
 type Record struct {
-	Status    Status
-	Partition Partition
-	Offset    int64
-	// Height and Leaf are proven. A refused record has neither, and Refusal says why.
-	Height  uint64
-	Leaf    *Leaf
-	Refusal error
+	Leaf
+	Position Position
+	Height   uint64
 }
 
-// Follower reads topics of `control.*` from their beginning, and proves each record. It is not safe for concurrent use.
-type Follower struct {
-	verifier                 *verifier
-	epochs, commits, records *source
-	outboxesMax              int
+// Records works like [Home.Events] for any topic of `control.*` but commits and epochs, and leaves the values encoded.
+func (h *Home) Records(ctx context.Context, topic string, after Position) iter.Seq2[Record, error] {
+	return func(yield func(Record, error) bool) {
+		f, err := h.newFollower(topic)
+		if err != nil {
+			yield(Record{}, err)
+			return
+		}
+		defer f.kafka.client.Close()
+
+		if after == Now {
+			err = f.startNow(ctx, "the newest records", func(*rows, *decision) error { return nil })
+		} else if after != Oldest {
+			err = f.resume(after)
+		}
+		if err == nil {
+			err = f.follow(ctx, yield)
+		}
+		if err != errStopped {
+			yield(Record{}, err)
+		}
+	}
 }
 
-// Follow starts a follower, and reads the existing epoch changes.
-func Follow(ctx context.Context, config FollowerConfig) (*Follower, error) {
-	checker, err := newVerifier(config.Genesis, config.Chain, config.Topics)
+// A follower gives each proven record of one topic once, or a [Gap].
+//
+// The commits records lead. Each names the hash of the one before it, and the newest number of each partition. The follower
+// therefore knows which record comes next, and drops all others: forgeries, repeats, and records that are out of order.
+// Only a node can reveal that Kafka withholds the newest commits records, so the follower asks one at intervals.
+//
+// The follower reads no commits record before its position. It keeps one decision, and a bounded queue for each partition.
+type follower struct {
+	cursor
+	chain    Hash
+	topic    string
+	index    int
+	patience time.Duration
+	kafka    *partitions
+	nodes    nodes
+
+	known       *epochs
+	epochsAsked time.Time
+	holes       map[int]hole
+	// The lowest proven commits record that came before its turn, and the offset of the first such one.
+	later       *commitsRecord
+	laterOffset int64
+	yield       func(Record, error) bool
+}
+
+// A hole is a reported gap of a partition. It holds only for the commits records below `commitsEnd`.
+type hole struct {
+	lastLacking uint64
+	commitsEnd  int64
+}
+
+var errStopped = errors.New("the caller has left the loop")
+
+func (h *Home) newFollower(topic string) (*follower, error) {
+	opened, err := openGenesis(h.Genesis, h.Chain)
 	if err != nil {
 		return nil, err
 	}
-	f := &Follower{verifier: checker, outboxesMax: outboxesMin}
-	for partition, seq := range config.After {
-		f.SkipTo(partition, seq)
-	}
-	var errs [3]error
-	f.epochs, errs[0] = newSource(config.Kafka, epochsPartition.Topic)
-	f.commits, errs[1] = newSource(config.Kafka, commitsPartition.Topic)
-	f.records, errs[2] = newSource(config.Kafka, config.Topics...)
-	if err = errors.Join(errs[:]...); err == nil {
-		err = f.readEpochChanges(ctx, time.Now())
-	}
-	if err != nil {
-		f.Close()
-		return nil, err
-	}
-	return f, nil
-}
-
-// Next waits for the next record, and leaves out repeats. After an error the caller may call Next again.
-func (f *Follower) Next(ctx context.Context) (Record, error) {
-	for {
-		read, err := f.records.peek(ctx, pollWait)
-		if read == nil {
-			if err == nil {
-				err = f.commits.readArrived(ctx, f.readCommits)
-			}
-			if err != nil {
-				return Record{}, err
-			}
+	for index, listed := range opened.Topics {
+		if listed.Name != topic || topic == commitsPartition.topic || topic == epochsPartition.topic {
 			continue
 		}
-		record := Record{Partition: Partition{read.Topic, read.Partition}, Offset: read.Offset}
-		var proven *controlRecord
-		err = f.commits.await(ctx, f.records.fetched, f.readCommits, func() error {
-			record.Status, proven, record.Refusal = f.verifier.judgeRecord(record.Partition, read.Value)
-			return record.Refusal
-		})
+		f := &follower{
+			chain: h.Chain, topic: topic, index: index, patience: cmp.Or(h.Patience, patienceDefault),
+			known: newEpochs(&opened.head, h.Chain, nil),
+			cursor: cursor{
+				label: fmt.Sprintf("%x:%s:", h.Chain[:4], topic), decision: h.Chain,
+				seqs: make([]uint64, listed.Partitions), offsets: make([]int64, listed.Partitions),
+			},
+		}
+		f.nodes = h.newNodes(f.known)
+		f.kafka, err = newPartitions(h.Kafka)
+		return f, err
+	}
+	return nil, fmt.Errorf("%s is not a topic of the chain's records, such as control.events.v1", topic)
+}
+
+func (f *follower) partition(number int) partition { return partition{f.topic, int32(number)} }
+
+// startNow moves to the newest height of the first node for which `readState` succeeds.
+func (f *follower) startNow(ctx context.Context, what string, readState func(*rows, *decision) error) error {
+	oldest, end, err := f.kafka.bounds(ctx, commitsPartition)
+	f.commitsOffset = max(oldest, end-overlap)
+	for number := 0; number < len(f.offsets) && err == nil; number++ {
+		oldest, end, err = f.kafka.bounds(ctx, f.partition(number))
+		f.offsets[number] = max(oldest, end-overlap)
+	}
+	if err != nil {
+		return err
+	}
+
+	return f.nodes.ask(what, func(node *rows) error {
+		heads, d, err := f.newest(ctx, node)
 		if err != nil {
-			return Record{}, err
+			return err
+		} else if d.Height < f.height {
+			return refuse("state_proof.height", "the state is behind the follower")
 		}
-		f.records.pop()
-		if proven != nil {
-			record.Height, record.Leaf = proven.Height, proven.Leaf
+		if err := readState(node, d); err != nil {
+			return err
 		}
-		if record.Status != repeated {
-			return record, nil
+		f.height, f.decision, f.seqs = d.Height, d.Outbox.Previous, heads
+		if d.Outbox.Count > 0 {
+			f.decision = d.hash()
 		}
-	}
+		return nil
+	})
 }
 
-// SkipTo resumes a partition after a number, once the caller has filled a gap from a node or has given it up.
-func (f *Follower) SkipTo(partition Partition, seq uint64) {
-	if at, ok := f.verifier.positions[partition]; ok {
-		f.verifier.positions[partition] = position{max(seq, at.seq), at.height}
-	}
+// newest returns the topic's heads in a recent state of the node, and the decision of that state.
+func (f *follower) newest(ctx context.Context, node *rows) ([]uint64, *decision, error) {
+	var row [1][]uint64
+	key := binary.BigEndian.AppendUint16([]byte("\x11*\x00"), uint16(f.index))
+	d, err := node.read(ctx, "heads/"+f.topic, "", string(key), time.Now(), &row)
+	return f.padded(row[0]), d, err
 }
 
-// Behind returns the newest announced number of each partition that has not reached it. A partition that stays behind
-// lacks records.
-func (f *Follower) Behind() map[Partition]uint64 {
-	behind := map[Partition]uint64{}
-	for partition, at := range f.verifier.positions {
-		if head := f.verifier.heads[partition]; at.seq < head {
-			behind[partition] = head
+func (f *follower) padded(heads []uint64) []uint64 {
+	padded := make([]uint64, len(f.seqs))
+	copy(padded, heads)
+	return padded
+}
+
+// follow yields the records and gaps after the follower's position, until an error or errStopped.
+func (f *follower) follow(ctx context.Context, yield func(Record, error) bool) error {
+	f.yield, f.holes, f.later = yield, map[int]hole{}, nil
+	f.kafka.seek(commitsPartition, f.commitsOffset)
+	for number, offset := range f.offsets {
+		f.kafka.seek(f.partition(number), offset)
+	}
+
+	// `owed` has the heads that a node proved before the round.
+	owed, err := f.padded(nil), f.askForEpochs(ctx)
+	for err == nil {
+		wasWaiting, before := f.later != nil, f.height
+		var cause Cause
+		switch cause, err = f.readCommits(ctx); {
+		case err != nil:
+		case cause == Expired || f.later != nil && wasWaiting && f.height == before:
+			err = f.jump(ctx, cause)
+		default:
+			err = f.compareWithNode(ctx, owed)
 		}
-	}
-	return behind
-}
-
-// Close closes the Kafka clients.
-func (f *Follower) Close() {
-	for _, source := range []*source{f.epochs, f.commits, f.records} {
-		if source != nil {
-			source.client.Close()
-		}
-	}
-}
-
-// readEpochChanges reads all epoch changes that were written before `due`.
-func (f *Follower) readEpochChanges(ctx context.Context, due time.Time) (err error) {
-	for isRead := false; err == nil && !isRead; {
-		isRead, err = f.epochs.advance(ctx, due, f.readEpochChange)
 	}
 	return err
 }
 
-// An invalid epoch change or commits record proves nothing, so the follower drops it without a report.
-func (f *Follower) readEpochChange(_ context.Context, value []byte) error {
-	_, _ = f.verifier.judgeEpochChange(value)
-	return nil
-}
+// compareWithNode reports if Kafka lacks the owed records, and then updates them.
+func (f *follower) compareWithNode(ctx context.Context, owed []uint64) error {
+	if f.isBehind(owed) {
+		cause, err := f.causeOfLoss(ctx, commitsPartition, f.commitsOffset)
+		if cause != Expired {
+			cause = Stalled
+		}
+		if err == nil {
+			err = f.report(cause, "Kafka lacks the heights after %d, which a node proves", f.height)
+		}
+		if err != nil {
+			return err
+		}
+	}
 
-func (f *Follower) readCommits(ctx context.Context, value []byte) error {
-	// Epoch changes come first, because each may retire keys.
-	if err := f.epochs.readArrived(ctx, f.readEpochChange); err != nil {
+	err := f.nodes.ask("a recent state", func(node *rows) error {
+		heads, _, err := f.newest(ctx, node)
+		if err == nil {
+			copy(owed, heads)
+		}
 		return err
-	}
-	if len(f.verifier.outboxes) > f.outboxesMax {
-		f.verifier.forgetOutboxes()
-		f.outboxesMax = max(outboxesMin, 2*len(f.verifier.outboxes))
-	}
-	return f.epochs.await(ctx, f.commits.fetched, f.readEpochChange, func() error {
-		_, refusal := f.verifier.judgeCommits(value)
-		return refusal
 	})
-}
-
-// A source queues the records of one fetch. It also reads open and aborted transactions, because only proofs count.
-type source struct {
-	client  *kgo.Client
-	topics  []string
-	queue   []*kgo.Record
-	fetched time.Time
-	// These fields serve the proofs, whose topics have one partition. `end` is the end of the log at the time `listed`.
-	position, end int64
-	listed        time.Time
-}
-
-type reader func(ctx context.Context, value []byte) error
-
-func newSource(options []kgo.Opt, topics ...string) (*source, error) {
-	own := []kgo.Opt{kgo.ConsumeTopics(topics...), kgo.FetchIsolationLevel(kgo.ReadUncommitted()), kgo.KeepControlRecords()}
-	client, err := kgo.NewClient(slices.Concat(options, own)...)
-	if err != nil {
-		return nil, err
+	if err != nil && ctx.Err() == nil {
+		return f.report(Unreachable, "%v", err)
 	}
-	return &source{client: client, topics: topics}, nil
+	return ctx.Err()
 }
 
-// peek returns the first queued record, or nil if none arrives within `wait`.
-func (s *source) peek(ctx context.Context, wait time.Duration) (*kgo.Record, error) {
-	if len(s.queue) == 0 {
-		// Without a context the client returns at once.
-		var limited context.Context
-		if wait > 0 {
-			var cancel context.CancelFunc
-			limited, cancel = context.WithTimeout(ctx, wait)
-			defer cancel()
-		}
-		fetches := s.client.PollFetches(limited)
-		s.queue, s.fetched = fetches.Records(), time.Now()
-		if err := fetches.Err(); err != nil && !errors.Is(err, context.DeadlineExceeded) {
-			return nil, fmt.Errorf("cannot read from Kafka: %w", err)
+func (f *follower) isBehind(heads []uint64) bool {
+	for number, head := range heads {
+		if f.seqs[number] < head {
+			return true
 		}
 	}
-	for len(s.queue) > 0 && s.queue[0].Attrs.IsControl() {
-		s.pop()
-	}
-	if len(s.queue) == 0 || ctx.Err() != nil {
-		return nil, ctx.Err()
-	}
-	return s.queue[0], nil
+	return false
 }
 
-func (s *source) pop() { s.position, s.queue = s.queue[0].Offset+1, s.queue[1:] }
-
-// readOne passes a record to `read`, if one arrives within `wait`.
-func (s *source) readOne(ctx context.Context, wait time.Duration, read reader) error {
-	record, err := s.peek(ctx, wait)
-	if record == nil {
-		return err
-	}
-	if err := read(ctx, record.Value); err != nil {
-		return err
-	}
-	s.pop()
-	return nil
-}
-
-// readArrived reads the records of at most one fetch, without waiting.
-func (s *source) readArrived(ctx context.Context, read reader) error {
-	for {
-		if err := s.readOne(ctx, 0, read); err != nil || len(s.queue) == 0 {
-			return err
-		}
-	}
-}
-
-// await reads proofs while `judge` lacks one for a record that was fetched at the given time, and one may still come.
-func (s *source) await(ctx context.Context, fetched time.Time, read reader, judge func() error) error {
-	for judge() == errUnproven {
-		if isRead, err := s.advance(ctx, fetched.Add(proofWait), read); isRead || err != nil {
-			return err
-		}
+func (f *follower) report(cause Cause, format string, arguments ...any) error {
+	if !f.yield(Record{}, &Gap{f.position(), cause, fmt.Sprintf(format, arguments...)}) {
+		return errStopped
 	}
 	return nil
 }
 
-// advance returns true if the source has read all records that were written before `due`. Otherwise it tries to read one.
-func (s *source) advance(ctx context.Context, due time.Time, read reader) (bool, error) {
-	if now := time.Now(); s.listed.Before(due) && !now.Before(due) {
-		const oldest, newest = -2, -1
-		start, startErr := s.listOffset(ctx, oldest)
-		end, endErr := s.listOffset(ctx, newest)
-		if err := cmp.Or(startErr, endErr); err != nil {
-			return false, fmt.Errorf("cannot find the end of %s: %w", s.topics[0], err)
+// readCommits yields the records of the commits records that arrive within the patience. It returns why the next
+// commits record would be lacking.
+func (f *follower) readCommits(ctx context.Context) (Cause, error) {
+	for entry, err := range f.kafka.scan(ctx, commitsPartition, f.patience) {
+		var commit *commitsRecord
+		if err == nil {
+			commit, err = f.provenCommit(ctx, entry)
 		}
-		s.position, s.end, s.listed = max(s.position, start), end, now
+		switch {
+		case err != nil || commit == nil:
+		case commit.Decision.Outbox.Previous == f.decision:
+			err = f.readHeight(ctx, commit, entry.offset)
+		default:
+			if f.later == nil {
+				f.laterOffset = entry.offset
+			}
+			f.later = commit
+			if cause, err := f.causeOfLoss(ctx, commitsPartition, f.commitsOffset); cause == Expired || err != nil {
+				return cause, err
+			}
+		}
+		if err != nil {
+			return "", err
+		}
 	}
-	if !s.listed.Before(due) && s.position >= s.end {
-		return true, nil
-	}
-	return false, s.readOne(ctx, pollWait, read)
+	return Missing, nil
 }
 
-func (s *source) listOffset(ctx context.Context, timestamp int64) (int64, error) {
-	partition := kmsg.NewListOffsetsRequestTopicPartition()
-	partition.Timestamp = timestamp
-	request := kmsg.NewPtrListOffsetsRequest()
-	request.Topics = []kmsg.ListOffsetsRequestTopic{
-		{Topic: s.topics[0], Partitions: []kmsg.ListOffsetsRequestTopicPartition{partition}},
+func (f *follower) readHeight(ctx context.Context, commit *commitsRecord, offset int64) error {
+	f.commitsOffset = offset
+	for number, head := range f.padded(commit.headsOf(f.index)) {
+		for f.seqs[number] < head {
+			if err := f.nextRecord(ctx, number, head, &commit.Decision); err != nil {
+				return err
+			}
+		}
 	}
-	response, err := request.RequestWith(ctx, s.client)
-	if err != nil {
-		return 0, err
+
+	f.height, f.decision, f.commitsOffset = commit.Decision.Height, commit.Decision.hash(), offset+1
+	if f.later != nil && f.later.Decision.Outbox.Previous == f.decision {
+		f.kafka.seek(commitsPartition, f.laterOffset)
+		f.later = nil
 	}
-	if len(response.Topics) != 1 || len(response.Topics[0].Partitions) != 1 {
-		return 0, errors.New("the broker's answer lacks the partition")
+	return nil
+}
+
+// provenCommit returns nil for a commits record that is invalid or old. From `later` on, no signature is worth a check.
+func (f *follower) provenCommit(ctx context.Context, read entry) (*commitsRecord, error) {
+	commit, proof, refusal := decodeCommitValue(read.value)
+	if refusal != nil {
+		return nil, nil
 	}
-	answer := response.Topics[0].Partitions[0]
-	return answer.Offset, kerr.ErrorForCode(answer.ErrorCode)
+	d := &commit.Decision
+	if d.Height <= f.height || f.later != nil && d.Height >= f.later.Decision.Height || proof.checkHistory(d, f.chain) != nil {
+		return nil, nil
+	}
+
+	// An epoch counts as unknown only by answers that the nodes gave after `due`.
+	refusal = f.known.prove(d, proof)
+	if due := read.fetched.Add(epochWait); CodeOf(refusal) == "receipt.epoch_unknown" && f.epochsAsked.Before(due) {
+		time.Sleep(time.Until(due))
+		if err := f.askForEpochs(ctx); err != nil {
+			return nil, err
+		}
+		refusal = f.known.prove(d, proof)
+	}
+	if refusal != nil {
+		return nil, nil
+	}
+	return commit, nil
+}
+
+// askForEpochs asks every node, because one node could hide that keys are retired.
+func (f *follower) askForEpochs(ctx context.Context) error {
+	f.epochsAsked = time.Now()
+	var failures []error
+	for _, node := range f.nodes {
+		failures = append(failures, node.fetchEpochs(ctx))
+	}
+	if !slices.Contains(failures, nil) {
+		return fmt.Errorf("no node proves the validators: %w", cmp.Or(errors.Join(failures...), errNoNode))
+	}
+	return nil
+}
+
+// A search looks for the next record of a partition.
+type search struct {
+	number   int
+	decision *decision
+	// The lowest later number, and the offset of the first later record. Both may be forged, which only costs a search.
+	lowest      uint64
+	laterOffset int64
+}
+
+// nextRecord yields the next record of a partition, or skips the missing records up to `head`. A new hole gives a gap.
+func (f *follower) nextRecord(ctx context.Context, number int, head uint64, d *decision) error {
+	wanted := f.seqs[number] + 1
+	if known := f.holes[number]; wanted <= known.lastLacking && f.commitsOffset < known.commitsEnd {
+		f.seqs[number] = min(known.lastLacking, head)
+		return nil
+	}
+	s := &search{number: number, decision: d, lowest: math.MaxUint64}
+	if isFound, err := f.search(ctx, s, usualWait); isFound || err != nil {
+		return err
+	}
+
+	cause, causeErr := f.causeOfLoss(ctx, f.partition(number), f.offsets[number])
+	_, commitsEnd, endErr := f.kafka.bounds(ctx, commitsPartition)
+	if err := cmp.Or(causeErr, endErr); err != nil {
+		return err
+	}
+	wait := f.patience
+	if cause == Expired {
+		wait = 0
+	}
+	if isFound, err := f.search(ctx, s, wait); isFound || err != nil {
+		return err
+	}
+
+	if s.lowest != math.MaxUint64 {
+		f.offsets[number] = s.laterOffset
+		f.kafka.seek(f.partition(number), s.laterOffset)
+	}
+	f.holes[number], f.seqs[number] = hole{s.lowest - 1, commitsEnd}, min(s.lowest-1, head)
+	return f.report(cause, "Kafka lacks records of %s/%d from number %d, height %d", f.topic, number, wanted, d.Height)
+}
+
+// search yields the wanted record, if it is written within `wait` from now.
+func (f *follower) search(ctx context.Context, s *search, wait time.Duration) (isFound bool, err error) {
+	at, wanted := f.partition(s.number), f.seqs[s.number]+1
+	for entry, err := range f.kafka.scan(ctx, at, wait) {
+		if err != nil {
+			return false, err
+		}
+		switch record, refusal := readRecord(at, entry.value); {
+		case refusal != nil:
+		case record.Leaf.Seq == wanted && record.checkAgainst(s.decision) == nil:
+			f.seqs[s.number], f.offsets[s.number] = wanted, entry.offset+1
+			if !f.yield(Record{*record.Leaf, f.position(), record.Height}, nil) {
+				return true, errStopped
+			}
+			return true, nil
+		case record.Leaf.Seq > wanted:
+			if s.lowest == math.MaxUint64 {
+				s.laterOffset = entry.offset
+			}
+			s.lowest = min(s.lowest, record.Leaf.Seq)
+		}
+	}
+	return false, nil
+}
+
+// jump continues at `later`, whose predecessor is lacking. Only records without a proof give a gap.
+func (f *follower) jump(ctx context.Context, cause Cause) error {
+	d, before, first := &f.later.Decision, slices.Clone(f.seqs), f.height+1
+	for number, head := range f.padded(f.later.headsOf(f.index)) {
+		if f.seqs[number] < head {
+			if err := f.skipBelow(ctx, number, head, d.Height); err != nil {
+				return err
+			}
+		}
+	}
+
+	f.height, f.decision, f.commitsOffset, f.later = d.Height-1, d.Outbox.Previous, f.laterOffset, nil
+	f.kafka.seek(commitsPartition, f.commitsOffset)
+	if slices.Equal(f.seqs, before) {
+		return nil
+	}
+	return f.report(cause, "Kafka lacks the proofs of the heights %d to %d", first, f.height)
+}
+
+// skipBelow skips the records of a partition below a height. A forged record can only widen the reported gap.
+func (f *follower) skipBelow(ctx context.Context, number int, head, height uint64) error {
+	at := f.partition(number)
+	for entry, err := range f.kafka.scan(ctx, at, usualWait) {
+		if err != nil {
+			return err
+		}
+		if record, refusal := readRecord(at, entry.value); refusal == nil && record.Height >= height && record.Leaf.Seq > f.seqs[number] {
+			f.seqs[number], f.offsets[number] = min(head, record.Leaf.Seq-1), entry.offset
+			f.kafka.seek(at, entry.offset)
+			return nil
+		}
+	}
+	f.seqs[number] = head
+	return nil
+}
+
+// causeOfLoss says why a record is lacking whose search began at this offset.
+func (f *follower) causeOfLoss(ctx context.Context, at partition, offset int64) (Cause, error) {
+	oldest, _, err := f.kafka.bounds(ctx, at)
+	if oldest > offset {
+		return Expired, err
+	}
+	return Missing, err
 }

@@ -27,6 +27,9 @@ type Home struct {
 	Genesis []byte
 	// Kafka has the brokers. Append your own options.
 	Kafka []kgo.Opt
+	// A follower waits this long for a late record before it reports a gap, and compares Kafka with a node that often.
+	// The default of 15 s covers the takeover by another bridge.
+	Patience time.Duration
 
 	nodes                  []string
 	token, tenant, keyFile string
@@ -138,15 +141,20 @@ func (h *Home) highest(ctx context.Context, kid Hash, stream uint32) (top uint64
 	// The highest number is field 1 of the row. A stream without a row has used none.
 	var row []cbor.RawMessage
 	key := "\x08" + h.tenant + "\x00" + string(binary.BigEndian.AppendUint32(kid[:], stream))
-	err = errors.New("endpoints.json has no node")
-	for _, node := range h.nodes {
-		asked := rows{chain: h.Chain, node: node, token: h.token, client: h.client}
-		if _, err = asked.read(ctx, fmt.Sprintf("stream/%s/%d", kid, stream), h.tenant, key, time.Now(), &row); err == nil {
-			if len(row) > 1 {
-				err = cborDecoder.Unmarshal(row[1], &top)
-			}
-			return top, err
-		}
+	err = h.newNodes(nil).ask("the highest number of the new journal's stream", func(node *rows) error {
+		_, err := node.read(ctx, fmt.Sprintf("stream/%s/%d", kid, stream), h.tenant, key, time.Now(), &row)
+		return err
+	})
+	if err == nil && len(row) > 1 {
+		err = cborDecoder.Unmarshal(row[1], &top)
 	}
-	return 0, fmt.Errorf("the journal is new, and no node proves the stream's highest number: %w", err)
+	return top, err
+}
+
+// newNodes returns the nodes. They share the known epochs, unless those are nil.
+func (h *Home) newNodes(known *epochs) (all nodes) {
+	for _, node := range h.nodes {
+		all = append(all, &rows{chain: h.Chain, node: node, token: h.token, client: h.client, known: known})
+	}
+	return all
 }

@@ -18,7 +18,7 @@ import (
 	"go.etcd.io/bbolt"
 )
 
-const sourceTopic, eventsTopic = "ai.anomalies.v1", "control.events.v1"
+const sourceTopic = "ai.anomalies.v1"
 
 // limited returns a context that ends a test which hangs.
 func limited(t *testing.T) context.Context {
@@ -28,8 +28,7 @@ func limited(t *testing.T) context.Context {
 }
 
 func startBroker(t *testing.T) (*kfake.Cluster, []kgo.Opt) {
-	broker := must(kfake.NewCluster(kfake.NumBrokers(1), kfake.SeedTopics(16, sourceTopic, eventsTopic),
-		kfake.SeedTopics(1, commitsPartition.Topic, epochsPartition.Topic)))
+	broker := must(kfake.NewCluster(kfake.NumBrokers(1), kfake.SeedTopics(16, sourceTopic)))
 	t.Cleanup(broker.Close)
 	return broker, []kgo.Opt{kgo.SeedBrokers(broker.ListenAddrs()...)}
 }
@@ -272,51 +271,6 @@ func TestRefusalOfKafkaEndsTheProducerAndKeepsTheBundle(t *testing.T) {
 	must(producer.Send(ctx, finding(1), nil))
 	if err := producer.Flush(ctx); !strings.Contains(fmt.Sprint(err), "cannot write to missing") || len(must(producer.journal.load()).bundles) != 1 {
 		t.Errorf("the flush ended with %v", err)
-	}
-}
-
-func TestFollowerYieldsProvenRecordsOnceAndReportsForgeriesAndGaps(t *testing.T) {
-	_, kafka := startBroker(t)
-	ctx, c, partition := limited(t), newTestChain(), Partition{Topic: eventsTopic}
-	writer := must(kgo.NewClient(append(kafka, kgo.RecordPartitioner(kgo.ManualPartitioner()))...))
-	defer writer.Close()
-	write := func(to Partition, value []byte) {
-		must(0, writer.ProduceSync(ctx, &kgo.Record{Topic: to.Topic, Partition: to.Number, Value: value}).FirstErr())
-	}
-	write(commitsPartition, []byte("forged"))
-	// The last two records follow an upgrade.
-	upgraded, change := c.upgrade()
-	write(epochsPartition, encodeProto(epochValue{1, 5, upgraded.protocol, []string{"node-0", "node-1", "node-2", "node-3"}, change}))
-	var events [][]byte
-	for i, signers := range []*testSet{c.retired, upgraded, upgraded} {
-		commit, record := c.emit(uint64(i+1), signers)
-		write(commitsPartition, commit)
-		events = append(events, record)
-	}
-	last := events[len(events)-1]
-	altered, unproven := must(decodeRecord(events[0])), must(decodeRecord(events[0]))
-	altered.Leaf.Key, unproven.Height = []byte("other"), 1000
-	values, expected := [][]byte{encodeProto(altered), encodeProto(unproven), last}, []string{"proof.root", "record.unproven", "gap"}
-	for _, record := range events {
-		values, expected = append(values, record, record), append(expected, "next")
-	}
-	for _, value := range values {
-		write(partition, value)
-	}
-
-	follower := must(Follow(ctx, FollowerConfig{Kafka: kafka, Genesis: c.genesis, Chain: c.hash, Topics: []string{eventsTopic}}))
-	defer follower.Close()
-	for i, status := range expected {
-		if follower.verifier.forgetOutboxes(); i == 2 && follower.Behind()[partition] != uint64(len(events)) {
-			t.Errorf("the follower is behind %v", follower.Behind())
-		}
-		record := must(follower.Next(ctx))
-		if string(record.Status) != status && CodeOf(record.Refusal) != status {
-			t.Fatalf("record %d is %+v instead of %s", i, record, status)
-		}
-	}
-	if _, isBehind := follower.Behind()[partition]; isBehind {
-		t.Error("the partition is still behind")
 	}
 }
 

@@ -96,14 +96,14 @@ func (r *Reader) key(event Event, now time.Time) []byte {
 func (r *Reader) fetch(ctx context.Context, now time.Time) error {
 	r.rows = rows{r.Chain, r.Nodes[r.node], r.Token, r.HTTP, r.rows.known}
 	var row readerRow
-	decided, err := r.rows.read(ctx, "reader/"+url.PathEscape(r.Name), r.Tenant, "\x27"+r.Tenant+"\x00"+r.Name, now, &row)
+	d, err := r.rows.read(ctx, "reader/"+url.PathEscape(r.Name), r.Tenant, "\x27"+r.Tenant+"\x00"+r.Name, now, &row)
 	switch {
 	case err != nil:
 		return err
 	case row.Revision < r.row.Revision:
 		return refuse("state_proof.height", "the state is old; check the node")
-	case decided.After(r.decided):
-		r.decided = decided
+	case d.time().After(r.decided):
+		r.decided = d.time()
 	}
 	r.row = row
 	return nil

@@ -63,7 +63,7 @@ type testChain struct {
 
 func newTestChain() *testChain {
 	c, periods := &testChain{retired: newTestSet(0), present: newTestSet(1)}, conformance("payload").vectors("periods")
-	topics := [][]any{{commitsPartition.Topic, 1}, {epochsPartition.Topic, 1}, {eventsTopic, 1}}
+	topics := [][]any{{commitsPartition.topic, 1}, {epochsPartition.topic, 1}}
 	c.genesis = canonical([]any{1, "net", nil, 0, 1, c.retired.validators, nil, nil, topics, nil, nil, nil, 1, nil})
 	c.head = canonical([]any{1, 0, 1, c.retired.validators, 1, tagged("genesis-content", c.genesis)})
 	c.hash, c.keys = tagged("genesis", c.head), [2][]byte{periods[0].bytes("key"), periods[1].bytes("key")}

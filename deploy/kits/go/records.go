@@ -1,24 +1,18 @@
 package cybermesh
 
-import (
-	"fmt"
-	"maps"
-	"math"
-	"slices"
-)
+import "math"
 
 const (
 	recordBytesMax  = 256 << 10
 	commitsBytesMax = 618_496
 )
 
-// Partition names a partition of a topic.
-type Partition struct {
-	Topic  string
-	Number int32
+type partition struct {
+	topic  string
+	number int32
 }
 
-var commitsPartition, epochsPartition = Partition{Topic: "control.commits.v1"}, Partition{Topic: "control.epochs.v1"}
+var commitsPartition, epochsPartition = partition{topic: "control.commits.v1"}, partition{topic: "control.epochs.v1"}
 
 // Leaf is the content of a record. The topic determines the message in Value.
 type Leaf struct {
@@ -30,63 +24,7 @@ type Leaf struct {
 	Event []byte
 }
 
-// Subject is the normalized subject of an event or a rule.
-type Subject struct{ Kind, Value string }
-
-// EventRecord is a value on `control.events.v1`. The file outbound.proto documents the fields.
-type EventRecord struct {
-	EventID     []byte
-	Outcome     Outcome
-	DecidedAtMs uint64
-	Subject     *Subject
-	Nonce       []byte
-	// Migration is the content that took effect instead of the producer's, if an operator replaced it.
-	Migration *struct {
-		SchemaVersion uint32
-		Labels        []Label
-		Payload       []byte
-	}
-	MigratedBy []byte
-}
-
-// RuleRecord is a value on `control.policy.v1`. The files outbound.proto and rule.proto document the fields.
-type RuleRecord struct {
-	Subject                 *Subject
-	Action                  int32
-	Scope                   string
-	Origin                  int32
-	Lifted                  bool
-	Priority                uint32
-	MadeAtMs, ExpiresAtMs   uint64
-	Reason                  string
-	RestsOn                 [][]byte
-	RowKey, RowValue, Nonce []byte
-	Cause                   *RuleCause
-	Ending                  int32
-	List                    string
-}
-
-// RuleCause is the offence for which a clause made a rule. The file outbound.proto documents the fields.
-type RuleCause struct {
-	Policy             string
-	Revision           uint64
-	Clause             string
-	Count, Offence     uint32
-	Distinct           bool
-	SpanMs             uint64
-	ScoreBp, Producers uint32
-	Migrated           bool
-	Keys               [][]byte
-	Partners           []string
-}
-
-// DecodeValue decodes the value of a leaf.
-func DecodeValue[Value EventRecord | RuleRecord](leaf *Leaf) (value Value, err error) {
-	err = decodeProto(leaf.Value, recordBytesMax, "record", &value)
-	return value, err
-}
-
-// DecodeEvent decodes [Leaf.Event]. Its texts may contain any character, so escape them before showing them.
+// DecodeEvent decodes an encoded event. Its texts may contain any character, so escape them before showing them.
 func DecodeEvent(data []byte) (Event, error) { return readEvent(data, payloadRequired) }
 
 type controlRecord struct {
@@ -106,6 +44,14 @@ func decodeRecord(data []byte) (*controlRecord, error) {
 		return nil, refuse("record.field", "a field of the record is missing or exceeds its limit")
 	}
 	return record, nil
+}
+
+// checkAgainst verifies that a decision has emitted the record.
+func (r *controlRecord) checkAgainst(d *decision) error {
+	if r.Height != d.Height {
+		return refuse("record.unproven", "the record belongs to another height")
+	}
+	return r.checkIn(d.Outbox)
 }
 
 // checkIn verifies that an outbox contains the record. The outbox covers an event by its id.
@@ -155,163 +101,21 @@ func decodeCommits(data []byte) (*commitsRecord, *decisionProof, error) {
 	return record, proof, err
 }
 
-// Status says what a consumer does with a record.
-type Status string
-
-const (
-	// Next marks a proven record that follows the last one of its partition. Act only on these records.
-	Next Status = "next"
-	// Gap marks a proven record whose predecessors are missing. See [Follower.SkipTo].
-	Gap Status = "gap"
-	// Refused marks a record without a valid proof.
-	Refused  Status = "refused"
-	repeated Status = "repeated"
-)
-
-func statusOf(number, last uint64) Status {
-	switch {
-	case number <= last:
-		return repeated
-	case number == last+1:
-		return Next
-	}
-	return Gap
-}
-
-var errUnproven = refuse("record.unproven", "no commits record or epoch change proves the record")
-
-// A position is the last number that the consumer got from a partition. No later record is below the height.
-type position struct{ seq, height uint64 }
-
-// A verifier judges records without any I/O. A call that returns errUnproven changes nothing, and may be repeated.
-type verifier struct {
-	genesis   *genesis
-	epochs    *epochs
-	positions map[Partition]position
-	// The position in the commits, which is 0 until the first proven record.
-	commits  position
-	outboxes map[uint64]outbox
-	// The heads of the newest commits record, and its height.
-	heads       map[Partition]uint64
-	headsHeight uint64
-}
-
-func newVerifier(data []byte, chain Hash, topics []string) (*verifier, error) {
-	opened, err := openGenesis(data, chain)
-	if err != nil {
-		return nil, err
-	}
-	positions := map[Partition]position{}
-	for _, topic := range opened.Topics {
-		if slices.Contains(topics, topic.Name) {
-			for number := range int32(topic.Partitions) {
-				positions[Partition{topic.Name, number}] = position{}
-			}
+// headsOf returns the newest number of each partition of a topic. A missing entry stands for 0.
+func (r *commitsRecord) headsOf(topic int) []uint64 {
+	for _, heads := range r.Heads {
+		if int(heads.Topic) == topic {
+			return heads.Seqs
 		}
 	}
-	for _, topic := range topics {
-		first := Partition{Topic: topic}
-		if _, ok := positions[first]; !ok || first == commitsPartition || first == epochsPartition {
-			return nil, fmt.Errorf("%s is not a topic of the chain's records, such as control.events.v1", topic)
-		}
-	}
-	return &verifier{genesis: opened, epochs: newEpochs(&opened.head, chain, nil), positions: positions, outboxes: map[uint64]outbox{}}, nil
+	return nil
 }
 
-func (v *verifier) judgeEpochChange(data []byte) (Status, error) {
-	change, err := decodeEpochValue(data)
-	if err != nil {
-		return Refused, err
-	}
-	status := statusOf(change.Decision.Epoch+1, v.epochs.newest().epoch)
-	if status == Next {
-		if err := v.epochs.extend(change); err != nil {
-			return Refused, err
-		}
-	}
-	return status, nil
-}
-
-func (v *verifier) judgeCommits(data []byte) (Status, error) {
-	record, proof, err := decodeCommitValue(data)
-	if err != nil {
-		return Refused, err
-	}
-	d, heads := &record.Decision, v.headsOf(record)
-	number := heads[commitsPartition]
-	if d.Height <= v.commits.height {
-		// A past height teaches nothing, because stolen retired keys could have signed it.
-		if v.commits.seq == 0 || number > v.commits.seq {
-			return Refused, refuse("record.order", "height %d follows height %d", d.Height, v.commits.height)
-		}
-		return repeated, nil
-	}
-	if err = proof.checkHistory(d, v.epochs.newest().chain); err == nil {
-		err = v.epochs.prove(d, proof)
-	}
-	if CodeOf(err) == "receipt.epoch_unknown" {
-		return Refused, errUnproven
-	} else if err != nil {
-		return Refused, err
-	}
-	v.outboxes[d.Height] = d.Outbox
-	if d.Height > v.headsHeight {
-		v.heads, v.headsHeight = heads, d.Height
-	}
-	if v.commits.seq > 0 && number != v.commits.seq+1 {
-		return statusOf(number, v.commits.seq), nil
-	}
-	v.commits = position{number, d.Height}
-	return Next, nil
-}
-
-func (v *verifier) headsOf(record *commitsRecord) map[Partition]uint64 {
-	heads := map[Partition]uint64{}
-	for _, topic := range record.Heads {
-		for number, seq := range topic.Seqs {
-			if int(topic.Topic) < len(v.genesis.Topics) {
-				heads[Partition{v.genesis.Topics[topic.Topic].Name, int32(number)}] = seq
-			}
-		}
-	}
-	return heads
-}
-
-// judgeRecord returns the record unless it is refused or repeated.
-func (v *verifier) judgeRecord(from Partition, data []byte) (Status, *controlRecord, error) {
+// readRecord decodes a record that was read from this partition. [controlRecord.checkAgainst] then proves it.
+func readRecord(from partition, data []byte) (*controlRecord, error) {
 	record, err := decodeRecord(data)
-	if err != nil {
-		return Refused, nil, err
+	if err == nil && (record.Leaf.Topic != from.topic || record.Leaf.Partition != uint32(from.number)) {
+		return nil, refuse("record.partition", "the record belongs to %s/%d", record.Leaf.Topic, record.Leaf.Partition)
 	}
-	if record.Leaf.Topic != from.Topic || record.Leaf.Partition != uint32(from.Number) {
-		return Refused, nil, refuse("record.partition", "the record belongs to %s/%d", record.Leaf.Topic, record.Leaf.Partition)
-	}
-	status := statusOf(record.Leaf.Seq, v.positions[from].seq)
-	if status == repeated {
-		return repeated, nil, nil
-	}
-	box, isProven := v.outboxes[record.Height]
-	if !isProven {
-		return Refused, nil, errUnproven
-	}
-	if err := record.checkIn(box); err != nil {
-		return Refused, nil, err
-	}
-	if status == Next {
-		v.positions[from] = position{record.Leaf.Seq, record.Height}
-	}
-	return status, record, nil
-}
-
-// forgetOutboxes drops the heights that no partition needs any more.
-func (v *verifier) forgetOutboxes() {
-	needed := v.headsHeight
-	for partition, at := range v.positions {
-		if at.seq >= v.heads[partition] {
-			at.height = v.headsHeight
-			v.positions[partition] = at
-		}
-		needed = min(needed, at.height)
-	}
-	maps.DeleteFunc(v.outboxes, func(height uint64, _ outbox) bool { return height < needed })
+	return record, err
 }

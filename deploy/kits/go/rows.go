@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -21,12 +22,12 @@ type rows struct {
 	known       *epochs
 }
 
-// read decodes the row `/v1/state/NAME` if it exists, and returns the time of its state.
-func (r *rows) read(ctx context.Context, name, tenant, key string, now time.Time, row any) (decided time.Time, err error) {
+// read decodes the row `/v1/state/NAME` if it exists, and returns the decision of its state.
+func (r *rows) read(ctx context.Context, name, tenant, key string, now time.Time, row any) (*decision, error) {
 	ctx, cancel := context.WithTimeout(ctx, nodeWait)
 	defer cancel()
 	if err := r.fetchEpochs(ctx); err != nil {
-		return decided, err
+		return nil, err
 	}
 	var answer struct {
 		Proof struct {
@@ -34,25 +35,53 @@ func (r *rows) read(ctx context.Context, name, tenant, key string, now time.Time
 			Decision jsonProof
 		}
 	}
-	body, err := r.get(ctx, "/v1/state/"+name+"?proof=true&tenant="+url.QueryEscape(tenant))
+	path := "/v1/state/" + name + "?proof=true"
+	if tenant != "" {
+		path += "&tenant=" + url.QueryEscape(tenant)
+	}
+	body, err := r.get(ctx, path)
 	if err := cmp.Or(err, json.Unmarshal(body, &answer)); err != nil {
-		return decided, err
+		return nil, err
 	}
 	d, err := answer.Proof.Decision.prove(r.chain, r.known)
 	if err != nil {
-		return decided, err
+		return nil, err
 	}
-	proof, err := verifyState(answer.Proof.Rows[0], d)
-	switch decided = time.UnixMicro(int64(d.TimeUs)); {
+	switch proof, err := verifyState(answer.Proof.Rows[0], d); {
 	case err != nil:
+		return nil, err
 	case string(proof.Key) != key:
-		err = refuse("state_proof.form", "the node proves another row")
-	case now.Sub(decided) > readerAgeMax:
-		err = refuse("state_proof.height", "the state is old; check the node, and this machine's clock")
+		return nil, refuse("state_proof.form", "the node proves another row")
+	case now.Sub(d.time()) > readerAgeMax:
+		return nil, refuse("state_proof.height", "the state is old; check the node, and this machine's clock")
 	case proof.Value != nil:
-		err = decodeCBOR(*proof.Value, 48<<10, row)
+		return d, decodeCBOR(*proof.Value, 48<<10, row)
 	}
-	return decided, err
+	return d, nil
+}
+
+// nodes take turns, so that a lying node never has the last word for long.
+type nodes []*rows
+
+var errNoNode = errors.New("endpoints.json has no node")
+
+// ask returns once `question` has succeeded for one node.
+func (n nodes) ask(what string, question func(node *rows) error) error {
+	err := errNoNode
+	for range n {
+		node := n[0]
+		n.moveToEnd(node)
+		if err = question(node); err == nil {
+			return nil
+		}
+	}
+	return fmt.Errorf("no node proves %s: %w", what, err)
+}
+
+func (n nodes) moveToEnd(node *rows) {
+	at := slices.Index(n, node)
+	copy(n[at:], n[at+1:])
+	n[len(n)-1] = node
 }
 
 func (r *rows) fetchEpochs(ctx context.Context) error {
@@ -85,10 +114,27 @@ func (r *rows) fetchEpochs(ctx context.Context) error {
 }
 
 func (r *rows) get(ctx context.Context, path string) ([]byte, error) {
+	return r.getAs(ctx, path, "*/*")
+}
+
+// A statusError is a node's refusal of a request, which proves nothing.
+type statusError struct {
+	url    string
+	status int
+}
+
+func (e *statusError) Error() string {
+	return fmt.Sprintf("%s answers %d %s", e.url, e.status, http.StatusText(e.status))
+}
+
+func (r *rows) getAs(ctx context.Context, path, mediaType string) ([]byte, error) {
+	ctx, cancel := context.WithTimeout(ctx, nodeWait)
+	defer cancel()
 	request, err := http.NewRequestWithContext(ctx, "GET", r.node+path, nil)
 	if err != nil {
 		return nil, err
 	}
+	request.Header.Set("Accept", mediaType)
 	if host := request.URL.Hostname(); r.token != "" {
 		if request.URL.Scheme != "https" && host != "localhost" && !net.ParseIP(host).IsLoopback() {
 			return nil, fmt.Errorf("a token for %s needs https", host)
@@ -103,7 +149,7 @@ func (r *rows) get(ctx context.Context, path string) ([]byte, error) {
 	}
 	defer answer.Body.Close()
 	if answer.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("%s answers %s", request.URL, answer.Status)
+		return nil, &statusError{request.URL.String(), answer.StatusCode}
 	}
 	return io.ReadAll(io.LimitReader(answer.Body, genesisBytesMax))
 }
@@ -114,8 +160,7 @@ type jsonProof struct {
 	Path                         [][]byte
 }
 
-// prove returns the decision, unless its proof is invalid or belongs to a past epoch.
-func (j jsonProof) prove(chain Hash, known *epochs) (*decision, error) {
+func (j jsonProof) decode() (*decision, *decisionProof, error) {
 	d, encoded := new(decision), union{Tag: 1, Content: j.Certificate}
 	if len(j.Newer) > 0 {
 		// The byte 0x83 begins an array of three.
@@ -123,7 +168,13 @@ func (j jsonProof) prove(chain Hash, known *epochs) (*decision, error) {
 	}
 	invalid := decodeCBOR(j.Decision, decisionProofBytesMax, d)
 	proof, err := decodeDecisionProof(encoded, d)
-	if err := cmp.Or(invalid, err, proof.checkHistory(d, chain)); err != nil {
+	return d, proof, cmp.Or(invalid, err)
+}
+
+// prove returns the decision, unless its proof is invalid or belongs to a past epoch.
+func (j jsonProof) prove(chain Hash, known *epochs) (*decision, error) {
+	d, proof, err := j.decode()
+	if err := cmp.Or(err, proof.checkHistory(d, chain)); err != nil {
 		return nil, err
 	}
 	if err := known.prove(d, proof); err != nil {

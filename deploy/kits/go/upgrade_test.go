@@ -19,19 +19,6 @@ func laterEvent() []byte {
 	return slices.Concat([]byte{0x72, 2, 0x30, 1}, encodeProto(Event{ContentSHA256: new(plainHash())[:]}), []byte{0xd0, 1, 7})
 }
 
-// emit returns the commits record and the only record of the height 4 × seq.
-func (c *testChain) emit(seq uint64, signers *testSet) (commit, record []byte) {
-	leaf := Leaf{Topic: eventsTopic, Seq: seq, Event: new(tagged("event-id", laterEvent()))[:]}
-	heads := [][]any{{0, []uint64{seq}}, {2, []uint64{seq}}}
-	d := decision{Chain: c.hash, Height: 4 * seq}
-	d.Outbox = outbox{Count: 1, Root: leafHash(encodeProto(leaf)), HeadsHash: tagged("heads", canonical(heads))}
-	signed := signers.certify(&d, signers)
-	proof := canonical([]any{d, []any{1, signed}, heads})
-	leaf.Event = laterEvent()
-	commit = encodeProto(commitValue{d.Height, d.hash().String(), d.StateRoot.String(), 0, &timestamp{}, proof})
-	return commit, encodeProto(controlRecord{Leaf: &leaf, Height: d.Height})
-}
-
 func TestReceiptKeepsUnknownFieldsAndOnlyNewValidatorsRetireKeys(t *testing.T) {
 	c := newTestChain()
 	_, upgrade := c.upgrade()

@@ -153,7 +153,6 @@ var suites = map[string]func(vector) answer{
 	"receipt":     receiptAnswer,
 	"event":       eventAnswer,
 	"proofs":      proofsAnswer,
-	"commits":     commitsAnswer,
 }
 
 // eventAnswer judges the event as a producer does, and its wrapper as a verifier does.
@@ -172,17 +171,15 @@ func eventAnswer(v vector) answer {
 
 var verdicts = map[bool]string{false: "verified", true: "rests on retired keys"}
 
-// proofsAnswer leaves out the lists of rules, which the kit does not read.
 func proofsAnswer(v vector) answer {
-	if v.text("kind") != "record" {
-		return nil
+	read, first, chain := readProvenRecord, new(head), v.hash("chain")
+	if v.text("kind") == "rules" {
+		read = readProvenRules
 	}
-	first, chain := new(head), v.hash("chain")
-	commit, proof, err := decodeCommitValue(v.bytes("commit"))
+	file, err := read(v)
 	if err := cmp.Or(err, decodeCBOR(v.bytes("head"), genesisBytesMax, first), first.check(chain)); err != nil {
 		return expect(err, nil)
 	}
-	file := receiptFile{Decision: commit.Decision, proof: proof}
 	for _, encoded := range v.list("epoch_changes") {
 		change, err := decodeEpochChange(encoded)
 		if err != nil {
@@ -191,10 +188,39 @@ func proofsAnswer(v vector) answer {
 		file.changes = append(file.changes, change)
 	}
 	known := newEpochs(first, chain, nil)
-	checker := verifier{positions: map[Partition]position{}, outboxes: map[uint64]outbox{commit.Decision.Height: commit.Decision.Outbox}}
-	_, _, err = checker.judgeRecord(Partition{v.text("topic"), int32(v.number("partition"))}, v.bytes("record"))
-	err = cmp.Or(file.proveDecision(chain, known), err)
-	return expect(err, answer{"expect": verdicts[known.isRetired(&proof.Top)]})
+	err = file.proveDecision(chain, known)
+	return expect(err, answer{"expect": verdicts[known.isRetired(&file.proof.Top)]})
+}
+
+// readProvenRecord checks a record against its decision, and returns that decision with its unchecked proof.
+func readProvenRecord(v vector) (*receiptFile, error) {
+	commit, proof, commitErr := decodeCommitValue(v.bytes("commit"))
+	record, recordErr := readRecord(partition{v.text("topic"), int32(v.number("partition"))}, v.bytes("record"))
+	if err := cmp.Or(commitErr, recordErr); err != nil {
+		return nil, err
+	}
+	return &receiptFile{Decision: commit.Decision, proof: proof}, record.checkAgainst(&commit.Decision)
+}
+
+// readProvenRules does the same for a list of rules.
+func readProvenRules(v vector) (*receiptFile, error) {
+	d, proof, err := jsonProof{v.bytes("decision"), v.bytes("certificate"), v.bytes("newer"), v.list("path")}.decode()
+	if err != nil {
+		return nil, err
+	}
+	list, err := newSubtreeList([]byte("\x0b"+v.text("scope")+"\x00"), v.bytes("entry"), d.StateRoot)
+	if err != nil {
+		return nil, err
+	}
+	var page []stateRow
+	for _, pair := range v["rows"].([]any) {
+		row := vector{"row": pair}.list("row")
+		page = append(page, stateRow{row[0], row[1]})
+	}
+	if err = list.add(page); err == nil {
+		_, err = list.finish()
+	}
+	return &receiptFile{Decision: *d, proof: proof}, err
 }
 
 func verifySeal(seal Seal, v vector) error {
@@ -274,20 +300,6 @@ func receiptAnswer(v vector) answer {
 	return expect(err, facts)
 }
 
-func commitsAnswer(v vector) answer {
-	checker := must(newVerifier(v.bytes("genesis"), v.hash("chain"), nil))
-	var judged []string
-	for _, record := range v.vectors("records") {
-		judge := checker.judgeCommits
-		if record.text("topic") == epochsPartition.Topic {
-			judge = checker.judgeEpochChange
-		}
-		status, err := judge(record.bytes("value"))
-		judged = append(judged, cmp.Or(CodeOf(err), string(status)))
-	}
-	return answer{"judged": judged}
-}
-
 func isRefusal(expected any) bool {
 	return expected != "ok" && expected != verdicts[false] && expected != verdicts[true]
 }
@@ -321,9 +333,8 @@ func TestRecordOfAnAutomaticRuleHasItsCause(t *testing.T) {
 	// The Rust encoder wrote this field.
 	value := must(hex.DecodeString("72610a072a2f73636f726510021a07616464726573732001280140a84648025a20010101010101010101010101" +
 		"01010101010101010101010101010101010101015a200202020202020202020202020202020202020202020202020202020202020202"))
-	cause := must(DecodeValue[RuleRecord](&Leaf{Value: value})).Cause
-	if cause.Policy != "*/score" || cause.Clause != "address" || cause.ScoreBp != 9000 || len(cause.Keys) != 2 {
-		t.Errorf("the cause is %+v", cause)
+	if rule := must(ruleOfRecord(value)); rule.Policy != "*/score" || rule.Clause != "address" {
+		t.Errorf("the rule is %+v", rule)
 	}
 }
 

@@ -1,9 +1,10 @@
-// The program prints the proven outcome of each decided event, old and new, until Ctrl-C.
+// The program prints the proven rules, and then each change, until Ctrl-C.
 //
 //	go run ./examples/follow
 package main
 
 import (
+	"cmp"
 	"context"
 	"flag"
 	"fmt"
@@ -33,26 +34,16 @@ func main() {
 }
 
 func follow(ctx context.Context, home *cybermesh.Home) error {
-	follower, err := cybermesh.Follow(ctx, cybermesh.FollowerConfig{
-		Kafka: home.Kafka, Genesis: home.Genesis, Chain: home.Chain, Topics: []string{"control.events.v1"},
-	})
-	if err != nil {
-		return err
-	}
-	defer follower.Close()
-	for {
-		record, err := follower.Next(ctx)
+	for update, err := range home.Rules(ctx, "") {
 		if err != nil {
 			return err
 		}
-		if record.Status != cybermesh.Next {
-			log.Printf("%v, offset %d: %s %v", record.Partition, record.Offset, record.Status, record.Refusal)
-			continue
+		if update.Cause != cybermesh.Change {
+			log.Printf("%s at height %d, with %d rules %s", update.Cause, update.Height, len(update.Rules), update.Note)
 		}
-		decided, err := cybermesh.DecodeValue[cybermesh.EventRecord](record.Leaf)
-		if err != nil {
-			return err
+		for _, rule := range update.Rules {
+			fmt.Println(rule.Subject.Value, rule.Action, cmp.Or(rule.Ending, "active"), rule.Policy)
 		}
-		fmt.Printf("%x %s\n", decided.EventID, decided.Outcome)
 	}
+	return nil
 }
