@@ -218,7 +218,7 @@ case "${1:-}" in
         start "$folder" >/dev/null
         [ -z "${KAFKA_SECURE:-}" ] || export KAFKA_CLIENT=$folder/client
         # Scenarios use the Python client to verify records.
-        export KAFKA_PYTHON=$PY PYTHONPATH=$PWD/deploy/kits/python
+        export KAFKA_PYTHON=$PY PYTHONPATH=$PWD/deploy/kits/python:$PWD/tests/support
         KAFKA_BOOTSTRAP=$(cat "$folder/bootstrap") KAFKA_FOLDER=$folder KAFKA_SCRIPT=$PWD/scripts/kafka.sh "$@"
         ;;
     *) fail "run <command…> | start [folder] | down, up, stop <folder>" ;;

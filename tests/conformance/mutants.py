@@ -21,15 +21,12 @@ from cryptography.exceptions import InvalidSignature
 
 MODULES = """announced bundle cbor certificates consensus ed25519 epochs events event_rules genesis keys messages outbox
 protobuf receipt records schema state trees""".split()
-# These functions encode, sign, compute or pause a live consumer, and validate no input.
+# These functions encode, sign or compute, and validate no input.
 SKIPPED = {
     "_head",
     "new",
     "of",
     "sign_bundle",
-    "has_capacity",
-    "mark_pending",
-    "waits_below",
     "_decode",
     "_is_neutral",
 }

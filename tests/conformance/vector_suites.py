@@ -11,13 +11,13 @@ from cybermesh.certificates import Committee
 from cybermesh.consensus import Decision, DecisionCertificate, EpochChange, Validator, ValidatorSet
 from cybermesh.epochs import EpochMemory, KnownEpochs, read_memory
 from cybermesh.events import SignedEvent
-from cybermesh.genesis import Genesis, GenesisHead, open_genesis
+from cybermesh.genesis import GenesisHead, open_genesis
 from cybermesh.keys import KeyList
 from cybermesh.messages import SIGNED_EVENT
 from cybermesh.outbox import check_in_outbox, record_from_bytes
 from cybermesh.protobuf import decode, encode
 from cybermesh.receipt import CERTIFICATE, HISTORY, HistoryProof, Receipt, TxLeaf, prove, verify_receipt
-from cybermesh.records import COMMITS, EPOCHS, CommitsRecord, OutboxHeads, RecordVerifier
+from cybermesh.records import COMMITS, EPOCHS, CommitsRecord, OutboxHeads, check_emitted, read_record
 from cybermesh.refusal import Refusal, ensure
 from cybermesh.schema import decode_canonical
 from cybermesh.state import EntryProof, StateProof, SubtreeList, check_state, inner_hash, leaf_hash
@@ -204,14 +204,41 @@ def subtree(case) -> dict:
 
 
 def commits(case) -> dict:
-    genesis, chain = hexes([case["genesis"], case["chain"]])
-    consumer, status = RecordVerifier(open_genesis(genesis, chain)), []
-    for offset, published in enumerate(case["records"]):
-        consumer.push((published["topic"], 0), offset, bytes.fromhex(published["value"]))
-        consumer.mark_pending()
-        consumer.expire_marked()
-        status += [read.refusal.code if read.refusal else read.status for read in consumer.poll()]
-    return {"judged": status}
+    """Judges by the steps of wire.md, "Live consumers". The kit's follower uses the same checks, and drops refusals."""
+    genesis = open_genesis(*hexes([case["genesis"], case["chain"]]))
+    known, topic = KnownEpochs(genesis.committee, [], None), genesis.topics.index([COMMITS[0], 1])
+    last = height = 0
+
+    def judge_epoch_change(value: bytes) -> str:
+        change = decode_value(EpochChange, value)
+        status = _status(change.decision.epoch + 1, len(known.committees) - 1)
+        if status == "next":
+            known.extend(change)
+        return status
+
+    def judge_commit(value: bytes) -> str:
+        nonlocal last, height
+        commit = decode_value(CommitsRecord, value)
+        [number] = commit.heads_of(topic)
+        if commit.decision.height <= height:
+            return "repeated" if last and number <= last else "record.order"
+        prove(commit.decision, commit.decision_proof, genesis.committee.chain, known)
+        if (status := _status(number, last) if last else "next") == "next":
+            last, height = number, commit.decision.height
+        return status
+
+    judged = []
+    for published in case["records"]:
+        judge = judge_epoch_change if published["topic"] == EPOCHS[0] else judge_commit
+        try:
+            judged.append(judge(bytes.fromhex(published["value"])))
+        except Refusal as refusal:
+            judged.append(refusal.code.replace("receipt.epoch_unknown", "record.unproven"))
+    return {"judged": judged}
+
+
+def _status(number: int, last: int) -> str:
+    return "repeated" if number <= last else "next" if number == last + 1 else "gap"
 
 
 def proofs(case) -> dict:
@@ -226,20 +253,9 @@ def proofs(case) -> dict:
 
 
 def _proven_record(case, chain: bytes, known: KnownEpochs) -> tuple:
-    """Gives both records to a consumer. A case has no genesis file, so the topics are made up."""
-    commit_value, record_value = hexes([case["commit"], case["record"]])
-    topics = [(COMMITS[0], 1), (EPOCHS[0], 1), (case["topic"], case["partition"] + 1)]
-    consumer = RecordVerifier(Genesis(known.committee(0), "", 0, topics))
-    consumer.known = known
-    consumer.push(COMMITS, 0, commit_value)
-    consumer.push((case["topic"], case["partition"]), 0, record_value)
-    consumer.mark_pending()
-    consumer.expire_marked()
-    for read in consumer.poll():
-        if read.refusal:
-            raise read.refusal
-
-    commit = decode_value(CommitsRecord, commit_value)
+    commit = decode_value(CommitsRecord, bytes.fromhex(case["commit"]))
+    record = read_record((case["topic"], case["partition"]), bytes.fromhex(case["record"]))
+    check_emitted(record, commit.decision)
     return prove(commit.decision, commit.decision_proof, chain, known), {}
 
 

@@ -38,6 +38,8 @@ class Chain:
         self.head = [1, 0, 1, first, self.protocol, hashes.tagged(hashes.GENESIS_CONTENT, genesis)]
         self.id = hashes.tagged(hashes.GENESIS, cbor.encode(self.head))
         self.trust = genesis, self.id
+        # The number of decisions with records, and the hash of the newest one.
+        self.commits, self.last_commit = 0, self.id
 
     def decide(self, tx_root=ZERO, outbox=(0, ZERO, ZERO, ZERO), following=None) -> tuple:
         """Returns the next decision and its certificate as lists. `following` has the next validators and version."""
@@ -63,7 +65,7 @@ class Chain:
 
     def emit(self, event: bytes = b"") -> None:
         """Decides a height with two records of `EVENTS` and one of `POLICY`, each with this event."""
-        number = 1 + sum(partition_id == COMMITS for partition_id, _ in self.published)
+        self.commits = number = self.commits + 1
         places = [(*EVENTS, 2 * number - 1), (*EVENTS, 2 * number), (*POLICY, number)]
         leaves = [
             LEAF.new(
@@ -83,8 +85,9 @@ class Chain:
             [2, [0, 0, 0, 2 * number]],
             [3, [number, 0, 0, 0]],
         ]
-        outbox = 3, trees.root(covered), hashes.tagged(hashes.HEADS, cbor.encode(heads)), ZERO
+        outbox = 3, trees.root(covered), hashes.tagged(hashes.HEADS, cbor.encode(heads)), self.last_commit
         decision, certificate = self.decide(outbox=outbox)
+        self.last_commit = Decision.from_cbor(decision).hash()
         self.published.append(
             (COMMITS, encode_value(CommitsRecord.from_cbor([decision, [1, certificate], heads])))
         )

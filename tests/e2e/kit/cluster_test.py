@@ -7,20 +7,19 @@ The script prints one line for each check, then `N passed, M failed`.
 
 import json
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Event, Thread
 from unittest.mock import patch
 
 import clusters
+from cybermesh import OLDEST
 from cybermesh.home import FIRST_STREAM, Home
-from cybermesh.kafka import follow
-from cybermesh.records import NEXT
 from support import TIMEOUT_S, assert_equal, run_checks, until
 
 
 class Cluster(clusters.Cluster):
-    """A running cluster, with a detector and a consumer."""
+    """A running cluster, with a detector."""
 
     def report(self, address: str):
         producer = Home(str(self.home)).producer()
@@ -34,11 +33,6 @@ class Cluster(clusters.Cluster):
         assert_equal(producer.flush(), 0)
         return producer
 
-    def keys(self, topic: str) -> list:
-        """Returns the keys of the proven records that a new consumer of a topic sees."""
-        settings = {"bootstrap.servers": self.endpoints["brokers"][0], "log_level": 0}
-        return [read.leaf.key for read in next(follow(settings, *self.trust, [topic])) if read.status == NEXT]
-
 
 def a_node_proves_the_highest_number_of_a_stream(cluster: Cluster) -> None:
     home = Home(str(cluster.home))
@@ -50,8 +44,8 @@ def a_node_proves_the_highest_number_of_a_stream(cluster: Cluster) -> None:
 
 
 def an_enrolment_has_a_proven_record(cluster: Cluster) -> None:
-    keys = until("the record of the agent that `dev` enrols", lambda: cluster.keys("control.agents.v1"))
-    assert_equal(keys[0].startswith(b"acme\0acme/"), True)
+    with closing(Home(str(cluster.home)).records("control.agents.v1", OLDEST)) as records:
+        assert_equal(next(records).key.startswith(b"acme\0acme/"), True)
 
 
 def an_endless_answer_gives_way_to_the_next_node(cluster: Cluster) -> None:
@@ -90,10 +84,11 @@ def a_label_of_the_detector_fires_a_policy_whose_rule_is_proven(cluster: Cluster
     )
     keys = [f"--key={cluster.home}/administrators/admin-{number}.key" for number in (1, 2)]
     cluster.cli("policy", "add", file, *keys, cwd=cluster.home)
-    cluster.report(address)
-    until(
-        "the policy's rule", lambda: any(address.encode() in key for key in cluster.keys("control.policy.v1"))
-    )
+    with closing(Home(str(cluster.home)).rules()) as updates:
+        next(updates)
+        cluster.report(address)
+        rule = next(rule for update in updates for rule in update.rules if rule.subject == address)
+    assert_equal((rule.action, rule.policy, rule.clause), ("deny", "acme/scans", "ssh"))
 
 
 def main() -> int:

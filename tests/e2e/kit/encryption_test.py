@@ -12,7 +12,7 @@ import sqlite3
 import sys
 import time
 from base64 import b64decode, b64encode
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import count
 from pathlib import Path
@@ -21,10 +21,10 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 import clusters
-from cybermesh import NEXT, Reader, ReaderKeys, Refusal, Seqs, SignedProducer, follow, open_key_file
+from cybermesh import OLDEST, Home, Reader, ReaderKeys, Refusal, Seqs, SignedProducer, open_key_file
 from cybermesh.bundle import Bundle, sign_bundle
 from cybermesh.consensus import Decision
-from cybermesh.events import decode_event, event_id
+from cybermesh.events import decode_event
 from cybermesh.event_json import event_from_fields
 from cybermesh.hashes import sha256
 from cybermesh.messages import EVENT
@@ -251,19 +251,11 @@ def producer_stores_and_sends_only_ciphertexts(cluster: Cluster) -> None:
             producer.flush()
         assert_equal([future.done() for future in futures], [False] * 3, "stored despite the failure")
     assert_equal(producer.flush(), 0)
-    ids, events, reads = (
-        [future.result() for future in futures],
-        {},
-        follow(cluster.settings, *cluster.trust, ["control.events.v1"]),
-    )
-
-    def are_decided() -> bool:
-        encoded = [read.leaf.event for read in next(reads) if read.status == NEXT and read.leaf.event]
-        events.update({event_id(event): event for event in encoded})
-        return set(ids) <= events.keys()
-
-    until("the records of the events", are_decided)
-    reads.close()
+    ids, events = [future.result() for future in futures], {}
+    with closing(Home(str(cluster.home)).events(OLDEST)) as decided:
+        while not set(ids) <= events.keys():
+            if event := next(decided).event:
+                events[event.id] = event.encoded
     assert_equal([decode_event(events[one]).seq for one in ids], [1, 2, 3], "the numbers")
     opener = cluster.reader_keys()
     assert_equal(

@@ -1,28 +1,30 @@
-"""Tests the kit's consumer against the broker in KAFKA_BOOTSTRAP, or against librdkafka's mock broker.
+"""Tests the followers of both kits against a hostile writer of Kafka, with a chain in memory and librdkafka's mock broker.
 
     python kafka_test.py
 
 The script prints one line for each check, then `N passed, M failed`.
 """
 
+import json
 import os
 import sys
 import tempfile
-import time
+from base64 import b64encode
+from contextlib import contextmanager
 from pathlib import Path
-from types import SimpleNamespace
-from unittest.mock import patch
 
 import confluent_kafka as client
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from chains import EVENTS, POLICY, Chain
-from cybermesh.kafka import follow, follow_records
-from cybermesh.genesis import open_genesis
-from cybermesh.hashes import sha256
-from cybermesh.records import COMMITS, EPOCHS, GAP, NEXT, REFUSED, REPEATED, CommitsRecord, RecordVerifier
+from cybermesh import OLDEST, cbor
 from cybermesh.announced import decode_value, encode_value
-from support import assert_equal, run_checks
+from cybermesh.hashes import sha256
+from cybermesh.messages import CONTROL_RECORD
+from cybermesh.protobuf import decode, encode
+from cybermesh.records import COMMITS, EPOCHS, CommitsRecord
+from followers import Kits, node
+from support import TIMEOUT_S, assert_equal, assert_in, run_checks
 
 TOPICS = [("ai.anomalies.v1", 4), (COMMITS[0], 1), (EPOCHS[0], 1), (EVENTS[0], 4), (POLICY[0], 4)]
 
@@ -37,15 +39,20 @@ def _mock_broker():
 
 def main() -> int:
     """Runs every check and returns the exit code."""
-    return run_with_broker(
-        only_proven_records_are_applied,
-        expired_beginning_is_reported_as_a_gap,
-        expired_proofs_and_partitions_are_gaps,
-        records_after_their_commits_record_are_no_gap,
-        records_just_before_their_commits_record_are_applied,
-        consumer_goes_on_after_an_upgrade,
-        consumer_forgets_only_needless_outboxes,
+    checks = (
+        forged_repeated_and_reordered_records_change_nothing,
+        missing_records_give_one_gap_and_forgeries_cannot_widen_it,
+        missing_commits_record_gives_a_gap_only_for_its_records,
+        commits_record_that_is_sent_again_at_the_end_closes_its_hole,
+        late_record_within_the_patience_is_no_gap,
+        records_before_their_commits_record_wait_for_it,
+        follower_goes_on_after_an_upgrade,
+        retired_keys_prove_nothing_although_one_node_hides_their_end,
+        position_resumes_within_a_height_in_either_kit,
+        empty_position_and_that_of_another_topic_are_refused,
     )
+    with tempfile.TemporaryDirectory() as directory:
+        return run_checks(checks, Kits(Path(directory)))
 
 
 def run_with_broker(*checks) -> int:
@@ -63,16 +70,6 @@ def run_with_broker(*checks) -> int:
     return code
 
 
-def _four_heights() -> tuple:
-    """Returns a genesis, its hash, and the records of four heights. Other validators decide the last height."""
-    chain = Chain()
-    for _ in range(3):
-        chain.emit()
-    chain.change_epoch("second", 1)
-    chain.emit()
-    return *chain.trust, chain.published
-
-
 def _publish(settings: dict, records) -> None:
     producer = client.Producer(settings)
     for partition_id, value in records:
@@ -80,150 +77,196 @@ def _publish(settings: dict, records) -> None:
     assert_equal(producer.flush(30), 0)
 
 
-def only_proven_records_are_applied(settings: dict, _folder: Path) -> None:
-    """The consumer leaves out repeats, and classifies forged and reordered records in partition order."""
-    genesis, chain, kept = _four_heights()
-    events = [value for partition_id, value in kept if partition_id == EVENTS]
-    altered = events[3][:-1] + bytes([events[3][-1] ^ 1])
-    unproven = events[3].replace((4).to_bytes(32, "big"), (9).to_bytes(32, "big"))
-    forgeries = [
-        events[0],
-        events[1],
-        events[1],
-        altered,
-        unproven,
-        b"made up",
-        events[2],
-        events[4],
-        events[3],
-    ]
-    _publish(settings, [(EVENTS, value) for value in forgeries])
-    # Forged commits records of an unknown epoch overflow the buffer, as do the valid records behind them.
-    commits = next(value for partition_id, value in kept if partition_id == COMMITS)
-    forgery = decode_value(CommitsRecord, commits)
-    forgery.decision.epoch = 99
-    _publish(settings, [*[(COMMITS, encode_value(forgery))] * 2500, *[(COMMITS, commits)] * 2000])
-    # The proofs arrive last, so the event records must wait.
-    _publish(settings, [(partition_id, value) for partition_id, value in kept if partition_id != EVENTS])
-    found = [
-        (read.status, read.number or read.refusal.code)
-        for read in next(follow(settings, genesis, chain, [EVENTS[0]]))
-    ]
-    wrong = [(REFUSED, "proof.root"), (REFUSED, "proof.root"), (REFUSED, "record.malformed")]
-    assert_equal(found, [(NEXT, 1), (NEXT, 2), *wrong, (NEXT, 3), (GAP, 5), (NEXT, 4), (GAP, 8)])
+def _chain(heights: int) -> Chain:
+    """Returns a chain whose height n has the records 2n − 1 and 2n of `EVENTS`."""
+    chain = Chain()
+    for _ in range(heights):
+        chain.emit()
+    return chain
 
 
-def expired_beginning_is_reported_as_a_gap(_settings: dict, _folder: Path) -> None:
-    """An agent that silently started at the third rule would miss the first two denials."""
+def _of(chain: Chain, partition: tuple) -> list:
+    return [record for record in chain.published if record[0] == partition]
+
+
+def _altered(record: tuple, height: int = 0, **fields) -> tuple:
+    forgery = decode(CONTROL_RECORD, record[1])
+    forgery.height = height or forgery.height
+    vars(forgery.leaf).update(fields)
+    return record[0], encode(CONTROL_RECORD, forgery)
+
+
+def _epochs_of(changes: list):
+    """Returns a node that serves these epoch changes, and no state."""
+
+    def answer(target: str, _accept: str) -> tuple:
+        if not target.startswith("/v1/epoch-changes?from_epoch="):
+            return 503, b""
+        page = [b64encode(cbor.encode(change)).decode() for change in changes[int(target.split("=")[1]) :]]
+        return 200, json.dumps({"epoch_changes": page}).encode()
+
+    return node(answer)
+
+
+@contextmanager
+def _published(kits: Kits, chain: Chain, records: list):
+    """Yields a client's directory, and the settings of a broker with these records. The first node hides all epochs."""
     inner, broker = _mock_broker()
-    genesis, chain, kept = _four_heights()
-    first = [value for partition_id, value in kept if partition_id == POLICY][:2]
     settings = {"bootstrap.servers": broker, "log_level": 0}
-    _publish(settings, [(partition_id, value) for partition_id, value in kept if value not in first])
-    found = next(follow(settings, genesis, chain, [POLICY[0]]))
-    assert_equal([(read.status, read.number, read.after) for read in found], [(GAP, 3, 0), (NEXT, 4, None)])
+    _publish(settings, records)
+    with _epochs_of([]) as liar, _epochs_of(chain.epoch_changes) as honest:
+        yield kits.home(*chain.trust, broker, [liar, honest]), settings
     inner.flush()
 
 
-def expired_proofs_and_partitions_are_gaps(_settings: dict, _folder: Path) -> None:
-    """The consumer detects gaps that no later sequence number reveals."""
-    genesis, chain, kept = _four_heights()
-    commits, rules = (
-        [value for partition_id, value in kept if partition_id == one] for one in (COMMITS, POLICY)
-    )
-    gaps = []
-    for expired in (commits[:-1], commits, rules, rules[-1:], []):
-        inner, broker = _mock_broker()
-        settings = {"bootstrap.servers": broker, "log_level": 0}
-        _publish(settings, [(partition_id, value) for partition_id, value in kept if value not in expired])
-        gaps.append(any(read.status == GAP for read in next(follow(settings, genesis, chain, [POLICY[0]]))))
-        inner.flush()
-    assert_equal(gaps, [True, True, True, True, False])
+def _is_news(line: dict) -> bool:
+    return line.get("gap") != "unreachable"
 
 
-def records_after_their_commits_record_are_no_gap(_settings: dict, _folder: Path) -> None:
-    """A bridge has died after a commits record, and another bridge writes the records of that height."""
-    inner, broker = _mock_broker()
-    genesis, chain, kept = _four_heights()
-    rules = [record for record in kept if record[0] == POLICY]
-    settings = {"bootstrap.servers": broker, "log_level": 0}
-    _publish(settings, [record for record in kept if record != rules[-1]])
+def _expect(followers: list, expected: list) -> None:
+    """Compares the numbers and gaps. A follower has read all records when it reports that the nodes prove no state."""
 
-    class Late(RecordVerifier):
-        """Publishes all rules again once the consumer has found the last one lacking in two passes."""
+    def is_done(lines: list) -> bool:
+        return sum(map(_is_news, lines)) >= len(expected) and bool(lines) and not _is_news(lines[-1])
 
-        passes = 0
-
-        def waits_below(self, ends: dict) -> bool:
-            self.passes += POLICY in ends and COMMITS not in ends
-            if self.passes == 2:
-                _publish(settings, rules)
-            return super().waits_below(ends)
-
-    records = Late(open_genesis(genesis, chain), [POLICY[0]])
-    found = next(follow_records(settings, records))
-    assert_equal([(read.status, read.number) for read in found], [(NEXT, number) for number in range(1, 5)])
-    inner.flush()
+    for follower in followers:
+        follower.until(f"the results {expected}", lambda: is_done(follower.lines()))
+        found = [line.get("seq") or line["gap"] for line in follower.lines() if _is_news(line)]
+        assert_equal(found, expected, follower.log.stem)
 
 
-def records_just_before_their_commits_record_are_applied(_settings: dict, _folder: Path) -> None:
-    """A lying bridge writes the only copies of records, and their proofs when the consumer has read to the end."""
-    inner, broker = _mock_broker()
-    genesis, chain, kept = _four_heights()
-    settings = {"bootstrap.servers": broker, "log_level": 0}
-    _publish(settings, [record for record in kept if record[0] != COMMITS])
-
-    class Premature(RecordVerifier):
-        """Publishes the commits records in the third round in which rules wait, and then lets the clock run."""
-
-        rounds = 0
-
-        def poll(self):
-            self.rounds += bool(self.streams[POLICY].waiting)
-            if self.rounds == 3:
-                _publish(settings, [record for record in kept if record[0] == COMMITS])
-            return super().poll()
-
-    records = Premature(open_genesis(genesis, chain), [POLICY[0]])
-    clock = SimpleNamespace(
-        monotonic=lambda: time.monotonic() if records.rounds >= 3 else 0, sleep=time.sleep
-    )
-    with patch("cybermesh.kafka.time", clock):
-        found = next(follow_records(settings, records))
-    assert_equal([(read.status, read.number) for read in found], [(NEXT, number) for number in range(1, 5)])
-    inner.flush()
+def _expect_of(kits: Kits, chain: Chain, records: list, expected: list) -> None:
+    with (
+        _published(kits, chain, records) as (home, _),
+        kits.follow(home, EVENTS[0], OLDEST, 0.5) as followers,
+    ):
+        _expect(followers, expected)
 
 
-def consumer_goes_on_after_an_upgrade(_settings: dict, _folder: Path) -> None:
+def forged_repeated_and_reordered_records_change_nothing(kits: Kits) -> None:
+    """Each forgery has an event, which no proven record has. The floods exceed a partition's queue."""
+    chain, event = _chain(3), b"\xaa\x01\x20" + sha256(b"")
+    commits, events = _of(chain, COMMITS), _of(chain, EVENTS)
+    of_unknown_epoch, unsigned = (decode_value(CommitsRecord, commits[0][1]) for _ in range(2))
+    of_unknown_epoch.decision.epoch, unsigned.decision.outbox.root = 99, bytes(32)
+    records = [(COMMITS, encode_value(of_unknown_epoch))] * 50 + [(COMMITS, encode_value(unsigned))]
+    records += [(COMMITS, b"made up")] * 5000 + [commits[2], commits[0], *commits]
+    records += [(EVENTS, b"made up")] * 5000 + [events[5], (EVENTS, _of(chain, POLICY)[0][1])]
+    for record in events:
+        records += [_altered(record, event=event), _altered(record, 10**9, event=event), record, record]
+
+    with (
+        _published(kits, chain, records) as (home, _),
+        kits.follow(home, EVENTS[0], OLDEST, 0.5) as followers,
+    ):
+        _expect(followers, [1, 2, 3, 4, 5, 6])
+        for follower in followers:
+            assert_equal(
+                [line["event_bytes"] for line in follower.first(6, _is_news)], [0] * 6, follower.log.stem
+            )
+
+
+def missing_records_give_one_gap_and_forgeries_cannot_widen_it(kits: Kits) -> None:
+    chain = _chain(5)
+    commits, events = _of(chain, COMMITS), _of(chain, EVENTS)
+    _expect_of(kits, chain, commits + events[:1] + events[6:], [1, "missing", 7, 8, 9, 10])
+
+    # No later record reveals the loss of the newest ones, and the forgery claims a hole without end.
+    records = commits[:2] + events[:2] + [_altered(events[2], seq=10**9)]
+    with _published(kits, chain, records) as (home, settings):
+        with kits.follow(home, EVENTS[0], OLDEST, 0.5) as followers:
+            _expect(followers, [1, 2, "missing"])
+            _publish(settings, events[4:6])
+            _publish(settings, commits[2:3])
+            _expect(followers, [1, 2, "missing", 5, 6])
+
+
+def missing_commits_record_gives_a_gap_only_for_its_records(kits: Kits) -> None:
+    chain = _chain(4)
+    records = [record for record in chain.published if record != _of(chain, COMMITS)[1]]
+    _expect_of(kits, chain, records, [1, 2, "missing", 5, 6, 7, 8])
+
+
+def commits_record_that_is_sent_again_at_the_end_closes_its_hole(kits: Kits) -> None:
+    chain = _chain(4)
+    first, second, *others = _of(chain, COMMITS)
+    _expect_of(kits, chain, [first, *others, second, *_of(chain, EVENTS)], [1, 2, 3, 4, 5, 6, 7, 8])
+
+
+def late_record_within_the_patience_is_no_gap(kits: Kits) -> None:
+    """A bridge dies within a height. Another one writes the last record when impatient followers have given it up."""
+    chain = _chain(1)
+    first, last = _of(chain, EVENTS)
+    with _published(kits, chain, [*_of(chain, COMMITS), first]) as (home, settings):
+        with kits.follow(home, EVENTS[0], OLDEST, TIMEOUT_S) as followers:
+            for follower in followers:
+                follower.first(1)
+            with kits.follow(home, EVENTS[0], OLDEST, 0.5) as impatient:
+                _expect(impatient, [1, "missing"])
+            _publish(settings, [first, last])
+            for follower in followers:
+                assert_equal([line.get("seq") for line in follower.first(2)], [1, 2], follower.log.stem)
+
+
+def records_before_their_commits_record_wait_for_it(kits: Kits) -> None:
+    chain = _chain(2)
+    with _published(kits, chain, _of(chain, EVENTS)) as (home, settings):
+        with kits.follow(home, EVENTS[0], OLDEST, 0.5) as followers:
+            _expect(followers, [])
+            _publish(settings, _of(chain, COMMITS))
+            _expect(followers, [1, 2, 3, 4])
+
+
+def follower_goes_on_after_an_upgrade(kits: Kits) -> None:
     """The events of the new version have a field 26. A commits record that claims another format stops nothing."""
-    inner, broker = _mock_broker()
-    settings = {"bootstrap.servers": broker, "log_level": 0}
-    chain, event = Chain(), b"\xaa\x01\x20" + sha256(b"") + b"\xd0\x01\x07"
-    chain.emit()
-    chain.change_epoch(chain.validators, 99)
-    chain.emit(event)
+    chain, event = _chain(1), b"\xaa\x01\x20" + sha256(b"") + b"\xd0\x01\x07"
     claim = decode_value(CommitsRecord, chain.published[0][1])
     claim.decision.version = 2
-    _publish(settings, [(COMMITS, encode_value(claim)), *chain.published])
+    with _published(kits, chain, [(COMMITS, encode_value(claim)), *chain.published]) as (home, settings):
+        with kits.follow(home, EVENTS[0], OLDEST, 0.5) as followers:
+            _expect(followers, [1, 2])
+            chain.published.clear()
+            chain.change_epoch(chain.validators, 99)
+            chain.emit(event)
+            _publish(settings, chain.published)
+            _expect(followers, [1, 2, 3, 4])
+            assert_equal([follower.first(4, _is_news)[3]["event_bytes"] for follower in followers], [38, 38])
 
-    found = next(follow(settings, *chain.trust, [EVENTS[0]]))
-    assert_equal([(read.status, read.leaf.event) for read in found], [(NEXT, b"")] * 2 + [(NEXT, event)] * 2)
-    inner.flush()
+
+def retired_keys_prove_nothing_although_one_node_hides_their_end(kits: Kits) -> None:
+    """A thief of the first validators' keys continues their chain beyond its end, and writes to Kafka first."""
+    chain, stolen = _chain(1), _chain(1)
+    chain.change_epoch("second", 1)
+    chain.emit()
+    stolen.decide()
+    stolen.emit()
+    stolen.emit()
+    _expect_of(kits, chain, stolen.published + chain.published, [1, 2, 3, 4])
 
 
-def consumer_forgets_only_needless_outboxes(_settings: dict, _folder: Path) -> None:
-    """The rules arrive one by one after all proofs, and then once more."""
-    genesis, chain, kept = _four_heights()
-    rules = [record for record in kept if record[0] == POLICY]
-    records = RecordVerifier(open_genesis(genesis, chain), [EVENTS[0], POLICY[0]])
+def position_resumes_within_a_height_in_either_kit(kits: Kits) -> None:
+    chain = _chain(50)
+    with _published(kits, chain, chain.published) as (home, _):
+        with kits.follow(home, EVENTS[0], OLDEST, 0.5) as followers:
+            of_python, of_go = (follower.first(97, _is_news)[-1]["position"] for follower in followers)
+        assert_equal(of_python, of_go, "the position")
+        with kits.follow(home, EVENTS[0], of_python, 0.5) as followers:
+            _expect(followers, [98, 99, 100])
+            assert_equal(
+                [follower.lines()[-1]["commits"] for follower in followers], [2, 2], "commits records"
+            )
 
-    found = []
-    for offset, (partition_id, value) in enumerate([one for one in kept if one not in rules] + rules * 2):
-        records.outboxes_max = 0
-        records.push(partition_id, offset, value)
-        found += [read.status for read in records.poll() if read.partition_id == POLICY]
-    assert_equal(found, [NEXT] * 4 + [REPEATED] * 4)
-    assert_equal(list(records.outboxes), [])
+
+def empty_position_and_that_of_another_topic_are_refused(kits: Kits) -> None:
+    chain = _chain(1)
+    with _published(kits, chain, chain.published) as (home, _):
+        with kits.follow(home, POLICY[0], OLDEST, 0.5) as followers:
+            position = followers[0].first(1, _is_news)[0]["position"]
+        for wrong in ("", position):
+            with kits.follow(home, EVENTS[0], wrong, 0.5) as followers:
+                for follower in followers:
+                    follower.child.wait(TIMEOUT_S)
+                    assert_in("another chain or topic", follower.log.read_text(), follower.log.stem)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Installs the kit in a new virtual environment, and runs the README's three examples against `cybermesh dev`.
+"""Installs the kit in a new virtual environment, and runs the README's examples against `cybermesh dev`.
 
     python readme_test.py FOLDER      # the folder that contains the `cybermesh` program
 
@@ -20,7 +20,13 @@ from clusters import Cluster, dev
 from support import KIT, ROOT, Process, assert_equal, assert_in, run, run_checks, until
 
 README = (KIT / "README.md").read_text(encoding="utf-8")
-EXAMPLES = {"send.py": "Send an event", "follow.py": "Follow records", "verify.py": "Verify a receipt"}
+EXAMPLES = {
+    "send.py": "Send an event",
+    "rules.py": "Follow rules",
+    "events.py": "Follow events",
+    "verdicts.py": "Follow verdicts",
+    "verify.py": "Verify a receipt",
+}
 EXAMPLE_LINES_MAX = 10
 ADDRESS = "198.51.100.7"
 
@@ -87,7 +93,7 @@ def examples_are_short_and_pass_strict_type_checks(reader: Reader) -> None:
         reader.venv / "bin/python",
     ]
     # The example of encryption continues the others.
-    context = printed("Follow records", "python")
+    context = printed("Follow events", "python")
     (reader.folder / "encrypt.py").write_text(
         context + printed("Encrypt payloads", "python"), encoding="utf-8"
     )
@@ -104,12 +110,34 @@ def each_run_sends_an_event_with_the_next_number(reader: Reader) -> None:
     until("the finding", lambda: reader.cluster.get(f"/v1/state/ip/{ADDRESS}", tenant="acme").get("score"))
 
 
-def follower_prints_old_and_new_records(reader: Reader) -> None:
-    log = reader.folder / "follow.log"
-    with Process(log, reader.shell("Follow records"), cwd=reader.folder, env=reader.env) as follower:
-        follower.until("the records of two events", lambda: log.read_text().count(ADDRESS) == 2)
+def follower_prints_old_and_new_events_and_resumes(reader: Reader) -> None:
+    log, position = reader.folder / "events.log", reader.folder / "position"
+    with Process(log, reader.shell("Follow events"), cwd=reader.folder, env=reader.env) as follower:
+        follower.until("two events", lambda: log.read_text().count(ADDRESS) == 2)
+        before = position.read_text()
         reader.run("Send an event")
-        follower.until("the record of a new event", lambda: log.read_text().count(ADDRESS) == 3)
+        follower.until("a new event", lambda: log.read_text().count(ADDRESS) == 3)
+        follower.until("its position", lambda: position.read_text() not in ("", before))
+    log.unlink()
+    reader.run("Send an event")
+    with Process(log, reader.shell("Follow events"), cwd=reader.folder, env=reader.env) as follower:
+        follower.until("the event of the pause", lambda: reader.sent_id() in log.read_text())
+    # The follower may have ended between an event and its position.
+    assert_equal(log.read_text().count(ADDRESS) <= 2, True, "the old events are not repeated")
+
+
+def a_false_positive_ends_its_rule_and_becomes_a_label(reader: Reader) -> None:
+    address, options = "198.51.100.8", {"cwd": reader.folder, "env": reader.env}
+    rules, verdicts = reader.folder / "rules.log", reader.folder / "verdicts.log"
+    with Process(rules, ["python", KIT / "examples/detector.py", address], **options) as detector:
+        detector.until("the detector's rule", lambda: f"{address} deny active" in rules.read_text())
+    rules.unlink()
+    with Process(rules, reader.shell("Follow rules"), **options) as follower:
+        follower.until("the list", lambda: f"{address} deny active" in rules.read_text())
+        reader.cluster.cli("rule", "lift", address, "--false-positive", "--reason", "our scanner")
+        follower.until("the end of the rule", lambda: rules.read_text().count(address) == 2)
+    with Process(verdicts, reader.shell("Follow verdicts"), **options) as follower:
+        follower.until("the label", lambda: f"false_positive '{address}'" in verdicts.read_text())
 
 
 def receipt_verifies_only_under_its_genesis_hash(reader: Reader) -> None:
@@ -127,7 +155,8 @@ def main() -> int:
         pip_installs_the_kit_and_leaves_its_folder_unchanged,
         examples_are_short_and_pass_strict_type_checks,
         each_run_sends_an_event_with_the_next_number,
-        follower_prints_old_and_new_records,
+        follower_prints_old_and_new_events_and_resumes,
+        a_false_positive_ends_its_rule_and_becomes_a_label,
         receipt_verifies_only_under_its_genesis_hash,
     )
     with tempfile.TemporaryDirectory() as folder, dev(f"{sys.argv[1]}/cybermesh") as cluster:

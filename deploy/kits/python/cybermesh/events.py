@@ -119,6 +119,11 @@ def read_event(data: bytes, kind: Message = EVENT):
     return event
 
 
+def read_proven_event(data: bytes):
+    """Works like `read_event` for the event of a verified receipt, which may leave out the payload."""
+    return _read_framed(data, EVENT)
+
+
 def decode_event(data: bytes):
     """Works like `read_event`, and also applies the rules of admission."""
     ensure(len(data) <= EVENT_BYTES_MAX, "event.too_large", f"an event has at most {EVENT_BYTES_MAX} bytes")
@@ -156,7 +161,7 @@ def _read_framed(data: bytes, kind: Message):
     )
     ensure(numbers.count(HASH_FIELD) <= 1, "event.malformed", "the payload's hash is repeated")
 
-    event.id = event_id(data)
+    event.id, event.encoded = event_id(data), data
     event.unknown_fields = b"".join(
         encoded for number, _, encoded in split(data) if number not in EVENT.fields
     )

@@ -8,13 +8,14 @@ from collections.abc import Generator, Mapping
 from pathlib import Path
 
 from . import cbor
+from .decided import Decided, Verdict, follow_events, follow_verdicts
+from .follower import NOW, PATIENCE_S, Follower, Gap, Record
 from .genesis import open_genesis
-from .kafka import follow
 from .key_file import open_key_file
-from .nodes import BAD_ANSWER, Node, Rows
+from .nodes import Nodes, Rows
 from .producer import LINGER_MS, SignedProducer
 from .readers import Reader
-from .records import RecordResult
+from .rules import RuleUpdate, follow_rules
 from .seqs import Seqs
 
 # A gateway with the same key has lower streams. The Go kit and `cybermesh event sign` have higher ones.
@@ -25,7 +26,10 @@ STREAMS_SPACE = b"\x08"
 
 
 class Home:
-    """Reads a client's folder, by default that of `CYBERMESH_HOME`. `kafka` has further settings of the Kafka client."""
+    """Reads a client's folder, by default that of `CYBERMESH_HOME`. `kafka` has further settings of the Kafka client.
+
+    A follower waits `patience_s` for a late record before it reports a gap, and compares Kafka with a node that often.
+    """
 
     def __init__(self, folder: str | None = None, kafka: Mapping[str, object] | None = None):
         if not (folder := folder or os.environ.get("CYBERMESH_HOME")):
@@ -49,6 +53,7 @@ class Home:
         self.token: str | None = os.environ.get("CYBERMESH_TOKEN") or (
             file.read_text("utf-8").strip() if file.exists() else None
         )
+        self.patience_s: float = PATIENCE_S
         self._producer, self._rows = endpoints.get("producer"), Rows(self.chain)
 
     def producer(
@@ -88,25 +93,45 @@ class Home:
             linger_ms,
         )
 
-    def follow(self, *topics: str) -> Generator[RecordResult, None, None]:
-        """Yields the result of each record of these topics, old and new, without end."""
-        for records in follow(self.kafka, self.genesis, self.chain, topics):
-            yield from records
+    def rules(self, scope: str = "") -> Generator[RuleUpdate, None, None]:
+        """Yields the proven rules that bind a tenant or a path, and then each change, without end.
+
+        The default is the tenant of the directory's producer.
+        """
+        if not scope and self._producer is None:
+            raise ValueError(f"{self.folder} names no tenant; pass a scope, such as rules('acme')")
+        return follow_rules(self._follower("control.policy.v1"), scope or self._producer["tenant"])
+
+    def events(self, position: str = NOW) -> Generator[Decided | Gap, None, None]:
+        """Yields each decided event after a saved position, or from `NOW` or `OLDEST`, without end."""
+        return follow_events(self.records("control.events.v1", position))
+
+    def verdicts(self, position: str = NOW) -> Generator[Verdict | Gap, None, None]:
+        """Works like `events`, but yields only the analysts' verdicts, each with the event that it judges."""
+        return follow_verdicts(self.events(position), self._nodes(), self.chain)
+
+    def records(self, topic: str, position: str = NOW) -> Generator[Record | Gap, None, None]:
+        """Works like `events` for any topic of `control.*` but commits and epochs, and leaves the values encoded."""
+        return self._follower(topic).records(position)
 
     def highest(self, kid: bytes, stream: int) -> int:
         """Returns the proven highest number in a stream of the folder's tenant."""
-        tenant, failure = self._producer["tenant"], "endpoints.json has no HTTP address"
+        tenant = self._producer["tenant"]
         name, key = (
             f"stream/{kid.hex()}/{stream}",
             STREAMS_SPACE + f"{tenant}\0".encode() + kid + stream.to_bytes(4),
         )
-        for address in self.nodes:
-            try:
-                row, _ = self._rows.read(Node(address, self.tls, self.token), name, tenant, key, time.time())
-                return 0 if row is None else cbor.decode(row)[1]
-            except BAD_ANSWER as error:
-                failure = f"{address}: {error!r}"
-        raise OSError(f"no node proves the stream's highest number; {failure}")
+        row, _ = self._nodes().ask(
+            "the stream's highest number", lambda node: self._rows.read(node, name, tenant, key, time.time())
+        )
+        return 0 if row is None else cbor.decode(row)[1]
+
+    def _nodes(self) -> Nodes:
+        return Nodes(self.nodes, self.tls, self.token)
+
+    def _follower(self, topic: str) -> Follower:
+        genesis = open_genesis(self.genesis, self.chain)
+        return Follower(genesis, topic, self.kafka, self._nodes(), self.patience_s)
 
 
 def _tls(folder: Path) -> ssl.SSLContext:

@@ -1,9 +1,10 @@
-"""Asks one node over HTTP, and proves the decision of its answer."""
+"""Asks nodes over HTTP, and proves their answers."""
 
 import json
 import socket
 import time
 from base64 import b64decode
+from collections import deque
 from contextlib import closing, suppress
 from copy import copy
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
@@ -39,6 +40,14 @@ BAD_ANSWER = (
 )
 
 
+class Status(OSError):
+    """A node has refused a request. The refusal proves nothing."""
+
+    def __init__(self, status: int, advice: str = ""):
+        super().__init__(f"HTTP status {status}{advice}")
+        self.status = status
+
+
 class Node:
     """The HTTP API of one node. `tls` is an `ssl.SSLContext`, and `token` is an API key or a JWT."""
 
@@ -54,19 +63,19 @@ class Node:
         """Returns a JSON answer."""
         return json.loads(self.read(f"{path}?{urlencode(query)}"))
 
-    def read(self, target: str, tries: int = TRIES) -> bytes:
+    def read(self, target: str, accept: str = "*/*", tries: int = TRIES) -> bytes:
         """Returns the body of an answer."""
-        status, body = self._request(target)
+        status, body = self._request(target, accept)
         if status == 200:
             return body
         if status == 403:
-            raise OSError(f"HTTP status 403 for {target}; name a tenant that this credential may read")
+            raise Status(403, f" for {target}; name a tenant that this credential may read")
         if status != 429 or tries == 1:
-            raise OSError(f"HTTP status {status}")
+            raise Status(status)
         time.sleep(PAUSE_S)
-        return self.read(target, tries - 1)
+        return self.read(target, accept, tries - 1)
 
-    def _request(self, target: str) -> tuple:
+    def _request(self, target: str, accept: str) -> tuple:
         """Returns status and body. Unlike `urlopen`, the request follows no redirect and has a total deadline."""
         if self.url.scheme == "https":
             connection = HTTPSConnection(self.url.netloc, timeout=WAIT_S, context=self.tls)
@@ -75,7 +84,7 @@ class Node:
         else:
             raise ValueError("a node address must begin with http:// or https://")
         with closing(connection):
-            connection.request("GET", self.url.path + target, headers=self.headers)
+            connection.request("GET", self.url.path + target, headers=self.headers | {"Accept": accept})
             deadline = Timer(WAIT_S, _shut_down, [connection.sock])
             deadline.start()
             try:
@@ -85,36 +94,59 @@ class Node:
                 deadline.cancel()
 
 
+class Nodes:
+    """The nodes of a cluster, which take turns, so that a lying node never has the last word for long."""
+
+    def __init__(self, addresses: list[str], tls=None, token: str | None = None):
+        self.all = deque(Node(address, tls, token) for address in addresses)
+
+    def ask(self, what: str, question):
+        """Returns the first result of `question(node)` that raises no error."""
+        failure = "endpoints.json has no HTTP address"
+        for node in list(self.all):
+            self.all.rotate(-1)
+            try:
+                return question(node)
+            except BAD_ANSWER as error:
+                failure = f"{node.address}: {error!r}"
+        raise OSError(f"no node proves {what}; {failure}")
+
+
 class Rows:
     """Reads rows of a recent state, and proves them from the genesis hash `chain`."""
 
-    def __init__(self, chain: bytes):
-        self.chain, self._known = chain, None
+    def __init__(self, chain: bytes, known: KnownEpochs | None = None):
+        self.chain, self.known = chain, known
+
+    def follow_epochs(self, node: Node) -> None:
+        """Verifies the epoch changes that the node has beyond the known ones."""
+        if self.known is None:
+            head = decode_canonical(GenesisHead, node.read("/v1/genesis/head"))
+            self.known = KnownEpochs(head.committee(self.chain), [], None)
+        while True:
+            page = node.get("/v1/epoch-changes", {"from_epoch": len(self.known.committees) - 1})
+            if not page["epoch_changes"]:
+                return
+            for change in page["epoch_changes"]:
+                self.known.extend(from_base64(EpochChange, change))
 
     def read(self, node: Node, name: str, tenant: str, key: bytes, now_s: float) -> tuple:
-        """Returns the value of the row `/v1/state/NAME` or `None`, and the time of its state."""
-        if self._known is None:
-            head = decode_canonical(GenesisHead, node.read("/v1/genesis/head"))
-            self._known = KnownEpochs(head.committee(self.chain), [], None)
-        while changes := node.get("/v1/epoch-changes", {"from_epoch": len(self._known.ends)})[
-            "epoch_changes"
-        ]:
-            for change in changes:
-                self._known.extend(from_base64(EpochChange, change))
-        answer = node.get(f"/v1/state/{name}", {"tenant": tenant, "proof": "true"})["proof"]
+        """Returns the value of the row `/v1/state/NAME` or `None`, and the decision of its state."""
+        self.follow_epochs(node)
+        query = {"proof": "true"} | ({"tenant": tenant} if tenant else {})
+        answer = node.get(f"/v1/state/{name}", query)["proof"]
         decision, proof = (
-            proven_decision(self._known, self.chain, answer["decision"]),
+            proven_decision(self.known, self.chain, answer["decision"]),
             from_base64(StateProof, answer["rows"][0]),
         )
         check_state(proof, decision)
         ensure(proof.key == key, "state_proof.form", "a row that was not asked for")
-        decided_s = decision.time_us / 1e6
         ensure(
-            now_s - decided_s <= AGE_S_MAX,
+            now_s - decision.time_us / 1e6 <= AGE_S_MAX,
             "state_proof.height",
             "the state is old; check the node, and this machine's clock",
         )
-        return proof.value, decided_s
+        return proof.value, decision
 
 
 def _shut_down(stream) -> None:

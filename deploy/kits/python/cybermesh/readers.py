@@ -110,7 +110,8 @@ class Reader:
 
     def _fetch(self, node: Node, now_s: float) -> None:
         key = READERS_SPACE + f"{self.tenant}\0{self.name}".encode()
-        value, decided_s = self._rows.read(node, f"reader/{self.name}", self.tenant, key, now_s)
+        value, decision = self._rows.read(node, f"reader/{self.name}", self.tenant, key, now_s)
+        decided_s = decision.time_us / 1e6
         row = self._absent if value is None else decode_canonical(ReaderRow, value)
         ensure(row.revision >= self._row.revision, "state_proof.height", "the state is old; check the node")
         self._row, self._decided_s = row, max(self._decided_s, decided_s)
