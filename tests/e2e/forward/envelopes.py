@@ -2,12 +2,14 @@
 
 import json
 import os
+import runpy
 import shutil
 import sys
 import time
 from base64 import b64decode, b64encode
 from pathlib import Path
 from secrets import token_hex
+from unittest.mock import patch
 
 from cybermesh.key_file import open_key_file
 from cybermesh.qsl import envelope
@@ -364,6 +366,18 @@ def inbox_options(setup: Setup) -> str:
     counts = sqs.get_queue_attributes(QueueUrl=url, AttributeNames=["All"])["Attributes"]
     assert_equal(counts["ApproximateNumberOfMessagesNotVisible"], "2", "messages in flight")
     return "two messages are in flight"
+
+
+def seen_keys(_setup: Setup) -> str:
+    """The table of `inbox.py` forgets a business key after a day, and the oldest key when it is full."""
+    seen, keys = runpy.run_path(KIT / "examples/inbox.py")["Seen"](), range(100_001)
+    with patch("time.monotonic", lambda: 0):
+        for key in keys:
+            seen.add(key)
+    for now_s, expected in ((86_399, [False, True]), (86_400, [False, False])):
+        with patch("time.monotonic", lambda: now_s):
+            assert_equal([seen.has(key) for key in keys[:2]], expected, f"the oldest keys after {now_s} s")
+    return "100,000 keys for a day"
 
 
 def _create_stack(aws, name: str, region: str = REGION, **parameters) -> None:
