@@ -72,7 +72,8 @@ type Verdict struct {
 	JudgedID Hash
 	Judged   *Event
 	// Lacks is empty if Judged is whole, and `payload` if the nodes give it without its payload. If Judged is nil, Lacks is
-	// `expired` for an event that the nodes have pruned, and otherwise `unknown`. No proof backs either word.
+	// `expired` for an event that the nodes have pruned, `forbidden` if the client may not read it, and otherwise `unknown`.
+	// No proof backs these words.
 	Lacks string
 }
 
@@ -132,6 +133,9 @@ func (v *Verdict) fetchJudged(ctx context.Context, asked nodes) error {
 	case v.Judged != nil:
 	case statuses[http.StatusGone]:
 		v.Lacks = string(Expired)
+	case statuses[http.StatusForbidden]:
+		// A refusal is no error, because the verdict of another tenant would then stop the follower for good.
+		v.Lacks = "forbidden"
 	case statuses[http.StatusOK] || statuses[http.StatusNotFound]:
 		v.Lacks = "unknown"
 	default:

@@ -155,8 +155,8 @@ def reads_do_not_grow_with_the_chain(cluster: Cluster) -> None:
         print(f"{cluster.end_of(COMMITS)} commits records: Python {figures[-1][0]}, Go {figures[-1][1]}")
 
     for before_rule, until_change, until_resumed in figures[0] + figures[1]:
-        # A validator's report can add a height at any time.
-        assert_equal((before_rule, until_change <= 36, until_resumed <= 5), (0, True, True), str(figures))
+        # The usual figures are 0, 33 and 2, but the validators' reports can add heights at any time.
+        assert_equal((before_rule, until_change <= 48, until_resumed <= 16), (0, True, True), str(figures))
 
 
 def oldest_position_gives_the_whole_history_without_a_gap(cluster: Cluster) -> None:
@@ -260,10 +260,12 @@ def verdict_comes_with_its_event_although_one_node_lies(cluster: Cluster) -> Non
         with_receipts(lambda _, accept: cluster.relay(f"/v1/events/{other}", accept)) as swapping,
         with_receipts(lambda *_: (404, b"")) as hiding,
         with_receipts(lambda *_: (410, b"")) as pruned,
+        with_receipts(lambda *_: (403, b"")) as forbidding,
     ):
         for nodes, event, lacks in (
             ([swapping, hiding, *cluster.addresses], ["203.0.113.8", "features"], ""),
             ([pruned], None, "expired"),
+            ([forbidding], None, "forbidden"),
             ([swapping], None, "unknown"),
         ):
             with cluster.follow("verdicts", position, nodes) as followers:

@@ -27,7 +27,7 @@ LABELS = {
     "Verdict.FalsePositive.v1": "false_positive",
 }
 JUDGED = re.compile("urn:cybermesh:event:([0-9a-f]{64})")
-UNKNOWN, PAYLOAD = "unknown", "payload"
+UNKNOWN, FORBIDDEN, PAYLOAD = "unknown", "forbidden", "payload"
 RECEIPT = "application/octet-stream"
 
 
@@ -75,7 +75,8 @@ class Verdict:
     """An analyst's verdict, `event`, about the event `judged`. `label` is `confirm`, `refute` or `false_positive`.
 
     `lacks` is empty if `judged` is whole, and `payload` if the nodes give it without its payload. If `judged` is `None`,
-    `lacks` is `expired` for an event that the nodes have pruned, and otherwise `unknown`. No proof backs either word.
+    `lacks` is `expired` for an event that the nodes have pruned, `forbidden` if the client may not read it, and
+    otherwise `unknown`. No proof backs these words.
     """
 
     position: str
@@ -146,6 +147,8 @@ def _fetch(nodes: Nodes, chain: bytes, event_id: bytes, tenant: str) -> tuple[Ev
 
     if event:
         return event, PAYLOAD
-    if not statuses & {200, 404, 410}:
-        raise OSError(f"no node answers for the event {event_id.hex()}; {failure}")
-    return None, EXPIRED if 410 in statuses else UNKNOWN
+    # A refusal is no error, because the verdict of another tenant would then stop the follower for good.
+    for status, lacks in ((410, EXPIRED), (403, FORBIDDEN), (404, UNKNOWN), (200, UNKNOWN)):
+        if status in statuses:
+            return None, lacks
+    raise OSError(f"no node answers for the event {event_id.hex()}; {failure}")
