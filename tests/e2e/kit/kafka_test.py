@@ -147,9 +147,13 @@ def forged_repeated_and_reordered_records_change_nothing(kits: Kits) -> None:
     """Each forgery has an event, which no proven record has. The floods exceed a partition's queue."""
     chain, event = _chain(3), b"\xaa\x01\x20" + sha256(b"")
     commits, events = _of(chain, COMMITS), _of(chain, EVENTS)
-    of_unknown_epoch, unsigned = (decode_value(CommitsRecord, commits[0][1]) for _ in range(2))
-    of_unknown_epoch.decision.epoch, unsigned.decision.outbox.root = 99, bytes(32)
-    records = [(COMMITS, encode_value(of_unknown_epoch))] * 50 + [(COMMITS, encode_value(unsigned))]
+    # The forger's height is consistent in itself, but has the certificate of the true one.
+    forger, of_unknown_epoch = Chain(), decode_value(CommitsRecord, commits[0][1])
+    forger.emit(event)
+    unsigned = decode_value(CommitsRecord, forger.published[0][1])
+    unsigned.decision_proof, of_unknown_epoch.decision.epoch = of_unknown_epoch.decision_proof, 99
+    records = [(COMMITS, encode_value(unsigned)), *_of(forger, EVENTS)]
+    records += [(COMMITS, encode_value(of_unknown_epoch))] * 50
     records += [(COMMITS, b"made up")] * 5000 + [commits[2], commits[0], *commits]
     records += [(EVENTS, b"made up")] * 5000 + [events[5], (EVENTS, _of(chain, POLICY)[0][1])]
     for record in events:

@@ -80,9 +80,9 @@ fn conformance() -> Vec<Test> {
 fn kits() -> Vec<Test> {
     let python = |name| suite(&[Kit], name, format!(r#""$PY" tests/e2e/kit/{name}_test.py "$BINARIES""#));
     let mut tests = Vec::from(["producer", "cluster", "encryption", "readme"].map(python));
-    tests.push(suite(&[Kit, Go], "kafka", r#""$PY" tests/e2e/kit/kafka_test.py"#));
+    tests.push(python("kafka").needing(&[Need::Go]));
     let follow = r#"scripts/kafka.sh run "$PY" tests/e2e/kit/follow_test.py "$BINARIES""#;
-    tests.push(suite(&[Kit, Go], "follow", follow).needing(&[Need::Kafka]));
+    tests.push(suite(&[Kit], "follow", follow).needing(&[Need::Go, Need::Kafka]));
     // Go's cache of results does not notice a change of the vectors, which are outside the module.
     tests.push(suite(&[Kit, Go], "all", "go test -C deploy/kits/go -count=1 -vet=all ./..."));
     tests
