@@ -99,8 +99,11 @@ fn proofs_are_created_to_outlive_their_records_and_a_shorter_retention_gives_a_w
     assert_eq!(warnings("first-proofs", "first-records"), <[String; 0]>::default());
     assert_eq!(warnings("second-proofs", "long"), <[String; 0]>::default());
     // These proofs were created for the broker's 7 days.
-    assert_eq!(warnings("first-proofs", "long"), ["first-proofs retention.ms=9000005000"]);
-    assert_eq!(warnings("short-proofs", "long"), ["short-proofs retention.bytes=-1,retention.ms=9000005000"]);
+    assert_eq!(warnings("first-proofs", "long"), ["first-proofs needs retention.ms=9000005000"]);
+    assert_eq!(
+        warnings("short-proofs", "long"),
+        ["short-proofs needs retention.bytes=-1,retention.ms=9000005000"]
+    );
 }
 
 /// With Kafka's default of 5 minutes, the second member's wait would time out.

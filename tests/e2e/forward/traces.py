@@ -6,6 +6,7 @@ import os
 import re
 import signal
 import socket
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -240,8 +241,9 @@ class Site:
         assert_equal(producer.flush(TIMEOUT_S), 0, "unsent records")
         return traceparent
 
-    def sign_and_send(self, headers: dict, subject: str) -> None:
-        event = {"type": "Scan.Detect.v1", "entity_kind": "ip", "entity_value": subject, "trace": headers}
+    def sign_and_send(self, headers: dict, created_at_ms: int) -> None:
+        event = {"type": "Scan.Detect.v1", "entity_kind": "ip", "entity_value": "203.0.113.9"}
+        event |= {"trace": headers, "created_at_ms": created_at_ms}
         until("the socket", (self.folder / "sign.sock").exists)
         with closing(HTTPConnection("localhost")) as connection:
             connection.sock = socket.socket(socket.AF_UNIX)
@@ -308,9 +310,10 @@ def blocking_alert_is_one_tree_and_its_records_carry_headers(site: Site) -> None
 
 
 def rejected_event_from_a_socket_has_a_failed_decision(site: Site) -> None:
-    parent = site.detect(lambda headers: site.sign_and_send(headers, "no-address"))
+    in_an_hour_ms = int(time.time() + 3600) * 1000
+    parent = site.detect(lambda headers: site.sign_and_send(headers, in_an_hour_ms))
     site.backend.expect_tree(parent, tree(sinks=2))
-    assert_equal(site.backend.trace(parent, "decision")[0].error, "event.subject", "the status")
+    assert_equal(site.backend.trace(parent, "decision")[0].error, "event.dated_ahead", "the status")
 
 
 def flood_gets_100_traces_a_second_and_unsampled_events_get_none(site: Site) -> int:

@@ -358,6 +358,10 @@ fn quorum_repairs_the_lockout_of_all_clients(cluster: &mut Cluster) {
     fs::remove_file(cluster.path("endpoints.json")).unwrap();
     let local = format!("--node {grpc} --genesis {}", genesis.as_str().unwrap());
     cluster.cli(format!("auth list {local}")).until(Output::is_ok);
+    // The restarted node may not have certified the last revocation yet, and would then see nothing to resume.
+    cluster
+        .cli(format!("auth list --token-file ops-2/client.token {local}"))
+        .until(|output| output.code == Some(4));
     cluster.govern(format!("auth resume key:det key:ops {local}"));
     cluster.cli(format!("auth list --token-file ops-2/client.token {local}")).ok();
     cluster.cli(format!("status --validators --token-file fourth/client.token {local}")).ok();
