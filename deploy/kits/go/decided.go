@@ -107,10 +107,10 @@ func (h *Home) Verdicts(ctx context.Context, after Position) iter.Seq2[Verdict, 
 
 // fetchJudged asks every node before anything counts as lacking.
 func (v *Verdict) fetchJudged(ctx context.Context, asked nodes) error {
-	statuses, failure := map[int]bool{}, errNoNode
+	statuses, failure := map[int]int{}, errNoNode
 	for _, node := range slices.Clone(asked) {
 		event, status, err := fetchEvent(ctx, node, v.JudgedID)
-		switch statuses[status] = true; {
+		switch statuses[status]++; {
 		case err != nil:
 			// The next verdict need not wait for this node.
 			failure = err
@@ -127,19 +127,21 @@ func (v *Verdict) fetchJudged(ctx context.Context, asked nodes) error {
 		}
 	}
 
+	refused := statuses[http.StatusGone] + statuses[http.StatusForbidden] + statuses[http.StatusOK] + statuses[http.StatusNotFound]
 	switch {
 	case ctx.Err() != nil:
 		return ctx.Err()
 	case v.Judged != nil:
-	case statuses[http.StatusGone]:
+	case refused <= (len(asked)-1)/3:
+		// Up to f nodes may lie, so their refusals alone must not cost a label.
+		return fmt.Errorf("too few nodes answer for the event %s: %w", v.JudgedID, failure)
+	case statuses[http.StatusGone] > 0:
 		v.Lacks = string(Expired)
-	case statuses[http.StatusForbidden]:
+	case statuses[http.StatusForbidden] > 0:
 		// A refusal is no error, because the verdict of another tenant would then stop the follower for good.
 		v.Lacks = "forbidden"
-	case statuses[http.StatusOK] || statuses[http.StatusNotFound]:
-		v.Lacks = "unknown"
 	default:
-		return fmt.Errorf("no node answers for the event %s: %w", v.JudgedID, failure)
+		v.Lacks = "unknown"
 	}
 	return nil
 }

@@ -78,15 +78,23 @@ func (e Event) WithEvidence(evidence Evidence) (Event, error) {
 // payload, so set the payload or the evidence first.
 func (e Event) WithCustody(keys *Keys, note string) Event {
 	kid := keys.Public().KID()
-	hop, before := CustodyHop{KID: kid[:], AtMs: uint64(time.Now().UnixMilli()), Note: note}, Hash{}
+	hop := CustodyHop{KID: kid[:], AtMs: uint64(time.Now().UnixMilli()), Note: note}
 	if len(e.Custody) > 0 {
 		// A custodian whose clock is behind must not invalidate the chain.
-		previous := e.Custody[len(e.Custody)-1]
-		hop.AtMs, before = max(hop.AtMs, previous.AtMs), plainHash(encodeProto(previous))
+		hop.AtMs = max(hop.AtMs, e.Custody[len(e.Custody)-1].AtMs)
 	}
-	hop.Signatures = keys.sign(pae("custody", canonical([]any{plainHash(e.Payload), before, kid, hop.AtMs, plainHash([]byte(note))})))
+	hop.Signatures = keys.sign(hop.statement(e.Payload, e.Custody))
 	e.Custody = append(slices.Clone(e.Custody), hop)
 	return e
+}
+
+// statement returns the bytes that the custodian of a hop signs after the earlier hops.
+func (h CustodyHop) statement(payload []byte, earlier []CustodyHop) []byte {
+	var before Hash
+	if len(earlier) > 0 {
+		before = plainHash(encodeProto(earlier[len(earlier)-1]))
+	}
+	return pae("custody", canonical([]any{plainHash(payload), before, h.KID, h.AtMs, plainHash([]byte(h.Note))}))
 }
 
 // widened lets a report about an IPv6 address count for its /64. The value keeps the address, and a command is never widened.

@@ -1,7 +1,9 @@
 package cybermesh
 
 import (
+	"crypto/ed25519"
 	"math"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -31,6 +33,27 @@ func TestEvidenceHasTheSameBytesAsInTheJSONForm(t *testing.T) {
 	}
 	if _, err := (Event{Type: "Evidence.Captured.v1"}).WithEvidence(Evidence{Summary: "a\nb"}); err == nil {
 		t.Error("a summary has two lines")
+	}
+}
+
+func TestCustodyHopExtendsTheChainOfTheVectors(t *testing.T) {
+	vectors := loadVectors("event")
+	v := vectors[slices.IndexFunc(vectors, func(v vector) bool { return v.text("name") == "custody of two hops" })]
+	own := producerConfig(t, nil).Keys
+	event := must(DecodeBundle(v.bytes("bytes"))).Events[0].WithCustody(own, "read")
+
+	custodians := map[Hash]KeyList{own.Public().KID(): own.Public()}
+	for _, encoded := range v.list("custody") {
+		custodians[decoded[KeyList](encoded).KID()] = decoded[KeyList](encoded)
+	}
+	for index, hop := range event.Custody {
+		key := custodians[Hash(hop.KID)].key(algorithmEd25519)
+		if !ed25519.Verify(key, hop.statement(event.Payload, event.Custody[:index]), hop.Signatures[0].Bytes) {
+			t.Errorf("hop %d does not verify", index)
+		}
+	}
+	if len(event.Custody) != 3 {
+		t.Errorf("the chain has %d hops", len(event.Custody))
 	}
 }
 

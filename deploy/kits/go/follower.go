@@ -336,7 +336,8 @@ func (f *follower) nextRecord(ctx context.Context, number int, head uint64, d *d
 		return err
 	}
 	wait := f.patience
-	if cause == Expired {
+	// Kafka may have deleted only repeats, and the record of a recent decision may still come.
+	if cause == Expired && time.Since(d.time()) > f.patience {
 		wait = 0
 	}
 	if isFound, err := f.search(ctx, s, wait); isFound || err != nil {

@@ -28,7 +28,7 @@ func limited(t *testing.T) context.Context {
 }
 
 func startBroker(t *testing.T) (*kfake.Cluster, []kgo.Opt) {
-	broker := must(kfake.NewCluster(kfake.NumBrokers(1), kfake.SeedTopics(16, sourceTopic)))
+	broker := must(kfake.NewCluster(kfake.NumBrokers(1), kfake.SeedTopics(16, sourceTopic), kfake.SeedTopics(1, commitsPartition.topic)))
 	t.Cleanup(broker.Close)
 	return broker, []kgo.Opt{kgo.SeedBrokers(broker.ListenAddrs()...)}
 }
@@ -301,5 +301,27 @@ func TestKeyFilesOfTheProgramOpenOnlyWithTheirPassphraseAndMode(t *testing.T) {
 	must(0, os.WriteFile(path, []byte("CyberMesh private keys\n\nuse: sign\ned25519: 00\nuri: pkcs11:object=a\n"), 0o600))
 	if _, err := OpenKeyFile(path, "a long passphrase"); CodeOf(err) != "key.token" {
 		t.Errorf("a key in a token got %v", err)
+	}
+}
+
+func TestBrokerThatAnnouncesARecordAndNeverServesItIsAnError(t *testing.T) {
+	broker, kafka := startBroker(t)
+	ctx, client := limited(t), must(kgo.NewClient(kafka...))
+	defer client.Close()
+	must(0, client.ProduceSync(ctx, &kgo.Record{Topic: commitsPartition.topic, Value: []byte{1}}).FirstErr())
+	broker.ControlKey(int16(kmsg.Fetch), func(request kmsg.Request) (kmsg.Response, error, bool) {
+		broker.KeepControl()
+		return request.ResponseKind(), nil, true
+	})
+
+	reader := must(newPartitions(kafka))
+	defer reader.client.Close()
+	reader.stallWait = 100 * time.Millisecond
+	reader.seek(commitsPartition, 0)
+	var failure error
+	for _, failure = range reader.scan(ctx, commitsPartition, 0) {
+	}
+	if failure == nil || !strings.Contains(failure.Error(), "does not serve") {
+		t.Errorf("the scan ends with %v", failure)
 	}
 }

@@ -49,6 +49,8 @@ func (q *queue) firstUnread() int64 {
 type partitions struct {
 	client *kgo.Client
 	queues map[partition]*queue
+	// A scan fails if the broker serves none of the records that it has announced for this long.
+	stallWait time.Duration
 }
 
 func newPartitions(options []kgo.Opt) (*partitions, error) {
@@ -58,7 +60,7 @@ func newPartitions(options []kgo.Opt) (*partitions, error) {
 		kgo.FetchMaxWait(pollWait), kgo.FetchMaxBytes(queuedBytesMax), kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
 	}
 	client, err := kgo.NewClient(slices.Concat(options, own)...)
-	return &partitions{client, map[partition]*queue{}}, err
+	return &partitions{client, map[partition]*queue{}, brokerWait}, err
 }
 
 func (p partition) asMap() map[string][]int32 { return map[string][]int32{p.topic: {p.number}} }
@@ -79,14 +81,20 @@ func (p *partitions) seek(at partition, offset int64) {
 func (p *partitions) scan(ctx context.Context, at partition, wait time.Duration) iter.Seq2[entry, error] {
 	return func(yield func(entry, error) bool) {
 		q, due, end := p.queues[at], time.Now().Add(wait), int64(-1)
+		position, moved := q.firstUnread(), due
 		for end < 0 || q.firstUnread() < end {
+			if q.firstUnread() != position {
+				position, moved = q.firstUnread(), time.Now()
+			}
 			err := ctx.Err()
 			switch {
 			case err != nil:
+			case end >= 0 && len(q.entries) == 0 && time.Since(moved) > p.stallWait:
+				err = fmt.Errorf("the broker does not serve %s/%d from offset %d", at.topic, at.number, position)
 			case end < 0 && !time.Now().Before(due):
 				var oldest int64
 				oldest, end, err = p.bounds(ctx, at)
-				q.reached = max(q.reached, oldest)
+				q.reached, moved = max(q.reached, oldest), time.Now()
 			case len(q.entries) == 0:
 				p.resume(at)
 				err = p.fetch(ctx)

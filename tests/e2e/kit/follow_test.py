@@ -273,6 +273,13 @@ def verdict_comes_with_its_event_although_one_node_lies(cluster: Cluster) -> Non
                     found = [follower.first(1)[0][name] for name in ("label", "id", "event", "lacks")]
                     assert_equal(found, ["false_positive", judged, event, lacks], follower.log.stem)
 
+        with (
+            with_receipts(lambda *_: (503, b"")) as busy,
+            cluster.follow("verdicts", position, [hiding, busy, busy, busy]) as followers,
+        ):
+            for follower in followers:
+                until("the error", lambda log=follower.log: "too few nodes answer" in log.read_text())
+
 
 def verdict_about_an_event_of_another_tenant_is_no_label(cluster: Cluster) -> None:
     key, position = cluster.home / "beta.key", cluster.tick()

@@ -10,8 +10,9 @@ import os
 import sys
 import tempfile
 from base64 import b64encode
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 import confluent_kafka as client
 from confluent_kafka.admin import AdminClient, NewTopic
@@ -20,6 +21,7 @@ from chains import EVENTS, POLICY, Chain
 from cybermesh import OLDEST, cbor
 from cybermesh.announced import decode_value, encode_value
 from cybermesh.hashes import sha256
+from cybermesh.kafka import Partitions
 from cybermesh.messages import CONTROL_RECORD
 from cybermesh.protobuf import decode, encode
 from cybermesh.records import COMMITS, EPOCHS, CommitsRecord
@@ -50,6 +52,7 @@ def main() -> int:
         retired_keys_prove_nothing_although_one_node_hides_their_end,
         position_resumes_within_a_height_in_either_kit,
         empty_position_and_that_of_another_topic_are_refused,
+        broker_that_announces_a_record_and_never_serves_it_is_an_error,
     )
     with tempfile.TemporaryDirectory() as directory:
         return run_checks(checks, Kits(Path(directory)))
@@ -259,6 +262,19 @@ def position_resumes_within_a_height_in_either_kit(kits: Kits) -> None:
             assert_equal(
                 [follower.lines()[-1]["commits"] for follower in followers], [2, 2], "commits records"
             )
+
+
+def broker_that_announces_a_record_and_never_serves_it_is_an_error(_kits: Kits) -> None:
+    inner, broker = _mock_broker()
+    with closing(Partitions({"bootstrap.servers": broker, "log_level": 0})) as kafka:
+        kafka.seek(COMMITS, 0)
+        with patch.object(kafka, "bounds", return_value=(0, 1)), patch("cybermesh.kafka.WAIT_S", 0.3):
+            try:
+                found = list(kafka.scan(COMMITS, 0))
+            except OSError as error:
+                found = str(error)
+    assert_equal(found, "the broker does not serve control.commits.v1/0 from offset 0")
+    inner.flush()
 
 
 def empty_position_and_that_of_another_topic_are_refused(kits: Kits) -> None:

@@ -125,12 +125,12 @@ def follow_verdicts(
 
 def _fetch(nodes: Nodes, chain: bytes, event_id: bytes, tenant: str) -> tuple[Event | None, str]:
     """Returns an event of the tenant, and what it lacks. Every node is asked before anything counts as lacking."""
-    event, statuses, failure = None, set(), "endpoints.json has no HTTP address"
+    event, statuses, failure = None, {}, "endpoints.json has no HTTP address"
     for node in list(nodes.all):
         try:
             receipt = verify_receipt(node.read(f"/v1/events/{event_id.hex()}", RECEIPT), chain)
             # The receipt of a redriven event proves the redrive, which has no id.
-            statuses.add(200)
+            statuses[node] = 200
             ensure(receipt.item == event_id, "receipt.transaction", "the receipt is of another item")
             event = read_proven_event(read(SIGNED_EVENT, receipt.content).event)
             # The chain records a verdict about any id, so an analyst could otherwise label another tenant's events.
@@ -139,7 +139,7 @@ def _fetch(nodes: Nodes, chain: bytes, event_id: bytes, tenant: str) -> tuple[Ev
             if not receipt.payload_left_out:
                 return event, ""
         except BAD_ANSWER as error:
-            statuses.add(error.status if isinstance(error, Status) else 0)
+            statuses.setdefault(node, error.status if isinstance(error, Status) else 0)
             failure = f"{node.address}: {error!r}"
             # The next verdict need not wait for this node.
             nodes.all.remove(node)
@@ -148,7 +148,9 @@ def _fetch(nodes: Nodes, chain: bytes, event_id: bytes, tenant: str) -> tuple[Ev
     if event:
         return event, PAYLOAD
     # A refusal is no error, because the verdict of another tenant would then stop the follower for good.
-    for status, lacks in ((410, EXPIRED), (403, FORBIDDEN), (404, UNKNOWN), (200, UNKNOWN)):
-        if status in statuses:
-            return None, lacks
-    raise OSError(f"no node answers for the event {event_id.hex()}; {failure}")
+    refusals = {410: EXPIRED, 403: FORBIDDEN, 404: UNKNOWN, 200: UNKNOWN}
+    refused = [status for status in statuses.values() if status in refusals]
+    # Up to f nodes may lie, so their refusals alone must not cost a label.
+    if len(refused) > max(len(nodes.all) - 1, 0) // 3:
+        return None, next(lacks for status, lacks in refusals.items() if status in refused)
+    raise OSError(f"too few nodes answer for the event {event_id.hex()}; {failure}")

@@ -144,13 +144,13 @@ def _take_evidence(fields: dict) -> None:
     if "supports" in evidence:
         if fields.get("resource"):
             raise ValueError("write either resource or evidence.supports")
-        fields["resource"] = "urn:cybermesh:event:" + _hash(evidence["supports"], "evidence.supports")
+        fields["resource"] = "urn:cybermesh:event:" + _hash(evidence["supports"], "supports")
 
-    content = {"summary": _line(evidence.get("summary"), "evidence.summary")}
+    content = {"summary": _line(evidence.get("summary"), "summary")}
     if "sha256" in evidence:
-        content["sha256"] = _hash(evidence["sha256"], "evidence.sha256")
+        content["sha256"] = _hash(evidence["sha256"], "sha256")
     if "location" in evidence:
-        content["location"] = _line(evidence["location"], "evidence.location")
+        content["location"] = _line(evidence["location"], "location")
     if "payload" in fields:
         content["details"] = fields["payload"]
     fields.update(payload=_json_hex(content), content_type=EVIDENCE_TYPE)
@@ -158,7 +158,9 @@ def _take_evidence(fields: dict) -> None:
 
 def _line(text, path: str) -> str:
     if not text_is_clean(_typed(text, str, path), 1, EVIDENCE_TEXT_MAX):
-        raise ValueError(f"{path} must be one line of 1 to 1,024 bytes, without control characters")
+        raise ValueError(
+            f"the evidence's {path} must be one line of 1 to 1,024 bytes, without control characters"
+        )
     return text
 
 
@@ -166,7 +168,7 @@ def _hash(value, path: str) -> str:
     """Takes the bytes that `send` and `hashlib` return, or their hex digits."""
     digits = value.hex() if isinstance(value, bytes) else _typed(value, str, path)
     if not HASH.match(digits):
-        raise ValueError(f"{path} must have 64 hex digits")
+        raise ValueError(f"the evidence's {path} must have 64 hex digits")
     return digits.lower()
 
 
@@ -236,9 +238,12 @@ def _value(field, value, path: str):
     if field.kind == ENUM and isinstance(value, str):
         return ENUMS[field.name].index(value)
     low, high = RANGES[field.kind]
-    if isinstance(value, bool) or not low <= _typed(value, int, path) <= high:
+    # NumPy's integers are no `int`.
+    if not isinstance(value, numbers.Integral):
+        raise ValueError(f"{path} must be of type int")
+    if isinstance(value, bool) or not low <= int(value) <= high:
         raise ValueError(f"{path} is out of range")
-    return value
+    return int(value)
 
 
 def _typed(value, kind, path: str):

@@ -231,7 +231,9 @@ class Follower:
         for is_usual in (True, False):
             if not is_usual:
                 is_expired, (_, commits_end) = self._has_expired(kafka, partition), kafka.bounds(COMMITS)
-            wait_s = USUAL_S if is_usual else 0 if is_expired else self.patience_s
+            # Kafka may have deleted only repeats, and the record of a recent decision may still come.
+            is_old = time.time() - decision.time_us / 1e6 > self.patience_s
+            wait_s = USUAL_S if is_usual else 0 if is_expired and is_old else self.patience_s
             for entry, record in _records(kafka, partition, wait_s):
                 leaf = record.leaf
                 if leaf.seq == wanted and _is_in(record, decision):

@@ -99,8 +99,15 @@ class Partitions:
 
         oldest, end = self.bounds(partition)
         queue.reached = max(queue.reached, oldest)
-        while queue.first_unread() < end:
-            yield from self._take(partition)
+        while (before := queue.first_unread()) < end:
+            # A broker that announces records, and never serves them, must not keep the follower silent.
+            due = time.monotonic() + WAIT_S
+            while queue.first_unread() == before:
+                if time.monotonic() > due:
+                    raise OSError(
+                        f"the broker does not serve {partition[0]}/{partition[1]} from offset {before}"
+                    )
+                yield from self._take(partition)
 
     def close(self) -> None:
         """Closes the Kafka client."""
