@@ -123,7 +123,13 @@ async fn decided(client: &mut Client, answer: Answer, item: &pb::Item) -> Result
     let producer = format!("{} ({})", item.producer_name(), event.producer);
     let answer =
         answer.field("type", &event.r#type).field("subject", subject(event)).field("producer", producer);
-    let answer = with_content(answer, event, details);
+    let answer = with_content(answer, event, details).optional(
+        "claims",
+        event.r#type.starts_with("Anomaly.").then(|| {
+            let confidence = format_bp(event.confidence_bp);
+            format!("the severity {}, with a confidence of {confidence}", severity_name(event.severity_id))
+        }),
+    );
 
     let is_final = item.outcome.as_ref().is_some_and(|outcome| outcome.is_final);
     let scored = Subject::parse(&event.entity_kind, &event.entity_value)

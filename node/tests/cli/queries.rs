@@ -75,6 +75,7 @@ async fn an_event_is_sent_explained_and_proven_offline() {
       type  Anomaly.Detected.v1
       subject  ip 203.0.113.7
       producer  det-1 ([ID])
+      claims  the severity fatal, with a confidence of 100 %
       proven  height [N], [TIME] ([AGE] ago)
       weighs  100 % in its subject's score of 100 %
     ");

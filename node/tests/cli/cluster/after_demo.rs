@@ -359,6 +359,7 @@ fn false_positive_ends_the_rule_and_leaves_the_score(dev: &Dev, [first, second]:
       type  Anomaly.Detected.v1
       subject  ip 203.0.113.7
       producer  edge-1 ([ID])
+      claims  the severity critical, with a confidence of 90 %
       proven  height [N], [TIME] ([AGE] ago)
       weighs  nothing in its subject's score, which has each producer's strongest unrefuted finding
     ");

@@ -145,6 +145,7 @@ fn every_query_reports_the_redrive_as_the_outcome(dev: &Dev, letter: &Value) {
       type  Anomaly.Found.v1
       subject  ip 198.51.100.1
       producer  edge-1 ([ID])
+      claims  the severity high, with a confidence of 90 %
       proven  height [N], [TIME] ([AGE] ago)
       weighs  [SCORE] in its subject's score of [SCORE]
     ");

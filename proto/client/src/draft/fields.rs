@@ -54,15 +54,15 @@ pub(super) fn read(members: &mut Members<'_>) -> Result<Event, Failure> {
         entity_value: members.required("entity_value", "203.0.113.7")?,
         confidence_bp: confidence_bp(members, &event_type)?,
         r#type: event_type,
-        schema_version: members.number("schema_version")?.unwrap_or(1),
+        schema_version: members.number("schema_version", "from 1")?.unwrap_or(1),
         network: members.string("network")?,
         tenant: members.string("tenant")?,
         resource: members.string("resource")?,
-        severity_id: members.number("severity_id")?.unwrap_or(0),
+        severity_id: members.number("severity_id", "from 1 to 6")?.unwrap_or(0),
         trace: members.object("trace")?.map(trace).transpose()?,
-        layer: members.number("layer")?.unwrap_or(0),
+        layer: members.number("layer", "from 0")?.unwrap_or(0),
         device_id: members.string("device_id")?,
-        clearance: members.number("clearance")?.unwrap_or(0),
+        clearance: members.number("clearance", "from 0")?.unwrap_or(0),
         labels: members.object("labels")?.map(labels).transpose()?.unwrap_or_default(),
         title: members.string("title")?,
         ..Event::default()
@@ -100,7 +100,7 @@ fn remedy_of_unknown(name: &str) -> String {
 fn confidence_bp(members: &mut Members<'_>, event_type: &str) -> Result<u32, Failure> {
     let as_fraction = "a number from 0 to 1, such as 0.93";
     let as_points = "a whole number from 0 to 10000, or give a fraction as `confidence`";
-    let fraction: Option<f64> = members.take("confidence", as_fraction)?;
+    let fraction: Option<f64> = members.take("confidence", &format!("{as_fraction}, without quotes"))?;
     let points: Option<u32> = members.take("confidence_bp", as_points)?;
 
     match (fraction, points) {

@@ -91,9 +91,13 @@ impl<'a> Members<'a> {
         self.take(name, "a string")?.ok_or(missing)
     }
 
-    /// Takes a whole number that is not negative.
-    pub(super) fn number<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, Failure> {
-        self.take(name, "a whole number from 0, without quotes")
+    /// Takes a whole number that is not negative. `meaning` names its range or its unit.
+    pub(super) fn number<T: DeserializeOwned>(
+        &mut self,
+        name: &str,
+        meaning: &str,
+    ) -> Result<Option<T>, Failure> {
+        self.take(name, &format!("a whole number {meaning}, without quotes or a decimal point"))
     }
 
     /// Takes a member that is an object.

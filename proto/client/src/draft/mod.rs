@@ -67,9 +67,9 @@ impl Draft {
         Ok(Self {
             prefix: attackers_prefix(&event),
             event,
-            created_at_ms: members.number("created_at_ms")?,
-            stream: members.number("stream")?,
-            seq: members.number("seq")?,
+            created_at_ms: members.number("created_at_ms", "of milliseconds since 1970")?,
+            stream: members.number("stream", "from 0")?,
+            seq: members.number("seq", "from 1")?,
         })
     }
 
@@ -283,7 +283,12 @@ mod tests {
         let cases = [
             (r#""severity_id": 5"#, "`confidence` is missing; an anomaly needs a number from 0 to 1"),
             (r#""confidence": 93"#, "`confidence` is out of range; write a number from 0 to 1"),
-            (r#""confidence": "0.9""#, "`confidence` is invalid; write a number"),
+            (
+                r#""confidence": "0.9""#,
+                "is invalid; write a number from 0 to 1, such as 0.93, without quotes",
+            ),
+            (r#""confidence": 1, "severity_id": 5.0"#, "from 1 to 6, without quotes or a decimal point"),
+            (r#""confidence": 1, "created_at_ms": "2027-01-04""#, "of milliseconds since 1970"),
             (r#""confidence": NaN"#, "`confidence` has NaN or Infinity, which JSON lacks; write a number"),
             (r#""confidence": 1, "payload": {"z": [1, -Infinity]}"#, "`payload` has NaN or Infinity"),
             (r#""confidence": 1, "confidence_bp": 1"#, "`confidence` stands beside `confidence_bp`"),
