@@ -154,7 +154,7 @@ impl Trial {
 
 type Fallible<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-/// Reads the fields of an event file that a condition can see.
+/// Reads the fields of an event that a condition can see.
 fn event(yaml: &Yaml<'_>, tenant: &str) -> Result<Event> {
     yaml.allow(
         "type tenant entity_kind entity_value title labels severity_id confidence_bp schema_version resource layer \

@@ -46,6 +46,7 @@ mod source_table;
 mod sources;
 mod survey;
 mod tally;
+mod texts;
 mod times;
 mod window;
 

@@ -1,7 +1,7 @@
 //! Maps a record to the fields of its events, except producer, stream and sequence number.
 //!
 //! ```text
-//!   bytes ─▶ JSON or `patterns` ─▶ `when` ─▶ `each` ─▶ `person` ─▶ templates ─▶ transforms ─▶ cut to fit
+//!   bytes ─▶ JSON or `patterns` ─▶ `when` ─▶ `require` ─▶ `each` ─▶ `person` ─▶ templates ─▶ transforms ─▶ cut to fit
 //! ```
 //!
 //! **Guarantees**: mappings with the same fingerprint give the same bytes for the same record. No text in a record
@@ -19,9 +19,7 @@ use cybermesh_mapping::{MappingError, Scope, Transforms, Versioned};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::event_type::{PERSON_ERASE, is_covered, is_exempt};
 use cybermesh_proto::hash::sha256;
-use cybermesh_proto::limits::{EVENT_TEXT_MAX, LABELS_BYTES_MAX, VALUE_BYTES_MAX};
-use cybermesh_proto::message::pb::event::v1::{Event, Label, Tlp, Trace};
-use cybermesh_proto::message::text_is_clean;
+use cybermesh_proto::message::pb::event::v1::{Event, Tlp, Trace};
 use cybermesh_proto::reader::OVERHEAD_MAX;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::Failure;
@@ -36,6 +34,7 @@ use crate::envelope;
 use crate::person::PersonPaths;
 use crate::rules::{Field, Rules};
 use crate::tally::Tally;
+use crate::texts::{cleaned, escaped, fitted};
 use crate::times::parse_time;
 
 /// Increase this version when a code change makes the same rules map a record to a different event.
@@ -204,6 +203,12 @@ impl Mapping {
             return Ok(Mapped::Filtered("not a record that the preset or `when` selects"));
         }
 
+        if let Some(require) = &self.rules.require
+            && !require.holds(&scope).map_err(|error| failed("require", &error))?
+        {
+            return Err(invalid("the record", &format!("does not meet `require`: {require}")));
+        }
+
         let items = match self.rules.each.as_ref().map(|each| each.value(&scope)) {
             None => vec![Value::Null],
             Some(Ok(None)) => Vec::new(),
@@ -250,7 +255,10 @@ impl Mapping {
         }
         if !is_covered(types.iter().map(String::as_str), event_type) {
             let what = format!("the field `type` is none of {}", types.join(", "));
-            return Err(Failure::usage(what, "send the event to the topic or path for its type"));
+            return Err(Failure::usage(
+                what,
+                "rename the type, or send the event to the topic or path for its type",
+            ));
         }
 
         let is_kept =
@@ -446,45 +454,6 @@ fn header_traceparent(record: &Record) -> Option<String> {
 
 fn is_traceparent(text: &str) -> bool {
     text.len() == TRACEPARENT_BYTES && parse_traceparent(text).is_some()
-}
-
-/// Cleans the labels, and shortens the longest values until all fit. A long value cannot displace a short one.
-fn fitted(labels: BTreeMap<String, String>) -> Vec<Label> {
-    let mut labels: Vec<_> =
-        labels.into_iter().map(|(name, value)| Label { name, value: cleaned(value) }).collect();
-    let size = |label: &Label| label.name.len().saturating_add(label.value.len());
-    loop {
-        labels.retain(|label| !label.value.is_empty());
-        let is_too_large = labels.iter().map(size).sum::<usize>() > LABELS_BYTES_MAX;
-        match labels.iter_mut().max_by_key(|label| label.value.len()) {
-            Some(longest) if is_too_large => longest.value.pop(),
-            _ => return labels,
-        };
-    }
-}
-
-/// Shortens a text, and replaces its invisible characters.
-pub(crate) fn cleaned(mut text: String) -> String {
-    text.truncate(text.floor_char_boundary(EVENT_TEXT_MAX));
-    if text_is_clean(&text, 0, EVENT_TEXT_MAX) {
-        return text;
-    }
-    text.replace(|character: char| !text_is_clean(character.encode_utf8(&mut [0; 4]), 1, 4), "?")
-}
-
-/// Shortens a subject, and escapes all but printable ASCII as `\u{e9}`, so that different names stay different.
-/// A space at either end is escaped too, because the chain would trim it.
-fn escaped(subject: &str) -> String {
-    let mut text = String::with_capacity(subject.len());
-    for (at, character) in subject.char_indices().take(VALUE_BYTES_MAX) {
-        match character {
-            '!'..='~' => text.push(character),
-            ' ' if at > 0 && at < subject.len().saturating_sub(1) => text.push(character),
-            _ => text.extend(character.escape_unicode()),
-        }
-    }
-    text.truncate(VALUE_BYTES_MAX);
-    text
 }
 
 fn invalid(key: impl fmt::Display, why: &str) -> Refusal {

@@ -103,6 +103,7 @@ pub(crate) struct Rules {
     /// Whether headers may carry the attributes of a CloudEvent.
     pub(crate) cloudevents: Option<bool>,
     pub(crate) when: Option<Expression>,
+    pub(crate) require: Option<Expression>,
     pub(crate) each: Option<Expression>,
     /// The schema version to which the transforms bring each payload.
     pub(crate) schema: Option<u32>,
@@ -130,6 +131,7 @@ impl Rules {
             patterns: self.patterns.or(base.patterns),
             cloudevents: self.cloudevents.or(base.cloudevents),
             when: self.when.or(base.when),
+            require: self.require.or(base.require),
             each: self.each.or(base.each),
             schema: self.schema.or(base.schema),
             payload: self.payload.or(base.payload),
@@ -159,7 +161,7 @@ impl Rules {
     /// Returns the texts of all expressions and templates.
     pub(crate) fn texts(&self) -> Vec<String> {
         let templates = self.event.values().chain(self.labels.values()).map(Template::to_string);
-        let expressions = self.when.iter().chain(&self.each).map(Expression::to_string);
+        let expressions = self.when.iter().chain(&self.require).chain(&self.each).map(Expression::to_string);
         expressions.chain(templates).chain(self.person_paths().iter().cloned()).collect()
     }
 
@@ -184,7 +186,7 @@ impl Rules {
             return Err(format!("the label {name} needs a name of a-z, 0-9 and _ that begins with a letter"));
         }
 
-        for expression in self.when.iter().chain(&self.each) {
+        for expression in self.when.iter().chain(&self.require).chain(&self.each) {
             expression.check(&["record"]).map_err(|error| error.to_string())?;
         }
         let variables: &[&str] = if self.each.is_some() { &["record", "item"] } else { &["record"] };

@@ -297,6 +297,7 @@ impl Settings {
             is_topic: table.topic.is_some(),
             patterns: table.patterns.take(),
             when: table.when.take(),
+            require: table.require.take(),
             each: table.each.take(),
             schema: table.schema,
             payload: table.payload,

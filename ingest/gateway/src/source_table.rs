@@ -63,6 +63,8 @@ pub(crate) struct SourceTable {
     pub(crate) patterns: Option<Vec<String>>,
     /// The condition that a record must meet.
     pub(crate) when: Option<Expression>,
+    /// A further condition for the records that meet `when`. A record that fails it is refused, and not filtered.
+    pub(crate) require: Option<Expression>,
     /// A list whose elements give one event each. The templates read the element as `item`.
     pub(crate) each: Option<Expression>,
     /// The schema version to which the transforms bring payload and labels before the gateway signs.
@@ -117,7 +119,8 @@ impl SourceTable {
         let is_socket = self.socket.is_some();
         let listens = is_http || is_socket;
         let is_log = self.file.is_some() || self.journal.is_some();
-        let selects = self.patterns.is_some() || self.when.is_some() || self.each.is_some();
+        let selects =
+            self.patterns.is_some() || self.when.is_some() || self.require.is_some() || self.each.is_some();
         let maps = selects
             || self.preset.is_some()
             || self.schema.is_some()
@@ -139,7 +142,7 @@ impl SourceTable {
             (self.watcher.is_some() && !is_http, "`watcher` applies only to an HTTP path"),
             (
                 (maps || self.format.is_some() || self.widen_ipv6.is_some()) && is_socket,
-                "a socket takes event files, so it has no mapping",
+                "a socket takes events in their JSON form, so it has no mapping",
             ),
             (maps && self.format.is_some(), "a source with `format` takes events, so it has no mapping"),
             (

@@ -18,8 +18,9 @@ use serde_json::Value;
 
 use crate::cursor::Location;
 use crate::document::RECORD_BYTES_MAX;
-use crate::mapping::{Mapped, Mapping, cleaned};
+use crate::mapping::{Mapped, Mapping};
 use crate::sources::log::Line;
+use crate::texts::cleaned;
 
 /// A log that is one JSON value has at most 16 MiB, because its parsed form is about ten times larger.
 const DOCUMENT_BYTES_MAX: u64 = 16 << 20;

@@ -47,7 +47,7 @@ fn writer_sets_no_place_and_no_other_tenant_and_sends_no_command() {
     }
     assert_eq!(
         reason(&topic("format = 'event'\ntypes = ['Evidence.*']"), anomaly(&json!({}))),
-        "the field `type` is none of Evidence.*; send the event to the topic or path for its type"
+        "the field `type` is none of Evidence.*; rename the type, or send the event to the topic or path for its type"
     );
 }
 

@@ -218,9 +218,11 @@ fn mapping_of_the_reference_refuses_a_record_without_its_required_fields() {
         .mapping;
 
     assert_eq!(only_event(&mapping, r#"{"user": "ann", "order": "7", "amount": 12.5}"#).entity_value, "ann");
-    for (value, name) in
-        [(r#"{"user": "ann", "amount": 1}"#, "order"), (r#"{"user": "ann", "order": "7"}"#, "amount")]
-    {
+    for (value, name) in [
+        (r#"{"user": "ann", "amount": 1}"#, "order"),
+        (r#"{"user": "ann", "order": "7"}"#, "amount"),
+        (r#"{"user": "ann", "order": "7", "amount": "many"}"#, "require"),
+    ] {
         let note = events(&mapping, &record(value)).unwrap_err().note;
         assert!(note.contains(name), "{note}");
     }

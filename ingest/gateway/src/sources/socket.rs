@@ -70,7 +70,7 @@ impl StreamSigner {
             .numbered(self.counter.stream, seq))
     }
 
-    /// Signs the events of an event file without streams and sequence numbers, as one bundle.
+    /// Signs events in their JSON form, without streams and sequence numbers, as one bundle.
     fn sign(&mut self, json: &[u8]) -> Result<Bundle, Failure> {
         let start_us = now_us();
         let mut drafts = Vec::new();
