@@ -54,6 +54,7 @@ provide() {
         python) make_venv python tests/support/requirements.txt ;;
         forward | openapi) make_venv "$1" "tests/e2e/$1/requirements.txt" ;;
         chart) get_tools helm etcd kube-apiserver kubectl; make_venv chart tests/e2e/chart/requirements.txt ;;
+        model) make_venv model tests/e2e/compose/requirements-model.txt ;;
         aws) make_venv aws tests/e2e/forward/requirements-aws.txt ;;
         go)
             if ! logged go list -C deploy/kits/go -m; then

@@ -87,7 +87,7 @@ fn no_page_has_commands_in_another_language() {
     for page in pages() {
         let text = read(&page);
         for language in text.lines().filter_map(|line| line.trim_start().strip_prefix("```")).step_by(2) {
-            let is_known = ["sh", "text", "toml", "yaml", "json", "ini", "nginx"].contains(&language);
+            let is_known = ["sh", "text", "toml", "yaml", "json", "ini", "nginx", "sql"].contains(&language);
             assert!(is_known, "{page} has a block in `{language}`, whose commands no test would run");
         }
     }

@@ -41,13 +41,41 @@ fn expect_block_after_alert(reader: &mut Reader, line: &str) {
     reader.follow(&Block { commands: "cybermesh rule explain 203.0.113.66", shown: Some(line) });
 }
 
-#[test]
-fn compose_serves_the_three_main_uses_to_stock_tools() {
-    needs(&[Need::Namespaces, Need::Network, Need::Guides, Need::Python, Need::Kafka, Need::Clients]);
+/// Returns a reader at the root of a clone, whose `docker` is the stand-in.
+fn reader_with_compose() -> Reader {
     let mut reader = reader_of_the_readme();
     let [cache, python] = ["CYBERMESH_CACHE", "PY"].map(|name| std::env::var(name).unwrap());
     reader.run(&format!("export PY='{python}' ROOT='{ROOT}' CYBERMESH_CACHE='{cache}'"));
     reader.run(r#"ln -s "$ROOT"/{compose.yaml,deploy,proto} .; docker() { "$PY" "$ROOT/tests/e2e/compose/docker.py" "$@"; }"#);
+    reader
+}
+
+#[test]
+fn guide_connects_a_model() {
+    needs(&[
+        Need::Namespaces,
+        Need::Network,
+        Need::Guides,
+        Need::Python,
+        Need::Kafka,
+        Need::Clients,
+        Need::Model,
+    ]);
+    let mut reader = reader_with_compose();
+    // The machine has no network, so the packages are installed already. The broker's jars include its client.
+    reader.run(
+        r#"pip() { [ "$*" = 'install scikit-learn ./deploy/kits/python[kafka]' ]; }
+        python() { PYTHONPATH=$ROOT/deploy/kits/python:$ROOT/tests/support "$CYBERMESH_CACHE/venv-model/bin/python" -B "$@"; }
+        KAFKA_HOME=.; ln -s "$CYBERMESH_CACHE/kafka-$(sed -n 's|.*apache/kafka:||p' compose.yaml)-tools" libs"#,
+    );
+    follow_part(&mut reader, "docs/guides/model.md", &read("docs/guides/model.md"));
+    reader.run(r#"python "$ROOT/tests/e2e/compose/model.py""#);
+}
+
+#[test]
+fn compose_serves_the_three_main_uses_to_stock_tools() {
+    needs(&[Need::Namespaces, Need::Network, Need::Guides, Need::Python, Need::Kafka, Need::Clients]);
+    let mut reader = reader_with_compose();
     follow_part(&mut reader, "README.md", read("README.md").split_once(SURICATA).unwrap().0);
     reader.run(r#"PYTHONPATH=$ROOT/tests/support "$PY" -B "$ROOT/tests/e2e/compose/clients.py""#);
 

@@ -53,6 +53,8 @@ pub enum Need {
     Keycloak,
     /// Debian machines in `systemd-nspawn` containers.
     Machines,
+    /// scikit-learn and Confluent's serializers.
+    Model,
     /// User namespaces.
     Namespaces,
     /// Network namespaces with bridges and nftables.

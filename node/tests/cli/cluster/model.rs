@@ -2,13 +2,14 @@
 
 use std::fs;
 
-use cybermesh_harness::{Cluster, Dev, metric, until};
+use cybermesh_harness::{Cluster, Dev, Request, metric, until};
 use cybermesh_kafka::source::Record;
 use cybermesh_kafka::{Connection, Sender};
 use insta::assert_snapshot;
 use serde_json::{Value, json};
 
 use super::access::cluster_with_tls;
+use super::gateway_http::Gateway;
 use super::{VOLATILE, column};
 
 const POLICY_TOPIC: &str = "ai.policy.v1";
@@ -60,7 +61,27 @@ fn evidence_and_its_anomaly_show_each_other_to_those_who_may_read_both() {
     assert_eq!(links(&cluster, &by_case, as_ann), [&*first]);
     assert_eq!(links(&cluster, &of_secret, as_ann), [""; 0]);
 
-    assert_snapshot!(cluster.cli(format!("event show {by_id}")).ok().masked_with(VOLATILE), @"");
+    assert_snapshot!(cluster.cli(format!("event show {by_id}")).ok().masked_with(VOLATILE), @"
+    event [ID] ended with event.applied
+      outcome  event.applied
+      meaning  The event was decided and applied.
+      height  [N]
+      position  [N] in its block
+      time  [TIME]
+      proven by  the certificate of height [N]
+      type  Evidence.Captured.v1
+      subject  ip 203.0.113.7
+      producer  det-1 ([ID])
+      summary  Capture
+      sha256  [ID]
+      location  https://pcaps.example/7
+      supports  [ID]
+      proven  height [N], [TIME] ([AGE] ago)
+      weighs  nothing in its subject's score, which has each producer's strongest unrefuted finding
+
+      time  producer  type  supported finding  event
+      [TIME]  det-1  Anomaly.Detected.v1  Crawls /admin  [ID]
+    ");
 }
 
 fn produce(dev: &Dev, topic: &str, value: impl Into<Vec<u8>>) {
@@ -76,7 +97,7 @@ fn motion(dev: &Dev, change: &str, administrators: usize) -> Vec<u8> {
     );
     let file = format!("{}-{administrators}.gov", change.replace('=', "-"));
     let genesis = dev.endpoints.genesis;
-    dev.cli(format!("gov set {change} --offline --genesis {genesis} --motion {file} {keys}")).exits(8);
+    dev.cli(format!("gov set {change} --offline --genesis {genesis} --motion {file} {keys}")).ok();
     fs::read(dev.path(&file)).unwrap()
 }
 
@@ -160,4 +181,30 @@ fn newly_registered_key_signs_in_a_pipe_for_the_tenant_of_its_line() {
     event["tenant"] = "acme".into();
     let line = sign.stdin(event.to_string()).ok().stdout;
     dev.cli("event send -").stdin(line).until_json(|sent| sent["outcome"] == "event.applied");
+}
+
+#[test]
+fn http_sender_gets_the_outcome_of_its_event_and_the_reason_of_each_refusal() {
+    let dev = Dev::start_with("--bus none");
+    let settings = "network = 'cybermesh'\ntenant = 'acme'\nlisten = '127.0.0.1:0'\n\
+                    [[source]]\nhttp = '/events'\nnumber = 1\nformat = 'event'";
+    fs::write(dev.path("gateway.toml"), settings).unwrap();
+    let gateway = Gateway::start(&dev.cli("gateway --config gateway.toml --key producers/detector.key"));
+    let post = |name: &str, value: Value| {
+        let mut event = json!({
+            "type": "Anomaly.Detected.v1", "entity_kind": "ip", "entity_value": "203.0.113.7", "confidence": 0.93,
+        });
+        event[name] = value;
+        gateway.deliver(&Request::post_json("/events", &event))
+    };
+
+    assert_eq!(post("severity_id", json!(5)).json()["outcomes"], json!({"event.applied": 1}));
+    assert_eq!(super::status_of(&dev, "203.0.113.7"), "ip 203.0.113.7 is blocked");
+    for (name, value, reason) in [
+        ("seq", json!(7), "the signer sets the field `seq` itself"),
+        ("type", json!("Rule.Lift.v1"), "names a command, a report or an erasure"),
+    ] {
+        let answer = post(name, value).text();
+        assert!(answer.contains(reason), "{answer}");
+    }
 }
