@@ -215,7 +215,8 @@ def expired_proofs_and_records_are_reported_as_expired(cluster: Cluster) -> None
         cluster.decide(TICK)
         cluster.delete_records(topic, partitions)
         kept = cluster.decide(TICK)
-        with cluster.follow("events", position) as followers:
+        # A follower waits its whole patience for the deleted record, because the decision is recent.
+        with cluster.follow("events", position, patience_s=10) as followers:
             for follower in followers:
                 found = [line.get("gap") or line["id"] for line in follower.first(2)]
                 assert_equal(found, ["expired", kept], f"{follower.log.stem} without {topic}")
