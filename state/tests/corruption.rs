@@ -162,27 +162,28 @@ fn corrupt_table_file_is_never_served() {
     let mut random = Rng::new(11);
     let mut found_at = 0;
     for table in &tables {
+        // An open store compacts in the background, and may replace a table. Each attempt therefore uses a copy.
+        let is_detected = |content: Option<&[u8]>| {
+            let copy = TestDir::copy(&dir);
+            let file = copy.path().join(table.file_name().unwrap());
+            match content {
+                Some(bytes) => fs::write(file, bytes).unwrap(),
+                None => fs::remove_file(file).unwrap(),
+            }
+            detects_corruption(&copy, &blocks, BLOCKS as u64)
+        };
+
         let valid = fs::read(table).unwrap();
         for _ in 0..6 {
             let mut bytes = valid.clone();
             let at = random.below(bytes.len() as u64) as usize;
             bytes[at] ^= 1 << random.below(8);
-            fs::write(table, &bytes).unwrap();
             // A flip in unused bytes (padding, statistics) may go undetected, but it must not change any
             // result.
-            found_at += usize::from(detects_corruption(&dir, &blocks, BLOCKS as u64));
+            found_at += usize::from(is_detected(Some(&bytes)));
         }
-        fs::write(table, &valid[..valid.len() / 2]).unwrap();
-        assert!(
-            detects_corruption(&dir, &blocks, BLOCKS as u64),
-            "the truncation of {table:?} was not detected"
-        );
-        fs::remove_file(table).unwrap();
-        assert!(
-            detects_corruption(&dir, &blocks, BLOCKS as u64),
-            "the deletion of {table:?} was not detected"
-        );
-        fs::write(table, &valid).unwrap();
+        assert!(is_detected(Some(&valid[..valid.len() / 2])), "the truncation of {table:?} was not detected");
+        assert!(is_detected(None), "the deletion of {table:?} was not detected");
     }
     assert!(found_at * 2 > tables.len() * 6, "only {found_at} bit flips were detected");
     assert!(!detects_corruption(&dir, &blocks, BLOCKS as u64));
