@@ -1,9 +1,8 @@
 # yaml-language-server: $schema=policy.schema.json
 #
-# Counts fail2ban's failures across hosts, and blocks for the listed jails. A ban of any other jail is proposed.
-# List no jail for UDP, for a rate limit or for user names. A client can make the stock jails `sshd` and `nginx-http-auth`
-# name any address, so use the preset `sshd`, and the jail `nginx-login` of docs/guides/web-and-mail.md.
-# `apache-auth` also matches a 403, which an image on a foreign page can provoke.
+# Counts fail2ban's failures across hosts, and blocks for the bans of the jails listed below. The bans of another jail
+# block only if the gateway has `--trust-jail NAME`, which sets the label `trusted`. docs/reference/presets.md says which
+# jails deserve no trust.
 # The policy `defaults` of every chain spares private ranges and public resolvers. Add your own with `never_block`.
 # Only a key in the group `fail2ban` makes rules.
 policy:
@@ -11,10 +10,8 @@ policy:
   version: 1.0.0
   tenant: "*"
   max_blocks: 10000 # an attacker cannot forge these addresses
-  # An operator decides about a wider prefix, about the rules of a key if over a third of its rules were refuted,
-  # and about each jail that this list lacks.
+  # An operator decides about a wider prefix, and about the rules of a key if over a third of its rules were refuted.
   propose_if: producer.conduct < 6666 || (subject.kind == "cidr" && !subject.value.endsWith("/64"))
-    || !(event.labels.jail in ["nginx-login", "postfix-sasl", "dovecot", "apache-shellshock", "recidive"])
   rules:
     # In these jails, a failure is a refused login. The numbers are those of fail2ban.
     - name: failures
@@ -26,10 +23,22 @@ policy:
       within: 10m
       action: block
       for: [10m, 1h, 1d] # the first, the second and later offences
+    # An option, for keys that are also in the group `daily`. It stops slow guessing, but also a phone that retries an
+    # old mail password, and an office in which many people mistype theirs.
+    - name: daily
+      condition: >-
+        "fail2ban" in producer.groups && "daily" in producer.groups && subject.kind in ["ip", "cidr"]
+        && event.labels.detector == "fail2ban" && event.labels.home != "true" && event.labels.stage == "failure"
+        && event.labels.jail in ["nginx-login", "postfix-sasl", "dovecot"]
+      count: 20
+      within: 1d
+      action: block
+      for: 1d
     - name: ban
       condition: >-
         "fail2ban" in producer.groups && subject.kind in ["ip", "cidr"]
         && event.labels.detector == "fail2ban" && event.labels.home != "true" && event.labels.stage == "ban"
+        && (event.labels.trusted == "true" || event.labels.jail in ["nginx-login", "postfix-sasl", "dovecot", "apache-shellshock"])
       action: block
       for: [10m, 1h, 1d]
     # The jail `recidive` counts the bans of all jails, also of those for UDP. Alone, its ban is therefore only proposed.
@@ -37,13 +46,22 @@ policy:
       condition: >-
         "fail2ban" in producer.groups && subject.kind in ["ip", "cidr"]
         && event.labels.detector == "fail2ban" && event.labels.home != "true" && event.labels.stage == "recidive"
+        && event.labels.trusted != "true"
       action: propose
       for: 7d
-    # Together with a ban of a listed jail, it blocks. The bans of other jails count apart, because of `propose_if`.
+    - name: trusted-recidive
+      condition: >-
+        "fail2ban" in producer.groups && subject.kind in ["ip", "cidr"]
+        && event.labels.detector == "fail2ban" && event.labels.home != "true" && event.labels.stage == "recidive"
+        && event.labels.trusted == "true"
+      action: block
+      for: 7d
+    # Together with a ban of a listed or trusted jail, it blocks.
     - name: recidive-after-ban
       condition: >-
         "fail2ban" in producer.groups && subject.kind in ["ip", "cidr"]
         && event.labels.detector == "fail2ban" && event.labels.home != "true" && event.labels.stage in ["ban", "recidive"]
+        && (event.labels.trusted == "true" || event.labels.jail in ["nginx-login", "postfix-sasl", "dovecot", "apache-shellshock", "recidive"])
       count: 2
       distinct: event.labels.stage
       within: 1d
@@ -90,22 +108,42 @@ policy:
         labels: {detector: fail2ban, jail: postfix-sasl, stage: ban}
       groups: [fail2ban]
       expect: block
-    - name: a ban of another jail is proposed
+    - name: a ban of another jail makes no rule
       event:
         type: Ban.Requested.v1
         entity_kind: ip
         entity_value: 203.0.113.7
         labels: {detector: fail2ban, jail: named-refused, stage: ban}
       groups: [fail2ban]
-      expect: propose
-    - name: a ban that a foreign page can provoke is only proposed
+      expect: ignore
+    - name: a ban of a trusted jail blocks
       event:
         type: Ban.Requested.v1
         entity_kind: ip
         entity_value: 203.0.113.7
-        labels: {detector: fail2ban, jail: apache-auth, stage: ban}
+        labels: {detector: fail2ban, jail: shop-login, stage: ban, trusted: "true"}
       groups: [fail2ban]
-      expect: propose
+      expect: block
+    - name: slow failures block with the group daily
+      repeat: 20
+      every: 1h
+      event:
+        type: Host.Alert.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        labels: {detector: fail2ban, jail: postfix-sasl, stage: failure}
+      groups: [daily, fail2ban]
+      expect: block
+    - name: slow failures do not without it
+      repeat: 20
+      every: 1h
+      event:
+        type: Host.Alert.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        labels: {detector: fail2ban, jail: postfix-sasl, stage: failure}
+      groups: [fail2ban]
+      expect: ignore
     - name: a home address is ignored
       event:
         type: Ban.Requested.v1

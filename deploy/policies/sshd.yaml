@@ -1,7 +1,8 @@
 # yaml-language-server: $schema=policy.schema.json
 #
 # Blocks addresses that guess SSH passwords or keys. The preset `sshd`, or your own detector, sends one `Login.Fail.v1`
-# for each failed login, about the client's address, with the labels `service` and `user`.
+# for each failed login, about the client's address, with the labels `service` and `user`, and `account: invalid` for an
+# unknown name.
 # The policy `defaults` of every chain spares private ranges. Add your offices and jump hosts with `never_block`.
 # Only a key in the group `sshd` makes rules.
 policy:
@@ -32,15 +33,28 @@ policy:
       within: 10m
       action: block
       for: [10m, 1h, 1d]
-    # A slow attacker stays below 5 in 10 minutes, but still tries many names. An operator decides.
+    # A slow attacker stays below 5 in 10 minutes, but still guesses names. Only unknown names count, so ten real users
+    # behind one address block nothing.
     - name: many-users
       condition: >-
         "sshd" in producer.groups && subject.kind in ["ip", "cidr"]
         && event.type == "Login.Fail.v1" && event.labels.service == "ssh" && event.labels.home != "true"
+        && event.labels.account == "invalid"
       count: 10
       distinct: event.labels.user
       within: 1d
-      action: propose
+      action: block
+      for: 1d
+    # An option, for keys that are also in the group `daily`. It stops slow guessing, but also a device that retries an
+    # old password, and an office in which many people mistype theirs.
+    - name: daily
+      condition: >-
+        "sshd" in producer.groups && "daily" in producer.groups && subject.kind in ["ip", "cidr"]
+        && event.type == "Login.Fail.v1" && event.labels.service == "ssh" && event.labels.home != "true"
+        && event.labels.failure != "connection"
+      count: 20
+      within: 1d
+      action: block
       for: 1d
     # Everybody mistypes a password, so only the counts above block.
     - name: single-failures
@@ -69,12 +83,24 @@ policy:
       event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: ssh, user: root}}
       groups: [sshd]
       expect: nothing
-    - name: slow failures of ten users are proposed
+    - name: slow failures block with the group daily
+      repeat: 20
+      every: 1h
+      event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: ssh, user: root}}
+      groups: [daily, sshd]
+      expect: block
+    - name: ten invalid names block
+      repeat: 10
+      every: 1h
+      event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: ssh, account: invalid, user: user$n}}
+      groups: [sshd]
+      expect: block
+    - name: ten real users do not
       repeat: 10
       every: 1h
       event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: ssh, user: user$n}}
       groups: [sshd]
-      expect: propose
+      expect: nothing
     - name: one failure adds nothing to the score
       event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: ssh, detector: sshd}}
       groups: [sshd]
@@ -94,7 +120,7 @@ policy:
       event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: ssh, home: "true"}}
       groups: [sshd]
       expect: nothing
-    - name: ten users from a home address are not proposed
+    - name: ten invalid names from a home address do not
       repeat: 10
       every: 5m
       event:
@@ -102,7 +128,7 @@ policy:
         entity_kind: ip
         entity_value: 203.0.113.7
         severity_id: 2
-        labels: {service: ssh, home: "true", user: user$n}
+        labels: {service: ssh, account: invalid, home: "true", user: user$n}
       groups: [sshd]
       expect: nothing
     - name: a prefix is only proposed

@@ -128,7 +128,7 @@ values! {
 structs! {
     Count { at_ms, value, kid }
     CounterId { is_own, revision, clause, is_doubted }
-    Enforcement { height, changed_height, outputs, kinds, failed, failures, paused_until_ms, exceptions }
+    Enforcement { height, changed_height, outputs, kinds, failed, failures, paused_until_ms, exceptions, dropped_packets }
     EnforcementFailure { output, kind, value, reason }
     Entry { kid, event, weight, at_ms }
     Grant { role, tenant, clearance, layer, device, expires_ms, types }

@@ -74,6 +74,38 @@ export function pendingActions({ id, rule, lifts }) {
   );
 }
 
+/** Returns the box that selects a pending block. The row must be proven. @param {PendingRule} pending */
+export function selectionBox({ id, rule, lifts }) {
+  if (!canAct() || lifts || rule.action === 'allow' || rule.by_name === operator()?.name) return null;
+  const attributes = { type: 'checkbox', class: 'selection', value: id, 'data-scope': rule.scope };
+  return h('input', { ...attributes, 'aria-label': `Select ${rule.value}` });
+}
+
+/** Returns the buttons that act on the selected pending rules. */
+export function selectionActions() {
+  const button = (/** @type {string} */ label, /** @type {string} */ action, look = 'act') =>
+    h('button', { type: 'button', class: look, 'data-selection': action, 'data-key': action }, label);
+  return (
+    canAct() &&
+    group(
+      button('Select all', 'toggle'),
+      button('Approve selected…', 'approve_all', 'act primary'),
+      button('Reject selected…', 'reject_all'),
+    )
+  );
+}
+
+/** @param {string} action The value of a button's `data-selection`. */
+function actOnSelection(action) {
+  const boxes = [...document.querySelectorAll('input')].filter((box) => box.matches('.selection'));
+  const chosen = boxes.filter(({ checked }) => checked);
+  if (action === 'toggle') for (const box of boxes) box.checked = chosen.length < boxes.length;
+  if (action !== 'approve_all' && action !== 'reject_all') return;
+
+  const ids = chosen.map(({ value }) => value);
+  openDialog([{ label: 'Selected rules', request: { action, ids, scope: chosen[0]?.dataset.scope } }]);
+}
+
 /** @param {Subject} subject @param {string | null} [tenant] The scope that the page shows. */
 export function subjectActions(subject, tenant = null) {
   const own = operator()?.tenant;
@@ -113,7 +145,8 @@ export function switchActions(switches, tenant = null) {
 }
 
 document.addEventListener('click', ({ target }) => {
-  const ways = target instanceof Element ? target.closest('button')?.dataset.act : undefined;
+  const { act: ways, selection } = (target instanceof Element && target.closest('button')?.dataset) || {};
+  if (selection) actOnSelection(selection);
   if (ways) openDialog(JSON.parse(ways));
   else if (ways === '') openSubjectForm();
 });

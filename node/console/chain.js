@@ -298,6 +298,21 @@ export class Chain {
   }
 
   /**
+   * Returns a finding with the reason why it makes no rule.
+   * @param {string} id
+   * @param {AbortSignal} [signal]
+   * @returns {Promise<Result<ItemDetails>>}
+   */
+  explained(id, signal) {
+    return this.prove(
+      'GetEvent',
+      `/v1/events/${encodeURIComponent(id)}`,
+      { named: { id }, query: { explain: true } },
+      signal,
+    );
+  }
+
+  /**
    * Verifies a receipt against the genesis and the epochs of this chain.
    * @param {Uint8Array} receipt
    * @returns {ReceiptReport}

@@ -1,4 +1,4 @@
-// One event: its timeline beside its proof, and its content.
+// One event: what happened and its content, and behind one badge its timeline and its proof.
 
 import { failures } from './coverage.js';
 import { ApiError } from './api.js';
@@ -6,7 +6,9 @@ import { failureSentence, proven, scopeName, severity } from './badges.js';
 import { evidenceCard, linksCard } from './evidence.js';
 import { h, isolated, kept, quoted, replace } from './dom.js';
 import { clock, listed, number, parseHash, percent, plural, sentence, short } from './format.js';
-import { card, facts, failedProof, lead, note, panel, refusalBox, toned } from './parts.js';
+import { whereFrom } from './listing.js';
+import { payloadCard } from './payload.js';
+import { card, facts, failedProof, lead, mark, note, panel, refusalBox, toned } from './parts.js';
 import { COPY_REJECTED, RETIRED_KEYS, lookedUp, proofPanel, proofState, stepItem } from './proof.js';
 import { KINDS, blockLink, href, subjectLink } from './routes.js';
 import { refusalAsValue } from './view.js';
@@ -17,8 +19,6 @@ import { refusalAsValue } from './view.js';
 /** @import { ItemDetails, ItemResult, ReceiptReport, Result } from './types.js' */
 /** @import { View } from './view.js' */
 
-/** The page shows the first 4,096 characters of a payload. The receipt has all of it. */
-const PAYLOAD_CHARS_MAX = 4096;
 /** The streams that `node/local/src/produce.rs` reserves. */
 const STREAMS = new Map([
   [2 ** 32 - 1, 'the stream for benchmarks'],
@@ -40,7 +40,39 @@ function conclusion({ kind, event, details, outcome }) {
     event.entity_value && [' about ', quoted(`${event.entity_kind} ${event.entity_value}`)],
   ].flat();
   if (!outcome.is_final) return ['One copy of ', name, ` was rejected: ${code}.`];
-  return [name, outcome.applied ? ' was applied.' : ` was rejected: ${code}.`];
+  if (!outcome.applied) return [name, ` was rejected: ${code}.`];
+  if (!event.title) return [name, ' was applied.'];
+
+  const target = event.labels?.target;
+  if (!target) return [name, '.'];
+  return [
+    quoted(event.title),
+    ' against ',
+    quoted(target),
+    ', about ',
+    quoted(`${event.entity_kind} ${event.entity_value}`),
+    '.',
+  ];
+}
+
+/** Says how severe an event is, which detector saw it, and when. @param {ItemDetails} item */
+function circumstances({ event, producer_name }) {
+  if (!event?.severity_id) return null;
+  const detector = event.labels?.detector;
+  return [
+    h(
+      'p',
+      {},
+      severity(event.severity_id),
+      [
+        ' Reported by ',
+        detector && [quoted(detector), ' through '],
+        lookedUp(producer_name || short(event.producer)),
+      ],
+      ` for ${clock(event.created_at)}.`,
+    ),
+    whereFrom(event.labels),
+  ];
 }
 
 /** @param {ItemDetails} item */
@@ -185,11 +217,6 @@ function effectCard({ id, tenant }, result) {
 function content(event, details) {
   const text = (/** @type {string | null | undefined} */ value) => (value ? isolated(value) : null);
   const signed = details?.acknowledgement;
-  const payload = details?.payload_text?.slice(0, PAYLOAD_CHARS_MAX);
-  const size = event.payload
-    ? `${plural(atob(event.payload).length, 'byte')}${event.encryption ? `, encrypted for ${event.encryption.reader}` : ''}`
-    : null;
-  const lines = payload?.split('\n').map((line) => h('div', {}, isolated(line)));
   const labels = Object.entries(event.labels ?? {}).map(([name, value]) =>
     h('div', {}, `${name}: `, isolated(value)),
   );
@@ -209,6 +236,7 @@ function content(event, details) {
       ['Outputs', signed && isolated(signed.outputs.join(', ') || 'none')],
       ['Failures', signed && (failures(signed) || 'none')],
       ['Paused until', signed?.paused_until ? clock(signed.paused_until) : null],
+      ['Dropped packets', typeof signed?.dropped_packets === 'number' && number(signed.dropped_packets)],
       ['Severity', !signed && severity(event.severity_id)],
       ['Confidence', !signed && percent(event.confidence_bp)],
       ['Tenant', text(event.tenant)],
@@ -245,15 +273,6 @@ function content(event, details) {
               h('p', {}, `${clock(one.at)}, key ${short(one.key)}: `, isolated(one.note)),
             )
           : null,
-      ],
-      ['Media type', text(event.content_type)],
-      [
-        'Payload',
-        size && [
-          size,
-          payload !== details?.payload_text && payload && ', shortened here',
-          lines && h('div', { class: 'mono payload' }, lines),
-        ],
       ],
     ]),
   );
@@ -321,6 +340,29 @@ function proofCard(view, chain, id, result) {
   );
 }
 
+/** Folds the timeline and the proof behind one badge. Whatever needs a look stays open. @param {ItemResult} result @param {Content[]} cards */
+function proofBadge(result, ...cards) {
+  const isVerified = result.proof === 'verified';
+  const badge = h(
+    'span',
+    { class: `badge ${isVerified ? 'ok' : 'warning'}`, 'data-proof': result.proof },
+    mark(),
+    isVerified ? 'Proven in this browser' : 'Not proven',
+  );
+  const columns = h('div', { class: 'columns' }, ...cards);
+  const needsLook =
+    !isVerified ||
+    !result.value.event ||
+    !result.value.outcome.applied ||
+    columns.querySelector('[data-proof=failed]');
+  return h(
+    'details',
+    { class: 'proof', open: needsLook ? '' : null },
+    h('summary', {}, badge, ' Proof and timeline'),
+    columns,
+  );
+}
+
 /** @param {View} view */
 export function eventPage(view) {
   const id = parseHash(view.route.parts[0] ?? null);
@@ -359,19 +401,24 @@ export function eventPage(view) {
         chain.score(event.entity_kind, event.entity_value, event.tenant, view.signal, early),
       );
     const links = event && outcome.applied && view.source(() => chain.links(id, view.signal));
-    const left = h(
-      'div',
-      { class: 'stack' },
-      evidenceCard(result.value.details),
-      event && content(event, result.value.details),
-      card('Timeline', timeline(result.value, result.report)),
-    );
-    const columns = kept(h('div', { class: 'columns' }, left, proof));
+    const { details } = result.value;
+    const body = kept([
+      evidenceCard(details),
+      event && payloadCard(event, details),
+      event && content(event, details),
+    ]);
+    const badge = kept(proofBadge(result, card('Timeline', timeline(result.value, result.report)), proof));
     view.render(() => [
-      lead(conclusion(result.value), !outcome.is_final && h('p', {}, COPY_REJECTED), idLine.cloneNode(true)),
+      lead(
+        conclusion(result.value),
+        circumstances(result.value),
+        !outcome.is_final && h('p', {}, COPY_REJECTED),
+      ),
+      badge,
       event && subject && effectCard(event, subject.value),
       links && linksCard(event, links.value),
-      columns,
+      body,
+      idLine.cloneNode(true),
     ]);
     view.redraw();
   });

@@ -61,33 +61,41 @@ const FIELDS = [
   ['outcome', 'Outcome', 'any'],
   ['resource', 'Resource', 'any'],
   ['tenant', 'Tenant', 'any'],
-  [
-    'findings',
-    'Show',
-    [
-      ['', 'all events'],
-      ['true', 'only findings'],
-    ],
-  ],
 ];
+/** These filters ask for certain events, which may be requests, verdicts or evidence. */
+const NAMING_FILTERS = ['type', 'correlation_id', 'producer', 'outcome', 'resource'];
 /** A phone shows one field, so that the first events are in sight. */
 const INLINE = { inline: matchMedia('(max-width: 40rem)').matches ? 1 : 4 };
+
+/** The sync of one list has thousands of events, which would bury the attacks. @param {URLSearchParams} query */
+function showsOnlyFindings(query) {
+  if (query.has('findings')) return query.get('findings') === 'true';
+  return !NAMING_FILTERS.some((name) => query.get(name));
+}
 
 /** @param {URLSearchParams} query @returns {Record<string, string | null>} */
 function filterOf(query) {
   const filter = Object.fromEntries(FIELDS.map(([name]) => [name, query.get(name)]));
+  filter.findings = showsOnlyFindings(query) ? 'true' : null;
   if (!filter.subject) return filter;
   const { kind, value } = guessSubject(filter.kind ? `${filter.kind} ${filter.subject}` : filter.subject);
   return { ...filter, kind, subject: value };
 }
 
-/** @param {Route} route */
-function liveSwitch(route) {
+/** Returns the choices between findings and all events, and between the past and the present. @param {Route} route */
+function switches(route) {
   const isLive = route.query.has('live');
-  return segments('Mode', [
-    ['History', changed(route, { live: null }), !isLive],
-    ['Live', changed(route, { live: 'on', from: null }), isLive],
-  ]);
+  const onlyFindings = showsOnlyFindings(route.query);
+  return [
+    segments('Show', [
+      ['Findings', changed(route, { findings: 'true', from: null }), onlyFindings],
+      ['All events', changed(route, { findings: 'false', from: null }), !onlyFindings],
+    ]),
+    segments('Mode', [
+      ['History', changed(route, { live: null }), !isLive],
+      ['Live', changed(route, { live: 'on', from: null }), isLive],
+    ]),
+  ];
 }
 
 /** Replaces the listed events by those that their receipts prove. @param {View} view @param {ListedEvent[]} events @param {(events: ListedEvent[]) => HTMLElement} draw */
@@ -121,7 +129,13 @@ function resultsCard(view, filter, found) {
   if (events.length === 0) {
     const advice = next
       ? empty('No match among the newest events.', 'The next page searches older ones.')
-      : empty('No event to show.', 'Remove a filter, or choose a longer time.');
+      : empty(
+          'No event to show.',
+          filter.kind === 'cidr' && 'A prefix does not find the events of its addresses. ',
+          filter.findings
+            ? 'Remove a filter, choose a longer time, or show all events.'
+            : 'Remove a filter, or choose a longer time.',
+        );
     return card(null, advice, partialNote(found), pager(route, next));
   }
 
@@ -238,7 +252,7 @@ function showSearch(view, range) {
       pageHead(
         lead(heading, counts && partialNote(counts)),
         !isWholeCase && rangeLinks(route, range),
-        liveSwitch(route),
+        switches(route),
       ),
       card(null, form, counts && !isWholeCase && chart(route, range, counts)),
       statuses && whenLoaded(statuses.value, statusCard),
@@ -251,7 +265,7 @@ function showSearch(view, range) {
 export async function eventsPage(view) {
   const { route } = view;
   if (route.query.has('live'))
-    return showLive(view, filterOf(route.query), filterBar(route, LIVE_FIELDS, INLINE), liveSwitch(route));
+    return showLive(view, filterOf(route.query), filterBar(route, LIVE_FIELDS, INLINE), switches(route));
 
   const range = timeRange(route.query);
   if (range) return showSearch(view, range);

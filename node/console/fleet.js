@@ -60,7 +60,15 @@ const KINDS = {
   },
   agent: {
     title: 'Agents',
-    columns: ['Agent', 'State', 'Acknowledged', 'Has rules up to', 'Outputs', 'Attributes'],
+    columns: [
+      'Agent',
+      'State',
+      'Acknowledged',
+      'Has rules up to',
+      'Outputs',
+      'Dropped packets',
+      'Attributes',
+    ],
     none: ['No agent is enrolled.', 'Agents enforce the rules. Ask your administrators for a ticket.'],
     remedy: 'Rules may go unenforced. Check the host of each agent that is not healthy.',
   },
@@ -124,12 +132,20 @@ function gapsOf({ noun, result }) {
   return list ? gaps(`${noun}s`, list.as_of, href(['fleet', `${noun}s`])) : [];
 }
 
-/** Returns the members that need a person, and the parts of the fleet that are unknown. @param {View} view @returns {Promise<Trouble[]>} */
-export async function troubles(view) {
+/** @param {View} view */
+export async function readFleet(view) {
   const [keys, hosts] = await Promise.all([
     readDetectors(view).catch(refusalAsValue),
     readAgents(view).catch(refusalAsValue),
   ]);
+  return { keys, hosts };
+}
+
+/**
+ * Returns the members that need a person, and the parts of the fleet that are unknown.
+ * @param {Awaited<ReturnType<typeof readFleet>>} fleet @returns {Trouble[]}
+ */
+export function troubles({ keys, hosts }) {
   const groups = [
     group('sensor', keys, sensors),
     group('agent', hosts, agents),
@@ -234,7 +250,7 @@ function groupCard(route, { noun, result, members, open }, isAlone, footer) {
       rows.length > 0 ? h('div', { class: 'members' }, table(columns, rows)) : nothing,
       links,
       list.next_page_token && note(toned('warning', `Further ${noun}s exist.`)),
-      noun === 'agent' && note(completeness(known, 'agents')),
+      noun === 'agent' && note(completeness(known, 'agents'), ' Each agent reports its own dropped packets.'),
       noun === 'detector' && footer,
     ),
   );

@@ -81,6 +81,17 @@ function countCell({ newest: { event, time }, first_ms, count }) {
   return h('a', { href: each, title: `since ${clock(first_ms)}` }, nowrap(`${number(count)} times`));
 }
 
+/** Returns the name of a network, such as `AS64500 Example`. @param {Record<string, string>} labels */
+export function networkName({ geo_asn, geo_org = '' }) {
+  return geo_asn && `AS${geo_asn} ${geo_org}`.trim();
+}
+
+/** Returns the country and the network of an event's address, if its gateway has added them. @param {Record<string, string>} [labels] */
+export function whereFrom(labels = {}) {
+  const parts = [labels.geo_country, networkName(labels)].filter(Boolean);
+  return parts.length > 0 && note(clipped(parts.join(' · ')));
+}
+
 /** @param {Repeats} repeats */
 export function eventRow(repeats) {
   const { id, kind, event, outcome, time, producer_name } = repeats.newest;
@@ -96,7 +107,7 @@ export function eventRow(repeats) {
       !APPLIED.includes(ending) && note(event ? toned('warning', clipped(ending)) : clipped(ending)),
     ],
     event?.severity_id ? severity(event.severity_id) : null,
-    event && subjectLink(event.entity_kind, event.entity_value, null, clipped),
+    event && [subjectLink(event.entity_kind, event.entity_value, null, clipped), whereFrom(event.labels)],
     target && h('a', { href: href(['events'], { target }) }, clipped(target)),
     ago(time),
     countCell(repeats),

@@ -24,6 +24,9 @@ const CATCH_UP_HEIGHTS = 1000;
 /** This index in a stream position means the end of a height. */
 const END_OF_HEIGHT = 4294967295;
 
+/** The types that are no findings, as in `proto/src/event_type.rs`. */
+const NO_FINDING = /^(Rule\.|Verdict\.|Evidence\.|Person\.Erase\.v1$)/;
+
 /** The newest rows. The screen shows them as they were at the last drawing. */
 class EventList {
   body = h('tbody');
@@ -48,9 +51,10 @@ class EventList {
     this.#filter = filter;
   }
 
-  /** A node's stream has no filter for titles and targets, so the list applies these two. @param {ListedEvent} event */
+  /** A node's stream has no filter for titles, targets and findings, so the list applies these. @param {ListedEvent} event */
   add(event) {
-    const { title, target } = this.#filter;
+    const { title, target, findings } = this.#filter;
+    if (findings && NO_FINDING.test(event.event?.type ?? '')) return;
     if (title && !event.event?.title?.toLowerCase().includes(String(title).toLowerCase())) return;
     if (target && event.event?.labels?.target !== target) return;
 

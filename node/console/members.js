@@ -171,6 +171,7 @@ export function agents(list) {
         isPaused && note(`Paused until ${clock(last?.paused_until)}`),
         last && last.failed > 0 && folded(plural(last.failed, 'failure'), failures(last)),
       ],
+      typeof last?.dropped_packets === 'number' && number(last.dropped_packets),
       attributes.map((pair) => h('div', { class: 'mono' }, clipped(pair))),
     ];
     return { name: path, state, words: [...attributes, ...(last?.outputs ?? [])], cells };

@@ -13,28 +13,27 @@ import {
 } from './badges.js';
 import { barChart } from './charts.js';
 import { troubles as clusterTroubles } from './cluster.js';
-import { h, isolated, printable, svg } from './dom.js';
-import { troubles as fleetTroubles } from './fleet.js';
+import { h } from './dom.js';
+import { readFleet, troubles as fleetTroubles } from './fleet.js';
 import { HOUR_MS, number, plural } from './format.js';
 import { card, empty, lead, note, pageHead, panel, toned } from './parts.js';
 import { rangeLinks, timeRange } from './range.js';
+import { rankings } from './rankings.js';
 import { href } from './routes.js';
 import { inForce, pendingCard, pendingSource, waiting } from './rules.js';
 
 /** @import { Content } from './dom.js' */
 /** @import { Range } from './range.js' */
 /** @import { Pending } from './rules.js' */
-/** @import { Counts, RuleList, Subject } from 'answers' */
-/** @import { Query, Trouble } from './types.js' */
+/** @import { AgentList, Counts, RuleList } from 'answers' */
+/** @import { Query, Result, Trouble } from './types.js' */
 /** @import { View } from './view.js' */
-/** @typedef {Counts & {range: Range, subjects?: (Subject | null)[]}} Counted */
+/** @typedef {Counts & {range: Range}} Counted */
 
 /** The more an answer costs the node, the less often the page asks for it. */
 const CLUSTER_MS = 3000;
 const FLEET_MS = 15_000;
 const COUNTS_MS = 30_000;
-/** Six rows of each ranking fit on the first screen. */
-const RANKS_MAX = 6;
 
 /** Returns a function that adds a source. A node serves one search of a client at a time, so these sources take turns. @param {View} view */
 function searches(view) {
@@ -79,62 +78,6 @@ function counter({ api, route, signal }, asked) {
     group === 'time' ? overTime(query) : ask(group, query);
 }
 
-/** @param {string} key `kind value` */
-function subjectOf(key) {
-  const [kind = '', ...rest] = key.split(' ');
-  return { kind, subject: rest.join(' ') };
-}
-
-/** Adds the node's word on whether each subject is blocked. @param {View} view @param {Counted} counted */
-async function withSubjects({ api, signal }, counted) {
-  const lookups = counted.groups.slice(0, RANKS_MAX).map(({ key }) => {
-    const { kind, subject } = subjectOf(key);
-    return api.json(`/v1/subjects/${encodeURIComponent(subject)}`, { kind }, signal).catch(() => null);
-  });
-  return { ...counted, subjects: await Promise.all(lookups) };
-}
-
-/** @param {string} key @param {Subject | null} answer */
-function blockedLink(key, answer) {
-  const { kind, subject } = subjectOf(key);
-  let state = answer?.pending_rules.length ? 'pending' : 'not blocked';
-  if (answer?.rule) state = answer.blocked ? 'blocked' : 'allowed';
-  const look = `chip ${answer?.blocked ? 'failed' : 'neutral'}`;
-  return h('a', { class: look, href: href(['subject', kind, subject]) }, answer ? state : 'unknown');
-}
-
-/** @param {string} title @param {Counted | ApiError | undefined} top @param {(key: string) => string} link @param {string} advice */
-function ranking(title, top, link, advice) {
-  const rows = (/** @type {Counted} */ { groups, subjects }) =>
-    groups.map(({ key, events }, index) =>
-      h(
-        'li',
-        { 'data-key': key },
-        h(
-          'a',
-          { class: 'name', href: link(key), title: printable(key) },
-          isolated(subjects ? subjectOf(key).subject : key),
-        ),
-        subjects && blockedLink(key, subjects[index]),
-        h('b', {}, number(events)),
-        svg(
-          'svg',
-          { 'aria-hidden': 'true' },
-          svg('rect', { width: `${(100 * events) / groups[0].events}%`, height: '100%' }),
-        ),
-      ),
-    );
-  return card(
-    title,
-    whenLoaded(top, (counted) => [
-      counted.groups.length > 0
-        ? h('ol', { class: 'ranking' }, rows(counted))
-        : empty('None in this time.', advice),
-      partialNote(counted),
-    ]),
-  );
-}
-
 /** @param {string} title @param {Counted | ApiError | undefined} top @param {Record<string, string>} filter @param {Content} advice */
 function chartCard(title, top, filter, advice) {
   const total = loaded(top)?.events;
@@ -163,19 +106,13 @@ function chartCard(title, top, filter, advice) {
 /** Starts the counts, and returns the function that draws them. @param {View} view @param {Range} asked @param {ReturnType<typeof searches>} search */
 function activity(view, asked, search) {
   const count = counter(view, asked);
-  const top = { findings: true, limit: RANKS_MAX };
-  const [events, attacks, attackers, targets, blocks] = [
-    () => count('time', { findings: true }),
-    () => count('titles', top),
-    // Users and hosts are often victims. The kind `ip` includes the /64 of an IPv6 attacker.
-    async () => withSubjects(view, await count('subjects', { ...top, kind: 'ip' })),
-    () => count('targets', top),
-    () => count('blocks', {}),
-  ].map(search);
+  const events = search(() => count('time', { findings: true }));
+  const drawRankings = rankings(view, count, search);
+  const blocks = search(() => count('blocks', {}));
 
-  return (/** @type {Content} */ total) => {
+  return (/** @type {Content} */ total, /** @type {Result<AgentList> | ApiError | undefined} */ agents) => {
     const range = loaded(events.value)?.range ?? asked;
-    const filtered = (/** @type {Record<string, string>} */ filter) =>
+    const filtered = (/** @type {Record<string, string | null>} */ filter) =>
       href(['events'], {
         ...filter,
         findings: 'true',
@@ -199,28 +136,7 @@ function activity(view, asked, search) {
           ' decide which events lead to a block.',
         ]),
       ),
-      h(
-        'div',
-        { class: 'rankings' },
-        ranking(
-          'Top attacks',
-          attacks.value,
-          (title) => filtered({ title }),
-          'The title of an event names the attack.',
-        ),
-        ranking(
-          'Top attackers',
-          attackers.value,
-          (key) => filtered({ subject: subjectOf(key).subject }),
-          'Reported addresses appear here.',
-        ),
-        ranking(
-          'Top targets',
-          targets.value,
-          (target) => filtered({ target }),
-          'The label “target” names the victim.',
-        ),
-      ),
+      drawRankings(filtered, agents),
     );
   };
 }
@@ -283,19 +199,17 @@ export async function nowPage(view) {
 
   const pending = pendingSource(view);
   const cluster = view.source(() => clusterTroubles(view), CLUSTER_MS);
-  const fleet = view.source(() => fleetTroubles(view), FLEET_MS);
+  const members = view.source(() => readFleet(view), FLEET_MS);
   const search = searches(view);
   const drawActivity = activity(view, range, search);
   /** @type {{value: RuleList | ApiError | undefined}} */
   const rules = search(() => view.api.json('/v1/rules', { newest: true, page_size: 1 }, view.signal));
 
   return view.render(() => {
+    const read = members.value;
+    const fleet = !read || read instanceof ApiError ? read : fleetTroubles(read);
     const hidden = hiddenRules(pending.value, rules.value);
-    const troubles = [
-      ...troublesOf('cluster', cluster.value),
-      ...troublesOf('fleet', fleet.value),
-      ...hidden,
-    ];
+    const troubles = [...troublesOf('cluster', cluster.value), ...troublesOf('fleet', fleet), ...hidden];
     const list = loaded(rules.value);
     const count =
       troubles.filter(({ tone }) => tone !== 'neutral').length +
@@ -306,13 +220,13 @@ export async function nowPage(view) {
     );
     return [
       lead(
-        conclusion(count, pending.value, [cluster.value, fleet.value, rules.value, hidden]),
+        conclusion(count, pending.value, [cluster.value, fleet, rules.value, hidden]),
         count === 0 && list && note('No kill switch stands, as the node reports.'),
       ),
       rows.length > 0 && card(null, h('ul', { class: 'needs' }, rows)),
       list && switchNotice(list.kill_switches, ', as the node reports'),
       pendingCard(pending.value),
-      drawActivity(list && h('a', { href: '#/rules' }, inForce(Number(list.total)))),
+      drawActivity(list && h('a', { href: '#/rules' }, inForce(Number(list.total))), loaded(read)?.hosts),
     ];
   });
 }

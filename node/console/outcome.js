@@ -5,7 +5,7 @@ import { liveness, stillBlocking } from './coverage.js';
 import { h, isolated, patch } from './dom.js';
 import { msOf, number, plural, short } from './format.js';
 import { frame, pause } from './local.js';
-import { failedProof, note, prose, toned } from './parts.js';
+import { failedProof, folded, note, prose, toned } from './parts.js';
 import { isSwitch } from './preview.js';
 import { eventLink, href, tenantOf } from './routes.js';
 import { blockedTenants, waysToUnblock } from './ways.js';
@@ -57,8 +57,27 @@ function stepRow({ description, event, height, outcome, result }, state) {
   );
 }
 
+/** @param {Step[]} steps @param {Action['state']} state */
+function stepList(steps, state) {
+  const rows = steps.map((step) => stepRow(step, state));
+  return h('ol', { class: 'act-rows', 'aria-label': 'Steps' }, rows);
+}
+
+/** Counts the applied steps, and folds them away. @param {Step[]} steps @param {Action['state']} state @returns {Content} */
+function severalSteps(steps, state) {
+  const applied = steps.filter(({ outcome }) => outcome === 'event.applied');
+  const others = steps.filter((step) => !applied.includes(step) && (step.outcome || state === 'failed'));
+  return [
+    folded(
+      `${number(applied.length)} of ${plural(steps.length, 'request')} applied`,
+      stepList(applied, state),
+    ),
+    others.length > 0 && stepList(others, state),
+  ];
+}
+
 /** @param {Action} action @returns {Content} */
-export function outcomeOf({ state, open, isLost, steps, error }) {
+export function outcomeOf({ state, open, isLost, preview, steps, error }) {
   const isResending = state === 'unknown' && open && !isLost;
   const [tone, title, meaning] = STATES[state];
   return [
@@ -76,11 +95,7 @@ export function outcomeOf({ state, open, isLost, steps, error }) {
           )
         : error && h('p', {}, prose(error.what), ' ', prose(error.remedy)),
     ),
-    h(
-      'ol',
-      { class: 'act-rows', 'aria-label': 'Steps' },
-      steps.map((step) => stepRow(step, state)),
-    ),
+    preview.effect === 'several' ? severalSteps(steps, state) : stepList(steps, state),
   ];
 }
 
@@ -190,7 +205,7 @@ export function effectOf(action, shouldPass, signal) {
   const subjectPart = h('div', { class: 'act-part' });
   const agentsPart = h('div', { class: 'act-part' });
 
-  if (!isSwitch(preview))
+  if (!isSwitch(preview) && preview.effect !== 'several')
     keepDrawing(subjectPart, 'whether it is blocked now', signal, async (chain) => {
       const result = await chain.score(kind, value, scope === '*' ? null : scope, signal);
       if (result.proof === 'failed') return { content: failedProof(result.failure), isFinal: true };

@@ -1,7 +1,7 @@
 // Puts the preview of `cybermesh console` into words. Every value comes from that program, and none from a node's page.
 
 import { scopeName } from './badges.js';
-import { h, isolated } from './dom.js';
+import { h, isolated, quoted } from './dom.js';
 import { DAY_MS, HOUR_MS, MINUTE_MS, duration, number, plural } from './format.js';
 import { facts, note, prose, toned } from './parts.js';
 
@@ -10,7 +10,7 @@ import { facts, note, prose, toned } from './parts.js';
 /**
  * @typedef {object} Preview
  * @property {Request['action']} action
- * @property {'deny' | 'allow' | 'quarantine' | 'lift' | 'suspend' | 'resume'} effect
+ * @property {'deny' | 'allow' | 'quarantine' | 'lift' | 'suspend' | 'resume' | 'several'} effect
  * @property {string} kind
  * @property {string} value
  * @property {string} scope
@@ -19,12 +19,16 @@ import { facts, note, prose, toned } from './parts.js';
  * @property {number | null} priority
  * @property {string | null} proposer
  * @property {string | null} proposed_reason
+ * @property {Attack | null} attack
+ * @property {Waiting[]} rules The pending rules of a request about several.
  * @property {{count: number, names: string[]} | null} agents
  * @property {string[]} ends
  * @property {string | null} risk
  * @property {string[]} warnings
  * @property {number} height
  */
+/** @typedef {{title: string, target: string | null}} Attack */
+/** @typedef {{id: string, effect: string, kind: string, value: string, ttl_ms: number, proposer: string, attack: Attack | null}} Waiting */
 /** @typedef {{description: string, event?: string, height?: number, outcome?: string, result?: string}} Step */
 /**
  * @typedef {object} Action
@@ -47,6 +51,8 @@ const VERBS = {
   lift: 'Unblock',
   false_positive: 'Unblock',
   approve: 'Approve',
+  approve_all: 'Approve',
+  reject_all: 'Reject',
   suspend: 'Suspend',
   resume: 'Resume',
 };
@@ -71,6 +77,7 @@ export function isSwitch({ effect }) {
 export function headline(preview, verb = preview.action === 'lift' ? 'End the rule for' : verbOf(preview)) {
   const { action, effect, kind, value, addresses } = preview;
   if (effect === 'suspend' || effect === 'resume') return `${verb} automatic rules`;
+  if (effect === 'several') return `${verb} ${plural(preview.rules.length, 'pending rule')}`;
   const words = [verb, action === 'approve' && APPROVED[effect], !addresses && kind].filter(Boolean);
   return [words.join(' '), ' ', h('code', { class: 'quoted' }, isolated(value))];
 }
@@ -104,6 +111,10 @@ function summary(preview) {
       time,
       '. The rules of operators stay in force.',
     ];
+  if (effect === 'several')
+    return action === 'approve_all'
+      ? ['Makes each of these rules active in ', where, '.']
+      : ['Ends each of these pending rules in ', where, ', and blocks nothing.'];
   if (effect === 'resume')
     return ['Ends the kill switch of ', where, ', so that automatic rules and deny lists block again.'];
   if (action === 'false_positive')
@@ -141,15 +152,36 @@ function agentNames({ agents }) {
   ];
 }
 
+/** @param {Attack} attack @returns {Content} */
+function attackName({ title, target }) {
+  return [quoted(title), target && [' against ', quoted(target)]];
+}
+
+/** Lists every rule that the confirmation covers. The subject is never cut. @param {Waiting[]} rules */
+function ruleList(rules) {
+  const items = rules.map(({ effect, kind, value, ttl_ms, proposer, attack }) =>
+    h(
+      'li',
+      {},
+      h('div', {}, attack ? attackName(attack) : ['Proposed by ', isolated(proposer)]),
+      note(`${effect} ${kind} `, h('code', { class: 'quoted' }, isolated(value)), ` for ${lifetime(ttl_ms)}`),
+    ),
+  );
+  return h('ol', { class: 'act-several', tabindex: 0, 'aria-label': 'Pending rules' }, items);
+}
+
 /** @param {Preview} preview @returns {Content} */
 export function describe(preview) {
-  const { ends, proposer, proposed_reason, priority, warnings } = preview;
+  const { attack, rules, ends, proposer, proposed_reason, priority, warnings } = preview;
   return [
+    attack && h('p', { class: 'act-summary' }, attackName(attack)),
     h('p', { class: 'act-summary' }, summary(preview)),
+    rules.length > 0 && ruleList(rules),
     facts([
       [
         'Ends',
-        ends.length > 0 &&
+        rules.length === 0 &&
+          ends.length > 0 &&
           h(
             'ul',
             {},

@@ -1,23 +1,36 @@
 // The page Rules: the pending rules, and then the rules in force.
 
-import { blockButton, switchActions } from './act.js';
+import { blockButton, selectionActions, switchActions } from './act.js';
 import { ApiError } from './api.js';
-import { completeness, failedPage, orReported, proven, switchNotice, valueOf, whenProven } from './badges.js';
+import {
+  completeness,
+  failedPage,
+  loaded,
+  orReported,
+  proven,
+  reportedList,
+  switchNotice,
+  valueOf,
+  whenProven,
+} from './badges.js';
 import { h } from './dom.js';
 import { filterBar, pager } from './filters.js';
 import { number, plural } from './format.js';
-import { card, empty, lead, pageHead, panel } from './parts.js';
-import { bareAddress, href } from './routes.js';
-import { pendingTable, rulesTable } from './ruletable.js';
+import { isSameRule } from './history.js';
+import { card, empty, lead, note, pageHead, panel } from './parts.js';
+import { bareAddress, guessSubject, href } from './routes.js';
+import { listsTable, pendingTable, rulesTable } from './ruletable.js';
 
 /** @import { Field } from './filters.js' */
-/** @import { PendingRuleList, Rule } from 'answers' */
+/** @import { PendingRuleList, Rule, RuleList } from 'answers' */
 /** @import { Result } from './types.js' */
 /** @import { View } from './view.js' */
 /** @typedef {Result<PendingRuleList> | ApiError | undefined} Pending */
 
 /** A node finds the titles of 50 rules. */
 const PAGE_ROWS = 50;
+/** A search by title looks at the newest 1,000 rules, because the node reads an event for each. */
+const TITLED_MAX = 1000;
 /** Above other content, three pending rules leave that content in sight. */
 const FIRST_PENDING = 3;
 /** A second operator sees a new pending rule within 5 s. */
@@ -25,7 +38,7 @@ const PENDING_MS = 5000;
 
 /** @type {Field[]} */
 const FIELDS = [
-  ['search', 'Search', 'Address, reason, scope or list'],
+  ['search', 'Search', 'Address, attack, reason or list'],
   ['action', 'Rule', [['', 'any'], ...['deny', 'allow', 'quarantine'].map((name) => [name, name])]],
   [
     'origin',
@@ -39,6 +52,7 @@ const FIELDS = [
     ],
   ],
   ['policy', 'Policy', 'tenant/name'],
+  ['list', 'List', 'any'],
 ];
 
 /** @param {View} view */
@@ -48,8 +62,8 @@ export function pendingSource(view) {
 
 /** Returns the pending rules that need a person. The page of a shadow policy lists that policy's. @param {Pending} pending */
 export function waiting(pending, search = '') {
-  const matches = (/** @type {Rule} */ { value, reason, scope, list, title }) =>
-    [value, reason, scope, list, title].join(' ').toLowerCase().includes(search.toLowerCase());
+  const matches = (/** @type {Rule} */ { value, reason, scope, list, title, target }) =>
+    [value, reason, scope, list, title, target].join(' ').toLowerCase().includes(search.toLowerCase());
   const rules =
     valueOf(pending)?.pending_rules.filter(({ held, rule }) => held !== 'shadow' && matches(rule)) ?? [];
   // A colleague waits for the answer to a request, so requests come first.
@@ -62,18 +76,20 @@ export function pendingCard(pending, from = 0, count = FIRST_PENDING, search = '
   const rules = waiting(pending, search);
   const more =
     count === FIRST_PENDING &&
-    rules.length > count &&
+    rules.length > 1 &&
     h('a', { href: '#/rules/pending' }, `See all ${number(rules.length)}`);
-  return whenProven(
-    pending,
-    (_, result) =>
+  return whenProven(pending, (_, result) => {
+    const isProven = result.proof === 'verified';
+    const isSelectable = isProven && count === PAGE_ROWS && rules.length > 1;
+    return (
       rules.length > 0 &&
       panel(
         'Waiting for approval',
-        [more, proven(result)],
-        pendingTable(rules.slice(from, from + count), result.proof === 'verified'),
-      ),
-  );
+        [more, isSelectable && selectionActions(), proven(result)],
+        pendingTable(rules.slice(from, from + count), isProven, isSelectable),
+      )
+    );
+  });
 }
 
 /** @param {number} total */
@@ -102,6 +118,27 @@ function allPending(view) {
   });
 }
 
+/**
+ * Asks for the rules whose attack has the searched text in its title. The state has no titles, so these have no proof.
+ * @param {View} view @param {Record<string, string | null>} filter @returns {{value: RuleList | ApiError | undefined} | null}
+ */
+function titledSource(view, { search, ...rest }) {
+  if (!search || guessSubject(search).certain || view.route.query.has('from')) return null;
+  const query = { ...rest, title: search, newest: true, fold_lists: true, page_size: TITLED_MAX };
+  return view.source(() => view.api.json('/v1/rules', query, view.signal));
+}
+
+/** @param {Rule[]} rules @param {boolean} isPartial */
+function titledCard(rules, isPartial) {
+  return panel(
+    'Rules against such an attack',
+    reportedList(),
+    rulesTable(rules.slice(0, PAGE_ROWS)),
+    rules.length > PAGE_ROWS && note(`These are the newest ${PAGE_ROWS} of ${number(rules.length)}.`),
+    isPartial && note(`The search by title covers the newest ${number(TITLED_MAX)} rules.`),
+  );
+}
+
 /** @param {View} view */
 export function rulesPage(view) {
   const { route, signal } = view;
@@ -110,7 +147,10 @@ export function rulesPage(view) {
   const filter = Object.fromEntries(FIELDS.map(([name]) => [name, route.query.get(name) || null]));
   filter.search &&= bareAddress(filter.search);
   const isFiltered = Object.values(filter).some(Boolean);
-  const question = { ...filter, page_size: PAGE_ROWS, page_token: route.query.get('from') };
+  // A search must show the entry that it finds.
+  const fold_lists = !filter.search && !filter.list;
+  const question = { ...filter, fold_lists, page_size: PAGE_ROWS, page_token: route.query.get('from') };
+  const titled = titledSource(view, filter);
   const pending = pendingSource(view);
   const source = view.source(async (early) => (await view.chain()).rules(signal, question, early));
 
@@ -122,7 +162,7 @@ export function rulesPage(view) {
           'No rule matches this filter.',
           'Remove a filter, or search for the subject at the top of the page.',
           filter.search && [
-            ' For the name of an attack, ',
+            ' For attacks without a rule, ',
             h('a', { href: href(['events'], { title: filter.search, since: '30d' }) }, 'search the events'),
             '.',
           ],
@@ -139,10 +179,13 @@ export function rulesPage(view) {
     if (result instanceof ApiError && result.status !== 400) throw result;
     if (!(result instanceof ApiError) && result?.proof === 'failed') return failedPage(result.failure);
     const list = valueOf(result);
+    const byTitle = loaded(titled?.value);
+    const isListed = (/** @type {Rule} */ rule) => list?.rules.some((other) => isSameRule(other, rule));
+    const further = byTitle?.rules.filter((rule) => !isListed(rule)) ?? [];
     return [
       warning,
       pageHead(
-        lead(list ? heading(Number(list.total)) : 'Rules'),
+        lead(list ? heading(Number(list.total) + further.length) : 'Rules'),
         list && switchActions(list.kill_switches),
         blockButton(),
       ),
@@ -156,11 +199,14 @@ export function rulesPage(view) {
             whenProven(result, (_, known) => proven(known)),
           ),
         filterBar(route, FIELDS, { inline: FIELDS.length }),
-        whenProven(result, ({ rules, next_page_token }, known) => [
-          rules.length > 0 ? rulesTable(rules) : none(),
+        whenProven(result, ({ rules, lists = [], next_page_token }, known) => [
+          rules.length > 0 && rulesTable(rules),
+          lists.length > 0 && !route.query.has('from') && listsTable(lists),
+          rules.length + lists.length + further.length === 0 && none(),
           pager(route, next_page_token, completeness(known)),
         ]),
       ),
+      further.length > 0 && titledCard(further, Boolean(byTitle?.next_page_token)),
     ];
   });
 }

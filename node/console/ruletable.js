@@ -1,14 +1,14 @@
 // The tables of rules and of pending rules. A rule in force has its button before its proof, because the program proves the preview.
 
-import { canAct, pendingActions, ruleActions } from './act.js';
+import { canAct, pendingActions, ruleActions, selectionBox } from './act.js';
 import { actionCell, scopeName } from './badges.js';
 import { clipped, h, isolated, quoted } from './dom.js';
-import { duration, msOf, number, short } from './format.js';
-import { ago, note, tableAround, tableRow } from './parts.js';
+import { duration, msOf, number, plural, short } from './format.js';
+import { ago, note, table as plainTable, tableAround, tableRow } from './parts.js';
 import { href, subjectLink, tenantOf } from './routes.js';
 
 /** @import { Content } from './dom.js' */
-/** @import { PendingRule, Rule } from 'answers' */
+/** @import { ListSummary, PendingRule, Rule } from 'answers' */
 
 /** @param {string} policy The tenant and the name. */
 export function policyLink(policy) {
@@ -22,11 +22,12 @@ function subjectCell({ action, kind, value, scope }) {
 }
 
 /** Names the attack or the operator's reason, and below it the rule's author. @param {Rule} rule @returns {Content} */
-function whyCell({ title, reason, cause, by, by_name }) {
+function whyCell({ title, target, reason, cause, by, by_name }) {
   // A title has no proof, so it never replaces the words of an operator.
   if (title && cause && !by)
     return [
       h('a', { class: 'reported', href: href(['events'], { title, since: '30d' }) }, quoted(title)),
+      target && [' against ', quoted(target)],
       note(isolated(reason)),
     ];
   return [isolated(reason), by && note('by ', isolated(by_name ?? short(by, 8)))];
@@ -64,6 +65,23 @@ export function rulesTable(rules, hasButtons = true) {
   return withActions(['Subject', 'Rule', 'Why', 'For', 'Priority', 'Ends'], rows, hasButtons);
 }
 
+/** Gives each list one row, however many entries it has. @param {ListSummary[]} lists */
+export function listsTable(lists) {
+  const rows = lists.map(({ name, scope, action, entries, changed_at, expires_at }) => [
+    h('a', { href: href(['rules'], { list: name }) }, isolated(name)),
+    actionCell({ action, scope, suspended_for: [] }),
+    plural(entries, 'entry', 'entries'),
+    isolated(scopeName(scope)),
+    ago(changed_at),
+    ago(expires_at),
+  ]);
+  return h(
+    'div',
+    { class: 'rules lists' },
+    plainTable(['List', 'Rule', 'Size', 'For', 'Last change', 'First entry ends'], rows),
+  );
+}
+
 /** Returns the size, the lifetime and the priority. @param {PendingRule} pending */
 function terms({ rule: { kind, value, made_at, expires_at, priority }, lifts }) {
   const isV6 = value.includes(':');
@@ -77,12 +95,13 @@ function terms({ rule: { kind, value, made_at, expires_at, priority }, lifts }) 
 }
 
 /** @param {PendingRule[]} pendingRules */
-export function pendingTable(pendingRules, isProven = true) {
+export function pendingTable(pendingRules, isProven = true, isSelectable = false) {
   const rows = pendingRules.map((pending) => {
     const { id, rule, lifts, held } = pending;
     return {
       key: id,
       cells: [
+        [isSelectable && selectionBox(pending), whyCell(rule)],
         [
           lifts && 'lift ',
           actionCell(rule),
@@ -91,11 +110,10 @@ export function pendingTable(pendingRules, isProven = true) {
           isolated(` for ${scopeName(rule.scope)}`),
           terms(pending),
         ],
-        whyCell(rule),
         [isolated(held), note('lapses ', ago(pending.expires_at))],
       ],
       actions: pendingActions(pending),
     };
   });
-  return withActions(['Pending rule', 'Why', 'Waits'], rows, isProven);
+  return withActions(['Why', 'Pending rule', 'Waits'], rows, isProven);
 }

@@ -16,10 +16,10 @@ import {
   switchNotice,
   whenLoaded,
 } from './badges.js';
-import { scoreChart } from './charts.js';
 import { coverageCard, followLifts } from './coverage.js';
 import { h, isolated, kept, quoted, replace } from './dom.js';
-import { DAY_MS, HOUR_MS, clock, duration, listed, msOf, percent, plural, short } from './format.js';
+import { DAY_MS, clock, duration, listed, msOf, percent, plural, short } from './format.js';
+import { despite, gravestFinding } from './finding.js';
 import { historyCard, isSameRule, periods } from './history.js';
 import { eventsTable, findEvents } from './listing.js';
 import {
@@ -35,18 +35,17 @@ import {
   pageHead,
   panel,
   refusalBox,
-  segments,
   table,
 } from './parts.js';
 import { lookedUp } from './proof.js';
 import { eventLink, href, tenantOf } from './routes.js';
 import { pendingTable, policyLink, rulesTable } from './ruletable.js';
+import { scoreCard } from './score.js';
 
-/** @import { Point } from './charts.js' */
 /** @import { Content } from './dom.js' */
 /** @import { Period } from './history.js' */
 /** @import { Counts, EventList, Rule } from 'answers' */
-/** @import { Finding, Explained, Result } from './types.js' */
+/** @import { Finding, Explained, ItemDetails, Result } from './types.js' */
 /** @import { View } from './view.js' */
 
 const STATES = { deny: 'blocked', quarantine: 'in quarantine', allow: 'allowed', suspend: 'not blocked' };
@@ -84,20 +83,22 @@ function because({ origin, cause, reason, by_name, rests_on }, evidence) {
   ];
 }
 
-/** @param {Explained} subject */
-function whyNot({ why, scores, as_of }) {
-  if (!why.startsWith(NO_CAUSE)) return isolated(why.replace(/; see `.*`$/, ''));
+/** @param {Explained} subject @param {ItemDetails | null} finding @returns {Content} */
+function whyNot({ value, why, scores, as_of }, finding) {
+  if (!why.startsWith(NO_CAUSE)) return ['because ', isolated(why.replace(/; see `.*`$/, ''))];
   const ends = scores
     .flatMap(({ counts_from, counts }) => [counts_from, ...counts.map((count) => count.last_rule_ended_at)])
     .map(msOf)
     .filter((time) => time <= msOf(as_of.time));
-  return ends.length > 0
-    ? `its rule or pending rule ended at ${clock(Math.max(...ends), 'minutes')}`
-    : 'no recent event about it has completed a clause that blocks';
+  const ended = Math.max(0, ...ends);
+  if (finding?.why_no_rule && msOf(finding.time) > ended) return despite(finding, value);
+  return ended > 0
+    ? `because its rule or pending rule ended at ${clock(ended, 'minutes')}`
+    : 'because no recent event about it has completed a clause that blocks';
 }
 
-/** Returns the first sentence. @param {Explained} subject @param {string | null} tenant @param {boolean} isReported @returns {Content} */
-function conclusion(subject, tenant, isReported) {
+/** Returns the first sentence. @param {Explained} subject @param {string | null} tenant @param {boolean} isReported @param {ItemDetails | null} finding @returns {Content} */
+function conclusion(subject, tenant, isReported, finding) {
   const { kind, value, rule, agreeing, evidence } = subject;
   const state = [
     kind,
@@ -114,7 +115,7 @@ function conclusion(subject, tenant, isReported) {
   if (isReported) return [state, rest('as the node reports')];
   if (!rule) {
     const where = tenant === '*' ? ' for everybody' : tenant && [' for tenant ', quoted(tenant)];
-    return [state, where, rest('because ', whyNot(subject))];
+    return [state, where, rest(whyNot(subject, finding))];
   }
 
   const where = ` for ${reach(subject, rule)}`;
@@ -151,99 +152,6 @@ function remarks({ kind, value, rule, exceptions }, past) {
 /** Returns the rules that match, with the winner first. @param {Explained} subject */
 function rulesOf({ rule, other_rules }) {
   return rule ? [rule, ...other_rules] : other_rules;
-}
-
-/** Returns the stretches of the chart in which a rule stood or stands. @param {Explained} subject @param {Period[]} past */
-function bands(subject, past) {
-  const now_ms = msOf(subject.as_of.time);
-  const band = (
-    /** @type {Period} */ { rule, from, to },
-    /** @type {string} */ look,
-    /** @type {string} */ text,
-  ) => ({
-    from,
-    to,
-    kind: `${ACTION_TONES[rule.action]} ${look}`,
-    label: `${rule.action} for ${scopeName(rule.scope)}${text}`,
-  });
-  return [
-    ...past.map((period) =>
-      band({ ...period, to: Math.min(period.to, now_ms) }, 'past', ', as the node reports it'),
-    ),
-    ...rulesOf(subject).map((rule) =>
-      band(
-        { rule, from: msOf(rule.made_at), to: msOf(rule.expires_at) },
-        'standing',
-        ` until ${clock(rule.expires_at, 'minutes')}`,
-      ),
-    ),
-  ];
-}
-
-/** @param {Explained} subject */
-function tenantChoice({ kind, value, scores }) {
-  return (
-    scores.length > 1 &&
-    segments(
-      'Tenant',
-      scores.map(({ tenant }, index) => [
-        isolated(tenant),
-        href(['subject', kind, value], { tenant }),
-        index === 0,
-      ]),
-    )
-  );
-}
-
-/** @param {Explained} subject @param {Period[]} periodsBefore */
-function scoreCard(subject, periodsBefore) {
-  const [score] = subject.scores;
-  if (!score?.is_read || score.findings.length === 0) return null;
-  const { tenant, curve, findings, score_bp, producers, half_life_ms } = score;
-
-  const now_ms = msOf(subject.as_of.time);
-  /** @type {Point[]} */
-  const samples = curve.map((one) => [msOf(one.time), one.score_bp]);
-  const marked = bands(subject, periodsBefore);
-  const times = findings.map(({ at }) => msOf(at));
-  const from = Math.max(
-    now_ms - 12 * HOUR_MS,
-    Math.min(now_ms, ...times, ...marked.map((one) => one.from)) - HOUR_MS,
-  );
-  const past = samples.filter(([time]) => from <= time && time <= now_ms);
-  const dots = past.filter(([time]) => times.includes(time));
-  const summary = `The score is ${percent(score_bp)}, and ${plural(producers, 'producer counts', 'producers count')}.`;
-  return card(
-    null,
-    pageHead(h('h2', {}, 'Score for tenant ', quoted(tenant)), tenantChoice(subject)),
-    scoreChart(
-      {
-        label: `The score until 12 hours from now. ${summary}`,
-        from,
-        to: now_ms + 12 * HOUR_MS,
-        top: 10_000,
-        format: percent,
-      },
-      {
-        past,
-        forecast: [[now_ms, score_bp], ...samples.filter(([time]) => time > now_ms)],
-        dots,
-        bands: marked,
-      },
-    ),
-    h(
-      'ul',
-      { class: 'legend' },
-      marked
-        .filter(({ kind }) => !kind.endsWith('past'))
-        .map(({ kind, label }) => h('li', { class: kind }, isolated(label))),
-    ),
-    h('p', {}, summary, ` The weight of a finding halves every ${duration(half_life_ms)}.`),
-    note(
-      'The score keeps only the strongest finding of each producer, so the past may have been higher. The dashed part assumes that no event arrives.',
-      periodsBefore.length > 0 && ' The node reports the rules of the past, without proof.',
-    ),
-  );
 }
 
 /** @param {Finding} finding @returns {Content} */
@@ -330,14 +238,22 @@ function eventsCard({ list, total }, filter) {
     isVictim ? 'Newest events against it' : 'Newest events',
     [
       counts && h('strong', {}, `${plural(counts.events, 'event')} in ${COUNTED_DAYS} days`),
-      linkButton('See all events', isVictim ? against : href(['events'], { ...filter, since })),
+      linkButton(
+        'See all events',
+        isVictim ? against : href(['events'], { ...filter, since, findings: 'false' }),
+      ),
       !isVictim && linkButton('Events against it', against),
       reportedList(),
     ],
     whenLoaded(list.value, (found) => [
       found.events.length > 0
         ? eventsTable(found.events)
-        : empty('No event found for this subject.', 'Check the spelling and your sensors.'),
+        : empty(
+            'No event found for this subject.',
+            filter.kind === 'cidr'
+              ? 'A prefix does not find the events of its addresses.'
+              : 'Check the spelling and your sensors.',
+          ),
       partialNote(counts ?? found),
     ]),
   );
@@ -367,8 +283,8 @@ function progress({ scores }, events) {
   ];
 }
 
-/** @param {Exclude<Result<Explained>, {proof: 'failed'}>} result @param {string | null} tenant @param {Period[]} past @param {EventList['events']} events */
-function verdict(result, tenant, past, events) {
+/** @param {Exclude<Result<Explained>, {proof: 'failed'}>} result @param {string | null} tenant @param {Period[]} past @param {EventList['events']} events @param {ItemDetails | null} finding */
+function verdict(result, tenant, past, events, finding) {
   const subject = result.value;
   const isReported = result.proof === 'unchecked' && result.reason === 'pending';
   const everywhere = h('a', { href: href(['subject', subject.kind, subject.value]) }, 'Show all tenants');
@@ -378,7 +294,7 @@ function verdict(result, tenant, past, events) {
       class: `card verdict ${subject.rule ? ACTION_TONES[subject.rule.action] : 'neutral'}`,
       'data-key': 'verdict',
     },
-    pageHead(lead(conclusion(subject, tenant, isReported)), subjectActions(subject, tenant)),
+    pageHead(lead(conclusion(subject, tenant, isReported, finding)), subjectActions(subject, tenant)),
     !isReported && !subject.rule && subject.why.startsWith(NO_CAUSE) && progress(subject, events),
     pageHead(
       isReported ? note() : note(remarks(subject, past), !subject.rule && completeness(result)),
@@ -424,12 +340,18 @@ export async function subjectPage(view) {
   let coverage;
   /** @type {{value: unknown} | undefined} */
   let lookups;
+  /** @type {{value: ItemDetails | null | ApiError | undefined} | undefined} */
+  let finding;
   const answer = view.source(async (early) => {
     const chain = await view.chain();
     const result = await chain.subject(kind, value, tenant, signal, early);
     if (result.proof === 'failed') return result;
 
     lookups = view.source(() => chain.lookUpFindings(result.value, signal));
+    if (!result.value.rule && result.value.why.startsWith(NO_CAUSE))
+      finding = view.source(() =>
+        gravestFinding(view, { ...filter, kind: result.value.kind, subject: result.value.value }),
+      );
     const agents = () => coverageCard(view, { kind, value, tenant });
     if (rulesOf(result.value).some(({ action }) => action !== 'allow'))
       coverage = kept(chain.isLarge ? onRequest(agents) : agents());
@@ -452,7 +374,13 @@ export async function subjectPage(view) {
     const found = loaded(events.list.value);
     return [
       warning,
-      verdict(result, tenant, past, found && !found.isVictim ? found.events : []),
+      verdict(
+        result,
+        tenant,
+        past,
+        found && !found.isVictim ? found.events : [],
+        loaded(finding?.value) ?? null,
+      ),
       !subject.blocked && loaded(history.value)?.lateAgents?.(),
       switchNotice(subject.kill_switches, ' about this subject'),
       subject.pending_rules.length > 0 &&
@@ -467,7 +395,7 @@ export async function subjectPage(view) {
       evidenceCard(subject),
       lookups?.value instanceof ApiError && refusalBox(lookups.value),
       coverage,
-      scoreCard(subject, past),
+      scoreCard(subject, rules, past),
       history.value && historyCard(history.value),
     ];
   });

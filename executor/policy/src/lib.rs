@@ -10,6 +10,7 @@
 
 mod compile;
 mod file;
+pub mod fleet;
 pub mod rehearsal;
 mod trial;
 pub mod whatif;

@@ -4,29 +4,30 @@
 //! policy file and `cybermesh gateway check` use it.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use cybermesh_executor::replay::Replay;
 use cybermesh_model::chain::Chain;
+use cybermesh_model::history::{ChangeKind, ChangedRule};
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::policy::{Action, Policy};
 use cybermesh_model::rows::{Groups, KeyRow, Mode, Policies, RuleAction, Terms};
-use cybermesh_proto::audit::AuditEntry;
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::event::{BundleDraft, Demand, SignedEvent};
 use cybermesh_proto::genesis::{Reach, Role};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;
+use cybermesh_proto::message::pb::control::v1::RuleCause;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::signature_list;
 use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Height, Kid, Refusal};
 use prost::Message as _;
 
-use crate::whatif::{COMPACTION_PERIOD_MIN, PROPOSED, WhatIfError};
+use crate::whatif::{COMPACTION_PERIOD_MIN, WhatIfError};
 
-/// The value of `change` in the audit entry of a new rule.
-const CREATED: u8 = 1;
 /// The state has at most 2 million rows, which suffice for about a million subjects.
-const ROWS_MAX: usize = 2_000_000;
+pub(crate) const ROWS_MAX: usize = 2_000_000;
 
 /// The rules or pending rules of one action for one subject.
 #[derive(Clone, Debug, Default)]
@@ -37,14 +38,16 @@ pub struct Ruling {
     pub first_ms: u64,
     /// The title of that event.
     pub title: String,
-    /// The reason of the first rule, which names the clause. A pending rule has none.
+    /// The reason of the first rule, which names the clause.
     pub reason: String,
+    /// The newest unbroken period of these rules, in ms.
+    pub period_ms: Range<u64>,
 }
 
 /// A state in memory, with the rulings so far.
 pub struct Rehearsal<'a> {
-    /// The rulings, by the name of the action and by subject, such as `ip 203.0.113.7`.
-    pub rulings: BTreeMap<(&'static str, String), Ruling>,
+    /// The rulings, by the name of the action and by subject.
+    pub rulings: BTreeMap<(&'static str, Subject), Ruling>,
     /// The number of events.
     pub events: u64,
     /// The number of events that a policy has denied.
@@ -52,6 +55,8 @@ pub struct Rehearsal<'a> {
     /// The number of events that were older than an earlier one.
     pub late: u64,
     pub(crate) replay: Replay<'a>,
+    /// The number of rows at the last compaction.
+    pub(crate) rows: usize,
     /// The keys, beginning with that of the next event.
     kids: Vec<Kid>,
     now_ms: u64,
@@ -77,6 +82,7 @@ impl<'a> Rehearsal<'a> {
             denied: 0,
             late: 0,
             replay,
+            rows: 0,
             kids,
             now_ms: 0,
             until_compaction: 0,
@@ -87,11 +93,11 @@ impl<'a> Rehearsal<'a> {
     pub fn event(&mut self, event: Event) -> Result<Code, WhatIfError> {
         self.events += 1;
         if self.until_compaction == 0 {
-            let rows = self.replay.compact() + self.rulings.len();
-            if rows > ROWS_MAX {
+            self.rows = self.replay.compact() + self.rulings.len();
+            if self.rows > ROWS_MAX {
                 return Err(WhatIfError::TooLarge(ROWS_MAX));
             }
-            self.until_compaction = COMPACTION_PERIOD_MIN.max(rows / 8);
+            self.until_compaction = COMPACTION_PERIOD_MIN.max(self.rows / 8);
         }
         self.until_compaction -= 1;
 
@@ -107,27 +113,43 @@ impl<'a> Rehearsal<'a> {
         self.kids.rotate_left(1);
         self.denied += u64::from(code == Code::PolicyDenied);
 
-        let changes = self.replay.take_changes();
-        for entry in changes.audit {
-            let AuditEntry::Rule(change) = entry else { continue };
-            let action = match change.change {
-                PROPOSED => Action::Propose,
-                CREATED if change.action == u8::from(RuleAction::Deny) => Action::Block,
-                CREATED => Action::Quarantine,
-                _ => continue,
-            };
-
-            let rule =
-                changes.rules.iter().find(|rule| !rule.lifted && rule.action == i32::from(change.action));
-            let cause = rule.filter(|_| change.change == CREATED).and_then(|rule| rule.cause.as_ref());
-            // A chain would number the revision differently.
-            let reason = cause.map(|cause| format!("policy {}, {}", cause.policy, cause.describe_offence()));
-            let first =
-                Ruling { times: 0, first_ms, title: title.clone(), reason: reason.unwrap_or_default() };
-            let subject = format!("{} {}", change.kind, change.value);
-            self.rulings.entry((action.name(), subject)).or_insert(first).times += 1;
+        for change in self.replay.take_changes().history {
+            self.note(change, first_ms, &title);
         }
         Ok(code)
+    }
+
+    /// Notes a rule or pending rule that the event with this time and title has made or prolonged.
+    fn note(&mut self, ChangedRule { kind, rule, .. }: ChangedRule, first_ms: u64, title: &str) {
+        let action = match kind {
+            ChangeKind::Proposed => Action::Propose,
+            ChangeKind::Made | ChangeKind::Renewed if rule.action == RuleAction::Deny => Action::Block,
+            ChangeKind::Made | ChangeKind::Renewed => Action::Quarantine,
+            _ => return,
+        };
+
+        let ruling = self.rulings.entry((action.name(), rule.subject)).or_insert_with(|| {
+            // A chain would number the revision differently.
+            let cause = rule.cause.as_ref().map(RuleCause::from);
+            let reason = cause.map(|cause| format!("policy {}, {}", cause.policy, cause.describe_offence()));
+            Ruling {
+                first_ms,
+                title: title.to_owned(),
+                reason: reason.unwrap_or_default(),
+                ..Ruling::default()
+            }
+        });
+        ruling.times += 1;
+        if ruling.period_ms.end < self.now_ms {
+            ruling.period_ms.start = self.now_ms;
+        }
+        ruling.period_ms.end = ruling.period_ms.end.max(rule.expires_ms);
+    }
+
+    /// Returns the blocks of a subject.
+    #[must_use]
+    pub fn blocks_of(&self, subject: &Subject) -> Option<&Ruling> {
+        self.rulings.get(&(Action::Block.name(), subject.clone()))
     }
 }
 

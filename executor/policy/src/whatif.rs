@@ -25,7 +25,7 @@ use cybermesh_proto::{Code, ItemId, Kid, Refusal};
 use thiserror::Error;
 
 /// The value of `change` in the audit entry of a pending rule.
-pub(crate) const PROPOSED: u8 = 3;
+const PROPOSED: u8 = 3;
 /// At least 1,024 events and changes lie between two compactions, because each one visits all rows.
 pub(crate) const COMPACTION_PERIOD_MIN: usize = 1024;
 

@@ -4,6 +4,7 @@
 //! signature and no sequence number, so the caller passes each decided event once.
 
 use cybermesh_model::chain::{Chain, Topic};
+use cybermesh_model::history::ChangedRule;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::policy::PolicyId;
 use cybermesh_model::rows::{Activity, KeyRow, Policies, Space, keys};
@@ -37,6 +38,8 @@ pub struct Changes {
     pub rules: Vec<pb::RuleRecord>,
     /// The audit entries, which also name the pending rules and the verdicts.
     pub audit: Vec<AuditEntry>,
+    /// The changes of rules and pending rules, with their causes.
+    pub history: Vec<ChangedRule>,
 }
 
 impl<'a> Replay<'a> {
@@ -109,7 +112,11 @@ impl<'a> Replay<'a> {
             }
             _ => None,
         });
-        Changes { rules: rules.collect(), audit: std::mem::take(&mut self.ctx.audit) }
+        Changes {
+            rules: rules.collect(),
+            audit: std::mem::take(&mut self.ctx.audit),
+            history: std::mem::take(&mut self.ctx.changed_rules),
+        }
     }
 
     /// Returns what a policy has done for a tenant so far.

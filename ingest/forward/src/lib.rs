@@ -18,6 +18,7 @@
 //!   systems may receive a record again after a crash or in a trial, with the same ID.
 
 mod archive;
+mod attack;
 mod clock;
 mod decrypt;
 pub mod envelope;

@@ -1,6 +1,7 @@
 //! Turns verified heights and dead letters into the records that a sink receives.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -17,6 +18,7 @@ use cybermesh_service::time::now_ms;
 use prost::Message as _;
 use serde_json::Value;
 
+use crate::attack::Attacks;
 use crate::route::{Route, Routed};
 use crate::sink::{Record, RecordId, SinkResult, unavailable};
 
@@ -28,6 +30,8 @@ pub(crate) struct Origin<'a> {
     pub(crate) leaf: &'a Leaf,
     /// The path to the outbox root, if the sink sends proofs.
     pub(crate) path: Option<Vec<Digest>>,
+    /// The findings of the height, if the record becomes JSON.
+    pub(crate) attacks: Option<Arc<Attacks<'a>>>,
 }
 
 impl Origin<'_> {
@@ -45,7 +49,11 @@ impl Origin<'_> {
 
     fn json(&self) -> Value {
         let Decision { height, time_us, .. } = self.decision;
-        let mut json = pb::Record::new(*height, time_us.ms(), self.index, self.leaf).to_json();
+        let record = pb::Record::new(*height, time_us.ms(), self.index, self.leaf);
+        let mut json = record.to_json();
+        if let Some(attack) = self.attacks.as_ref().and_then(|attacks| attacks.behind(&record)) {
+            json["attack"] = attack;
+        }
         if let Some(proven) = self.proven() {
             json["record"] = STANDARD.encode(proven).into();
         }
@@ -108,13 +116,14 @@ pub(crate) fn render<'a>(
 
     for ProvenHeight { decision, leaves, .. } in heights {
         let tree = if route.proof { outbox_tree(leaves) } else { None };
+        let attacks = Arc::new(Attacks::new(leaves));
         for (index, leaf) in (0_u32..).zip(leaves) {
             let id = RecordId { height: decision.height, index };
             if !route.has_topic(&leaf.topic) || left_out.contains(&id) {
                 continue;
             }
             let path = tree.as_ref().and_then(|tree| tree.path(index as usize));
-            let origin = Origin { decision, index, leaf, path };
+            let origin = Origin { decision, index, leaf, path, attacks: Some(Arc::clone(&attacks)) };
             let encrypted = if route.decryptor.is_active() { encrypted_event(&leaf.event) } else { None };
             let routed = route.open_and_apply(origin.json(), encrypted, &mut names, now_ms());
             match routed.map_err(unavailable)? {

@@ -2,17 +2,17 @@
 //!
 //! Redis entries can be deleted and log files removed, so a record's position does not determine its sequence numbers.
 //! The gateway therefore stores a batch's numbers in the [`Cursor`] before it signs an event. A record that is read
-//! again gets a reserved number only if it gives the same event. No other record ever gets that number.
+//! again gets a reserved number only if it gives the same event, geo labels aside. No other record ever gets that number.
 //! The same write stores which findings the source has dropped: they lie between the reserved slots.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
 use cybermesh_client::UnsignedEvent;
-use cybermesh_proto::{Digest, ItemId, Kid, Refusal};
+use cybermesh_proto::{Digest, Kid, Refusal};
 
 use crate::chain::Conditions;
-use crate::mapping::Fields;
+use crate::fields::Fields;
 
 /// The first word of a checkpoint.
 const PREFIX: &str = "cybermesh-gateway/1";
@@ -78,14 +78,23 @@ pub(crate) type Slot = (Location, usize);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Reservation {
     seq: u64,
-    /// The first 16 bytes of the event's ID.
+    /// The first 16 bytes of the ID that the event has without its geo labels.
     event: u128,
     /// The time of the first reading. An event without a time or a year depends on it.
     read_at_ms: u64,
 }
 
-fn id_prefix(id: ItemId) -> u128 {
-    id.0.as_bytes().first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes))
+/// Returns the value by which a reservation knows its event. A newer MMDB file does not change it.
+fn identity(
+    event: &UnsignedEvent,
+    fields: &Fields,
+    number: impl Fn(Fields) -> Result<UnsignedEvent, Refusal>,
+) -> Result<u128, Refusal> {
+    let id = match fields.without_geo() {
+        Some(plain) => number(plain)?.id,
+        None => event.id,
+    };
+    Ok(id.0.as_bytes().first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes)))
 }
 
 /// A source's progress. Its text is `POSITION CHECKPOINT`, and a line `POSITION INDEX SEQ EVENT TIME` for each reserved number.
@@ -159,10 +168,10 @@ impl Cursor {
         drops: impl FnOnce(&UnsignedEvent, u64) -> bool,
     ) -> Result<Option<UnsignedEvent>, Refusal> {
         let producer = self.checkpoint.origin.producer;
+        let unchecked = |fields, seq| conditions.keys.number(fields, producer, stream, seq, |_| Ok(()));
         if let Some(reservation) = self.reserved.get(&slot) {
-            let event =
-                conditions.keys.number(fields.clone(), producer, stream, reservation.seq, |_| Ok(()))?;
-            if id_prefix(event.id) == reservation.event {
+            let event = unchecked(fields.clone(), reservation.seq)?;
+            if identity(&event, fields, |plain| unchecked(plain, reservation.seq))? == reservation.event {
                 return Ok(Some(event));
             }
         }
@@ -172,8 +181,8 @@ impl Cursor {
         if drops(&event, self.reserved.len() as u64) {
             return Ok(None);
         }
-        self.reserved
-            .insert(slot, Reservation { seq, event: id_prefix(event.id), read_at_ms: fields.read_at_ms });
+        let identity = identity(&event, fields, |plain| unchecked(plain, seq))?;
+        self.reserved.insert(slot, Reservation { seq, event: identity, read_at_ms: fields.read_at_ms });
         self.checkpoint.next_seq = seq.saturating_add(1);
         Ok(Some(event))
     }

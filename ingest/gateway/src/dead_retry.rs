@@ -26,8 +26,9 @@ use futures::future::join_all;
 use crate::dead_letters::{DeadLetters, is_requested, set_refusal};
 use crate::delivery::ticker;
 use crate::encryption::names;
+use crate::fields::Fields;
 use crate::keys::Gateway;
-use crate::mapping::{Fields, Mapping};
+use crate::mapping::Mapping;
 
 /// The stream of a key's retries, which is the first beyond the streams of all sources.
 const RETRY_STREAM: u32 = 1 << 26;

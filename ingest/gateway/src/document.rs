@@ -43,6 +43,7 @@ pub(crate) struct Document<'a> {
 pub(crate) struct Parser {
     patterns: Vec<Regex>,
     reads_headers: bool,
+    json_hint: Option<String>,
     /// The members of a record that the mapping reads, if these are known. Skipping the others saves most of the time.
     members: Option<BTreeSet<String>>,
 }
@@ -52,7 +53,8 @@ impl Parser {
         let patterns = rules.patterns.iter().flatten().map(|pattern| Regex::new(pattern));
         let patterns = patterns.collect::<Result<_, _>>().map_err(|error| format!("`patterns`: {error}"))?;
         let members = if rules.schema.is_some() { None } else { named_members(&rules.texts().join("\n")) };
-        Ok(Self { patterns, reads_headers: rules.cloudevents.unwrap_or(false), members })
+        let reads_headers = rules.cloudevents.unwrap_or(false);
+        Ok(Self { patterns, reads_headers, json_hint: rules.json_hint.clone(), members })
     }
 
     /// Parses the bytes that a record has inside its envelope. Returns `None` for a line that no pattern matches.
@@ -79,7 +81,13 @@ impl Parser {
             attributes.insert("data".into(), data);
             Some(Value::Object(attributes))
         } else if is_json {
-            self.with_message(json(&mut text, self.members.as_ref())?)
+            let is_object = text.starts_with('{');
+            match (json(&mut text, self.members.as_ref()), &self.json_hint) {
+                (Err(refusal), Some(hint)) if !is_object => {
+                    return Err(Refusal::new(refusal.code, format!("the record is not JSON; {hint}")));
+                }
+                (value, _) => self.with_message(value?),
+            }
         } else {
             self.groups(&text).map(Value::Object)
         };

@@ -23,7 +23,7 @@ use cybermesh_service::process::blocking;
 use cybermesh_service::time::now_ms;
 use prometheus::Registry;
 
-use crate::mapping::Fields;
+use crate::fields::Fields;
 
 /// The pseudonyms of the persons that a full store lacks change once a day, and an event's time moves its key by a day at most.
 const DAY_MS: u64 = 24 * 3600 * 1000;

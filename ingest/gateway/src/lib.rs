@@ -17,7 +17,7 @@
 //! | `settings`, `source_table`, `source`, `rules` | the configuration file, the kinds of sources, and the presets |
 //! | `serve`, `keys`, `sources/direct` | the start of all sources |
 //! | `sources/` | one module for each kind of input |
-//! | `document`, `mapping`, `times`, `person`, `encryption` | from a record to an event |
+//! | `document`, `mapping`, `fields`, `times`, `geo`, `jails`, `person`, `encryption` | from a record to an event |
 //! | `delivery`, `window`, `cursor`, `chain` | from events to the chain, exactly once |
 //! | `dead_letters`, `dead_retry` | refused records |
 //! | `tally`, `reporter`, `survey` | counts, reports, and `cybermesh gateway check` |
@@ -33,6 +33,9 @@ mod delivery;
 mod document;
 mod encryption;
 mod envelope;
+mod fields;
+mod geo;
+mod jails;
 mod keys;
 mod mapping;
 mod person;
@@ -56,14 +59,16 @@ pub use chain::{Chain, Conditions};
 pub use dead_letters::DeadLetters;
 pub use delivery::Delivery;
 pub use encryption::BatchKeys;
+pub use fields::Fields;
+pub use jails::{KNOWN_JAILS, jail_remedy};
 pub use keys::Start;
-pub use mapping::{Fields, Mapped, Mapping, RECORD_EVENTS_MAX};
+pub use mapping::{Mapped, Mapping, RECORD_EVENTS_MAX};
 pub use rules::{PRESETS, Preset};
 pub use serve::serve;
 pub use settings::{ServerTls, Settings, ShortOptions};
 pub use source::{DirectSource, RedisUrl, STREAMS_MAX, SocketSource, Source, StartAt, Transport};
 pub use sources::kafka::{GatewayError, Member};
-pub use survey::{Skipped, Survey};
+pub use survey::{Sighting, Skipped, Survey, Unmatched};
 pub use tally::{Counts, Tally};
 
 /// The remedy for an invalid file. The remedy of the code applies to a node's settings.
@@ -75,5 +80,6 @@ const CONFIG_BYTES_MAX: usize = 1024 * 1024;
 pub fn read_config(file: &std::path::Path) -> Result<Settings, Failure> {
     let text = files::read(file, CONFIG_BYTES_MAX)?;
     let invalid = Failure::usage(format!("{} is invalid", file.display()), CONFIG_REMEDY);
-    Settings::parse(&String::from_utf8_lossy(&text)).map_err(|why| Failure { because: Some(why), ..invalid })
+    let settings = Settings::parse_in(&String::from_utf8_lossy(&text), &file.with_file_name(""));
+    settings.map_err(|why| Failure { because: Some(why), ..invalid })
 }

@@ -1,12 +1,13 @@
 //! Maps a record to the fields of its events, except producer, stream and sequence number.
 //!
 //! ```text
-//!   bytes ─▶ JSON or `patterns` ─▶ `when` ─▶ `require` ─▶ `each` ─▶ `person` ─▶ templates ─▶ transforms ─▶ cut to fit
+//!   bytes ─▶ JSON or `patterns` ─▶ `when` ─▶ `require` ─▶ `each` ─▶ `person` ─▶ templates ─▶ transforms ─▶ cut to fit ─▶ geo
 //! ```
 //!
-//! **Guarantees**: mappings with the same fingerprint give the same bytes for the same record. No text in a record
-//! makes an event invalid or too large, because a refusal would hide an attacker from all policies. A source with
-//! `format = "event"` has no templates. It refuses a record with a mistake, as `event sign` does, and changes no field.
+//! **Guarantees**: mappings with the same fingerprint give the same bytes for the same record, but for the geo labels.
+//! No text in a record makes an event invalid or too large, because a refusal would hide an attacker from all policies.
+//! A source with `format = "event"` has no templates. It refuses a record with a mistake, as `event sign` does, and
+//! changes only the geo labels.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -31,11 +32,14 @@ use tz::TimeZone;
 
 use crate::document::{Document, Parser};
 use crate::envelope;
+use crate::fields::Fields;
+use crate::geo::Geo;
+use crate::jails::untrusted_jail;
 use crate::person::PersonPaths;
 use crate::rules::{Field, Rules};
 use crate::tally::Tally;
 use crate::texts::{cleaned, escaped, fitted};
-use crate::times::parse_time;
+use crate::times::{Guesses, parse_time};
 
 /// Increase this version when a code change makes the same rules map a record to a different event.
 const VERSION: u8 = 1;
@@ -55,6 +59,7 @@ pub(crate) struct Site {
     pub(crate) tenant: String,
     pub(crate) home_networks: Vec<IpNet>,
     pub(crate) zone: TimeZone,
+    pub(crate) geo: Arc<Geo>,
     pub(crate) transforms: Transforms,
     /// The size of the largest event.
     pub(crate) event_bytes: usize,
@@ -69,41 +74,6 @@ pub enum Mapped {
     Filtered(&'static str),
 }
 
-/// An event without its number. Only [`BatchKeys::number`](crate::BatchKeys::number) makes an event of it.
-#[derive(Clone, Debug)]
-pub struct Fields {
-    pub(crate) event: Event,
-    /// Whether the payload must be encrypted.
-    pub(crate) is_secret: bool,
-    pub(crate) read_at_ms: u64,
-    /// The record of a person, and the index of this event.
-    person: Option<(Arc<PersonalRecord>, usize)>,
-}
-
-/// A record that is mapped again once its person's pseudonym is known. One call to the store then serves a whole batch.
-#[derive(Debug)]
-struct PersonalRecord {
-    name: String,
-    record: Record,
-    mapping: Mapping,
-}
-
-impl Fields {
-    /// Returns the canonical name of the event's person.
-    pub(crate) fn name(&self) -> Option<&str> {
-        self.person.as_ref().map(|(personal, _)| personal.name.as_str())
-    }
-
-    pub(crate) fn into_event(self, pseudonym: Option<&str>) -> Result<Event, Refusal> {
-        let Some((personal, index)) = self.person else { return Ok(self.event) };
-        let event = match personal.mapping.map(&personal.record, pseudonym)? {
-            Mapped::Events(events, _) => events.into_iter().nth(index),
-            Mapped::Filtered(_) => None,
-        };
-        event.ok_or_else(|| invalid(Field::EntityValue, "depends on the letters of the pseudonym"))
-    }
-}
-
 /// The rules that turn the records of one source into events.
 #[derive(Clone, Debug)]
 pub struct Mapping {
@@ -113,13 +83,15 @@ pub struct Mapping {
     person: Arc<PersonPaths>,
     fingerprint: String,
     tally: Arc<Tally>,
+    /// What the mapping has assumed about the times of its records.
+    pub(crate) guesses: Arc<Guesses>,
 }
 
 impl Mapping {
     pub(crate) fn new(site: Arc<Site>, rules: Rules, source: &str) -> Result<Self, String> {
         rules.check()?;
 
-        let Site { network, tenant, home_networks, zone, transforms, event_bytes } = &*site;
+        let Site { network, tenant, home_networks, zone, geo: _, transforms, event_bytes } = &*site;
         // The zone counts with its transitions, because its name has other ones on another machine.
         let places = format!("{home_networks:?} {zone:?}");
         let transforms = rules.schema.map(|_| transforms);
@@ -133,6 +105,7 @@ impl Mapping {
             rules: Arc::new(rules),
             fingerprint,
             tally: Arc::new(Tally::new(source)),
+            guesses: Arc::default(),
         })
     }
 
@@ -145,6 +118,23 @@ impl Mapping {
     /// Returns the value of `encrypt_for`. With a reader, no dead letter may contain a part of its record.
     pub(crate) fn reader(&self) -> Option<&str> {
         self.rules.encrypt_for.as_deref()
+    }
+
+    /// Returns the name of the source's preset.
+    #[must_use]
+    pub fn preset(&self) -> Option<&'static str> {
+        self.rules.preset
+    }
+
+    pub(crate) fn has_geo(&self) -> bool {
+        self.site.geo.has_files()
+    }
+
+    /// Returns whether an event's `device_id` comes from its record.
+    pub(crate) fn reads_device(&self) -> bool {
+        let template = self.rules.event.get(&Field::DeviceId);
+        self.rules.event_types.is_some()
+            || template.is_some_and(|template| template.to_string().contains("${"))
     }
 
     /// Returns a warning if a path of `person` has been in no mapped record.
@@ -170,15 +160,12 @@ impl Mapping {
         self.tally.count(Some(events.len()));
         if let Some(first) = events.first() {
             self.tally.check_clock(first.created_at_ms, record.time_ms);
+            if let Some(jail) = untrusted_jail(first) {
+                self.tally.name_untrusted(jail);
+            }
         }
 
-        let personal =
-            name.map(|name| Arc::new(PersonalRecord { name, record: record.clone(), mapping: self.clone() }));
-        let fields = events.into_iter().enumerate().map(|(index, event)| {
-            let person = personal.clone().map(|personal| (personal, index));
-            Fields { event, is_secret: self.reader().is_some(), read_at_ms: record.time_ms, person }
-        });
-        Ok(fields.collect())
+        Ok(Fields::of_record(self, record, events, name))
     }
 
     /// Maps a record without counting it, with this pseudonym or an example. Producer, stream and sequence number are
@@ -234,6 +221,8 @@ impl Mapping {
                 widen_subject(&mut event, home_networks);
             }
             self.add_content(&mut event, &texts, &document, replaced.as_ref())?;
+            // The room for the other fields includes that for all labels.
+            self.site.geo.relabel(&mut event, usize::MAX);
             events.push(event);
         }
 
@@ -273,6 +262,7 @@ impl Mapping {
 
         let overhead = if self.reader().is_some() { OVERHEAD_MAX } else { 0 };
         let room = event_bytes.saturating_sub(PLACE_BYTES_MAX).saturating_sub(overhead);
+        self.site.geo.relabel(&mut event, room);
         if event.encoded_len() > room {
             return Err(too_large(room));
         }
@@ -410,10 +400,7 @@ impl Mapping {
     /// Returns the mapped time, or else the time at which the record was first read.
     fn created_at_ms(&self, scope: &Scope<'_>, read_at_ms: u64) -> Result<u64, Refusal> {
         let text = self.text(Field::CreatedAt, scope)?;
-        if text.is_empty() {
-            return Ok(read_at_ms);
-        }
-        parse_time(&text, &self.site.zone, read_at_ms)
+        parse_time(&text, &self.site.zone, read_at_ms, &self.guesses)
             .ok_or_else(|| invalid(Field::CreatedAt, "is no time of RFC 3339, syslog, a web server or Unix"))
     }
 
@@ -456,7 +443,7 @@ fn is_traceparent(text: &str) -> bool {
     text.len() == TRACEPARENT_BYTES && parse_traceparent(text).is_some()
 }
 
-fn invalid(key: impl fmt::Display, why: &str) -> Refusal {
+pub(crate) fn invalid(key: impl fmt::Display, why: &str) -> Refusal {
     Refusal::new(Code::EventField, format!("{key} {why}"))
 }
 

@@ -10,6 +10,8 @@ use cybermesh_service::process::host_name;
 use cybermesh_service::toml_error;
 use serde::{Deserialize, Serialize};
 
+use crate::geo::GEO_LABELS;
+use crate::jails::trust_template;
 use crate::person::PersonSetting;
 
 /// The ready mapping for one detector.
@@ -99,7 +101,13 @@ pub(crate) struct Rules {
     /// Whether the records come from Kafka, whose tools put envelopes around them.
     #[serde(skip_deserializing)]
     pub(crate) is_topic: bool,
+    /// The name of the preset from which the rules derive.
+    #[serde(skip)]
+    pub(crate) preset: Option<&'static str>,
     pub(crate) patterns: Option<Vec<String>>,
+    /// The setting that makes the detector write JSON, for the refusal of a record that is none.
+    #[serde(skip_serializing)]
+    pub(crate) json_hint: Option<String>,
     /// Whether headers may carry the attributes of a CloudEvent.
     pub(crate) cloudevents: Option<bool>,
     pub(crate) when: Option<Expression>,
@@ -128,7 +136,9 @@ impl Rules {
         Ok(Self {
             event_types: self.event_types,
             is_topic: self.is_topic,
+            preset: Some(preset.name),
             patterns: self.patterns.or(base.patterns),
+            json_hint: base.json_hint,
             cloudevents: self.cloudevents.or(base.cloudevents),
             when: self.when.or(base.when),
             require: self.require.or(base.require),
@@ -151,6 +161,14 @@ impl Rules {
         let host = Template::parse(&name).map_err(|error| error.to_string())?;
         self.event.entry(Field::DeviceId).or_insert_with(|| host.clone());
         self.labels.entry("target".into()).or_insert(host);
+        Ok(())
+    }
+
+    /// Gives the events of these jails the label `trusted`.
+    pub(crate) fn trust(&mut self, jails: &[String]) -> Result<(), String> {
+        if !jails.is_empty() && self.labels.insert("trusted".into(), trust_template(jails)?).is_some() {
+            return Err("`trust_jails` sets the label `trusted`; remove one of the two".into());
+        }
         Ok(())
     }
 
@@ -184,6 +202,9 @@ impl Rules {
         }
         if let Some(name) = self.labels.keys().find(|name| !is_label_name(name)) {
             return Err(format!("the label {name} needs a name of a-z, 0-9 and _ that begins with a letter"));
+        }
+        if let Some(name) = GEO_LABELS.iter().find(|name| self.labels.contains_key(**name)) {
+            return Err(format!("only the files of `geo` set the label {name}; give yours another name"));
         }
 
         for expression in self.when.iter().chain(&self.require).chain(&self.each) {

@@ -80,6 +80,9 @@ fn run_sources(
         key.signer.check_registration(&settings.network, &settings.tenant)?;
     }
     tracing::info!(event = "gateway_started", version = VERSION);
+    for note in settings.risks() {
+        tracing::warn!(event = "gateway_jail_risky", note);
+    }
 
     let mut following = gateway.keys.clone();
     following.retain(|key, _| settings.sockets.iter().any(|socket| socket.key == *key));

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cybermesh_client::LingerMs;
@@ -15,13 +15,15 @@ use cybermesh_service::toml_error;
 use ipnet::IpNet;
 use serde::Deserialize;
 
+use crate::geo::Geo;
+use crate::jails::risk_of_trust;
 use crate::mapping::{Mapping, Site};
 use crate::person::PersonsTable;
 use crate::rules::{Field, Format, Preset, Rules};
 use crate::source::{DirectSource, RedisUrl, Reported, STREAMS_MAX, SocketSource, Source, Transport};
 use crate::source_table::SourceTable;
 use crate::tally::Tally;
-use crate::times::find_zone;
+use crate::times::{find_zone, local_zone_label};
 
 /// The topics with signed events.
 const SIGNED_TOPICS: [&str; 3] = ["ai.anomalies.v1", "ai.evidence.v1", "ai.policy.v1"];
@@ -57,6 +59,10 @@ pub struct Settings {
     pub pqc: KeyExchange,
     /// The time for which the events of logs, topics and Redis streams linger.
     pub linger_ms: LingerMs,
+    /// The zone of times without an offset, in words for a report.
+    pub zone_label: String,
+    /// The jails that the sources trust.
+    pub trusted_jails: BTreeSet<String>,
     /// The folder for dead letters, if they do not lie beside the key or state files.
     pub(crate) dead_letters: Option<PathBuf>,
     /// The readers that the sources name in `encrypt_for`.
@@ -73,6 +79,10 @@ pub struct ShortOptions<'a> {
     pub home_networks: &'a [IpNet],
     /// The value of `time_zone`.
     pub time_zone: Option<&'a str>,
+    /// The value of `geo`.
+    pub geo: &'a [PathBuf],
+    /// The value of `trust_jails` for the preset `fail2ban`.
+    pub trust_jails: &'a [String],
     /// The value of `encrypt_for`.
     pub encrypt_for: Option<&'a str>,
     /// Whether each preset that knows its person gets `person = true`.
@@ -109,6 +119,10 @@ struct File {
     /// The zone of times without an offset, such as `Europe/Berlin` or `+01:00`, instead of this machine's zone. Set
     /// it if processes on several machines share a source.
     time_zone: Option<String>,
+    /// Your MMDB files, from which events get the labels `geo_country`, `geo_asn` and `geo_org`. The gateway reads them
+    /// at its start.
+    #[serde(default)]
+    geo: Vec<PathBuf>,
     /// The size of the largest event. Lower it if the genesis has a lower limit.
     event_bytes: Option<usize>,
     /// A log, a partition or a Redis stream sends at most one bundle in this many milliseconds, unless the bundle is
@@ -144,8 +158,13 @@ struct File {
 impl Settings {
     /// Parses the TOML text of a configuration file.
     pub fn parse(text: &str) -> Result<Self, Refusal> {
+        Self::parse_in(text, Path::new(""))
+    }
+
+    /// Parses the text of a file in this directory, at which the paths of `geo` begin.
+    pub(crate) fn parse_in(text: &str, directory: &Path) -> Result<Self, Refusal> {
         let file = toml::from_str(text).map_err(|error| toml_error(text, &error));
-        file.and_then(Self::new).map_err(|why| Refusal::new(Code::ConfigField, why))
+        file.and_then(|file| Self::new(file, directory)).map_err(|why| Refusal::new(Code::ConfigField, why))
     }
 
     /// Builds the settings of options such as `--suricata FILE`, from the name and the place of each preset. A place is
@@ -162,6 +181,7 @@ impl Settings {
             tenant: tenant.to_owned(),
             home_networks: options.home_networks.iter().map(IpNet::to_string).collect(),
             time_zone: options.time_zone.map(str::to_owned),
+            geo: options.geo.to_vec(),
             encrypt_for: options.encrypt_for.map(str::to_owned),
             linger_ms: options.linger_ms,
             ..File::default()
@@ -173,6 +193,9 @@ impl Settings {
             let person = preset.rules().map_err(invalid)?.person;
             let mut table = SourceTable { number, preset: Some(name.to_owned()), ..SourceTable::default() };
             table.person = person.filter(|_| options.pseudonyms);
+            if name == "fail2ban" {
+                table.trust_jails = options.trust_jails.to_vec();
+            }
             match (name, place) {
                 ("crowdsec", _) => {
                     let why =
@@ -190,10 +213,10 @@ impl Settings {
         if options.pseudonyms && file.source.iter().all(|table| table.person.is_none()) {
             return Err(invalid("--pseudonyms needs a preset with user names: sshd, wazuh or falco".into()));
         }
-        Self::new(file).map_err(invalid)
+        Self::new(file, Path::new("")).map_err(invalid)
     }
 
-    fn new(file: File) -> Result<Self, String> {
+    fn new(file: File, directory: &Path) -> Result<Self, String> {
         if file.source.is_empty() {
             return Err("the file needs at least one [[source]]".into());
         }
@@ -204,6 +227,7 @@ impl Settings {
             tenant: file.tenant.clone(),
             home_networks: home_networks.collect::<Result<_, _>>()?,
             zone: find_zone(file.time_zone.as_deref())?,
+            geo: Arc::new(Geo::open(&file.geo, directory)?),
             transforms: file.transform,
             event_bytes: file.event_bytes.unwrap_or(EVENT_BYTES_MAX).min(EVENT_BYTES_MAX),
         });
@@ -215,6 +239,7 @@ impl Settings {
             redis_access: file.redis_access,
             listen: file.listen,
             tls: file.tls,
+            zone_label: file.time_zone.unwrap_or_else(|| local_zone_label(&site.zone)),
             pqc: file.pqc,
             linger_ms: file.linger_ms,
             dead_letters: file.dead_letters,
@@ -253,6 +278,12 @@ impl Settings {
         Ok(settings)
     }
 
+    /// Returns a warning for each trusted jail with which an attacker can get an innocent address blocked.
+    #[must_use]
+    pub fn risks(&self) -> Vec<String> {
+        self.trusted_jails.iter().filter_map(|jail| risk_of_trust(jail)).collect()
+    }
+
     pub(crate) fn topics(&self) -> Vec<&str> {
         self.sources.iter().map(|source| source.topic.as_str()).collect()
     }
@@ -284,6 +315,7 @@ impl Settings {
                 types,
                 encrypt_for,
                 home_networks: site.home_networks.clone(),
+                geo: Arc::clone(&site.geo),
                 group_access: table.group_access.unwrap_or(false),
                 counter: table.counter,
                 key,
@@ -314,6 +346,8 @@ impl Settings {
         if table.file.is_some() && table.preset.as_deref() == Some("fail2ban") {
             rules.name_this_host()?;
         }
+        rules.trust(&table.trust_jails)?;
+        self.trusted_jails.extend(table.trust_jails.iter().cloned());
 
         let mapping = Mapping::new(Arc::clone(site), rules, &name)?;
         let tally = Arc::clone(mapping.tally());

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use serde::Deserialize;
 
+use crate::geo::Geo;
 use crate::mapping::Mapping;
 use crate::tally::Tally;
 
@@ -92,6 +93,7 @@ pub struct SocketSource {
     pub encrypt_for: Option<String>,
     /// The addresses that never count for their /64.
     pub(crate) home_networks: Vec<IpNet>,
+    pub(crate) geo: Arc<Geo>,
     /// Whether the socket has mode 0660 instead of 0600.
     pub group_access: bool,
     pub(crate) tally: Arc<Tally>,

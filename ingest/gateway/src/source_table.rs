@@ -58,6 +58,9 @@ pub(crate) struct SourceTable {
     pub(crate) watcher: Option<bool>,
     /// A ready mapping, such as `suricata`. Each key, field and label of the source replaces that of the preset.
     pub(crate) preset: Option<String>,
+    /// The jails whose bans block on all hosts, beside the safe ones. The setting needs the preset `fail2ban`.
+    #[serde(default)]
+    pub(crate) trust_jails: Vec<String>,
     /// Regular expressions for lines of text. The first that matches gives `record` its named groups. Without
     /// patterns, a record is JSON.
     pub(crate) patterns: Option<Vec<String>>,
@@ -148,6 +151,10 @@ impl SourceTable {
             (
                 self.types.is_some() && !is_socket && self.format.is_none(),
                 "`types` applies only to a socket, or to a source with `format`",
+            ),
+            (
+                !self.trust_jails.is_empty() && self.preset.as_deref() != Some("fail2ban"),
+                "`trust_jails` applies only to the preset fail2ban",
             ),
             (self.group_access.is_some() && !is_socket, "`group_access` applies only to a socket"),
         ];

@@ -1,9 +1,12 @@
 //! Tells the operator what a source makes of its records, and whether their times are plausible.
 
+use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use cybermesh_service::time::{format_duration, now_ms, utc_from_ms};
+
+use crate::jails::{JAILS_MAX, jail_remedy};
 
 /// A record's own time may differ by 5 minutes from the time of its arrival. A default chain rejects later times.
 const SKEW_MS_MAX: u64 = 5 * 60 * 1000;
@@ -36,6 +39,7 @@ struct State {
     finished_until_ms: Option<u64>,
     reading_until_ms: u64,
     warned_at: Option<Instant>,
+    named_jails: BTreeSet<String>,
 }
 
 /// The counts of one source.
@@ -124,6 +128,16 @@ impl Tally {
         );
         tracing::warn!(event = "gateway_clock", source = self.source.as_str(), note);
         true
+    }
+
+    /// Says once for each jail that its bans block nothing.
+    pub(crate) fn name_untrusted(&self, jail: &str) {
+        let named = &mut self.state().named_jails;
+        if named.len() < JAILS_MAX && named.insert(jail.to_owned()) {
+            let note =
+                format!("the bans of the jail {jail} block nothing on other hosts; {}", jail_remedy(jail));
+            tracing::warn!(event = "gateway_jail_untrusted", source = self.source.as_str(), jail, note);
+        }
     }
 
     /// Logs the counts if they have changed, and with the first events also a warning about `person`.

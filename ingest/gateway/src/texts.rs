@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use cybermesh_proto::limits::{EVENT_TEXT_MAX, LABELS_BYTES_MAX, VALUE_BYTES_MAX};
-use cybermesh_proto::message::pb::event::v1::Label;
+use cybermesh_proto::message::pb::event::v1::{Event, Label};
 use cybermesh_proto::message::text_is_clean;
 
 /// Cleans the labels, and shortens the longest values until all fit. A long value cannot displace a short one.
@@ -19,6 +19,11 @@ pub(crate) fn fitted(labels: BTreeMap<String, String>) -> Vec<Label> {
             _ => return labels,
         };
     }
+}
+
+/// Returns the value of a label, or the empty string.
+pub(crate) fn label<'a>(event: &'a Event, name: &str) -> &'a str {
+    event.labels.iter().find(|label| label.name == name).map_or("", |label| &label.value)
 }
 
 /// Shortens a text, and replaces its invisible characters.

@@ -2,6 +2,8 @@
 //!
 //! The result depends only on the text, the zone and the time at which the record was first read, never on the clock.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use tz::{DateTime, TimeZone, UtcDateTime};
 
 /// A date without a year may lie one day ahead, so that a fast clock or a wrong zone does not move it back by a year.
@@ -10,6 +12,14 @@ const AHEAD_MS_MAX: i64 = 24 * 3600 * 1000;
 const YEARS_BACK_MAX: i32 = 8;
 const MONTHS: [&str; 12] =
     ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
+
+/// The parts that a time has lacked so far, and that the parser has supplied.
+#[derive(Debug, Default)]
+pub(crate) struct Guesses {
+    pub(crate) time: AtomicBool,
+    pub(crate) year: AtomicBool,
+    pub(crate) zone: AtomicBool,
+}
 
 /// Finds the zone of the setting `time_zone`. The default is this machine's zone, or UTC if the machine has none.
 pub(crate) fn find_zone(name: Option<&str>) -> Result<TimeZone, String> {
@@ -25,9 +35,20 @@ pub(crate) fn find_zone(name: Option<&str>) -> Result<TimeZone, String> {
     zone.ok_or_else(|| format!("this machine knows no time zone {name}; write Europe/Berlin, +01:00 or UTC"))
 }
 
+/// Describes this machine's zone, and says how to choose another one.
+pub(crate) fn local_zone_label(zone: &TimeZone) -> String {
+    let name = zone.find_current_local_time_type().map_or("UTC", |present| present.time_zone_designation());
+    let name = if name.is_empty() { "UTC" } else { name };
+    format!("this machine's zone ({name}); --time-zone names another")
+}
+
 /// Returns a time in ms since 1970. `zone` applies to a time without an offset, and `read_at_ms` decides on a missing
-/// year and on the hour that repeats when summer time ends.
-pub(crate) fn parse_time(text: &str, zone: &TimeZone, read_at_ms: u64) -> Option<u64> {
+/// year and on the hour that repeats when summer time ends. An empty text means `read_at_ms`.
+pub(crate) fn parse_time(text: &str, zone: &TimeZone, read_at_ms: u64, guesses: &Guesses) -> Option<u64> {
+    if text.is_empty() {
+        guesses.time.store(true, Ordering::Relaxed);
+        return Some(read_at_ms);
+    }
     if let Ok(number) = text.parse::<f64>() {
         return from_number(number);
     }
@@ -36,24 +57,31 @@ pub(crate) fn parse_time(text: &str, zone: &TimeZone, read_at_ms: u64) -> Option
     let (first, rest) = text.split_once(['-', '/', ' '])?;
     let (second, rest) = rest.trim_start().split_once(['-', '/', ' '])?;
     let time_ms = if let Some(month) = month_number(first) {
+        guesses.year.store(true, Ordering::Relaxed);
         let day = second.parse().ok()?;
         let latest_ms = read_at_ms.checked_add(AHEAD_MS_MAX)?;
         let year = UtcDateTime::from_timespec(latest_ms / 1000, 0).ok()?.year();
         let years = (year.checked_sub(YEARS_BACK_MAX)?..=year).rev();
-        let mut times = years.filter_map(|year| on_date((year, month, day), rest, zone, read_at_ms));
+        let mut times = years.filter_map(|year| on_date((year, month, day), rest, zone, read_at_ms, guesses));
         times.find(|time_ms| *time_ms <= latest_ms)?
     } else if let (Ok(day), Some(month)) = (first.parse::<u8>(), month_number(second)) {
         // An access log has `21/Sep/2026:16:13:20 +0200`.
         let (year, clock) = rest.split_once(':')?;
-        on_date((year.parse().ok()?, month, day), clock, zone, read_at_ms)?
+        on_date((year.parse().ok()?, month, day), clock, zone, read_at_ms, guesses)?
     } else if let Some(month) = month_number(second) {
         // Apache's error log has `Mon Sep 21 16:13:20.123456 2026`.
         let (day, rest) = rest.trim_start().split_once(' ')?;
         let (clock, year) = rest.rsplit_once(' ')?;
-        on_date((year.parse().ok()?, month, day.parse().ok()?), clock, zone, read_at_ms)?
+        on_date((year.parse().ok()?, month, day.parse().ok()?), clock, zone, read_at_ms, guesses)?
     } else {
         let (day, clock) = rest.split_once(['T', 't', ' '])?;
-        on_date((first.parse().ok()?, second.parse().ok()?, day.parse().ok()?), clock, zone, read_at_ms)?
+        on_date(
+            (first.parse().ok()?, second.parse().ok()?, day.parse().ok()?),
+            clock,
+            zone,
+            read_at_ms,
+            guesses,
+        )?
     };
     u64::try_from(time_ms).ok()
 }
@@ -75,7 +103,13 @@ fn from_number(number: f64) -> Option<u64> {
 }
 
 /// Reads `HH:MM:SS` with an optional fraction and an optional offset.
-fn on_date((year, month, day): (i32, u8, u8), text: &str, zone: &TimeZone, near_ms: i64) -> Option<i64> {
+fn on_date(
+    (year, month, day): (i32, u8, u8),
+    text: &str,
+    zone: &TimeZone,
+    near_ms: i64,
+    guesses: &Guesses,
+) -> Option<i64> {
     let suffix = text.trim_start_matches(|next: char| next.is_ascii_digit() || ":.,".contains(next));
     let clock = text.strip_suffix(suffix)?;
     let (clock, fraction) = clock.split_once(['.', ',']).unwrap_or((clock, ""));
@@ -92,6 +126,7 @@ fn on_date((year, month, day): (i32, u8, u8), text: &str, zone: &TimeZone, near_
         return in_ms(wall.unix_time().checked_sub(offset_seconds(offset)?.into())?);
     }
 
+    guesses.zone.store(true, Ordering::Relaxed);
     let found = DateTime::find(year, month, day, hour, minute, second, 0, zone.as_ref()).ok()?;
     let times = [found.earliest()?, found.latest()?].into_iter().filter_map(|time| in_ms(time.unix_time()));
     times.min_by_key(|time_ms| time_ms.abs_diff(near_ms))

@@ -3,7 +3,7 @@
 //! Batches get their numbers in order, get their fates in any order, and finish in order. At most
 //! [`WINDOW_EVENTS_MAX`] events have a number and are not finished.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use cybermesh_client::submitter::Fate;
 use cybermesh_client::{Held, Place, UnsignedEvent, WINDOW_EVENTS_MAX};
@@ -12,7 +12,8 @@ use cybermesh_proto::Refusal;
 
 use crate::chain::Conditions;
 use crate::cursor::{Cursor, Location, Slot};
-use crate::mapping::{Fields, Mapping};
+use crate::fields::Fields;
+use crate::mapping::Mapping;
 use crate::repeats::Repeats;
 
 /// A source stops reading at 8 MiB of unfinished records. Filtered records would otherwise pile up behind a slow batch.
@@ -55,6 +56,8 @@ struct Batch {
     items: Vec<Item>,
     /// The slot of each event.
     slots: Vec<Slot>,
+    /// The slots whose events a former process may have sent with other geo labels.
+    relabelled: BTreeSet<Slot>,
     /// The number that follows the batch.
     next_seq: u64,
     is_final: bool,
@@ -72,6 +75,8 @@ pub(crate) struct Window {
     pub(crate) cursor: Cursor,
     /// Whether other events have used reserved numbers, so that the next batches replace these.
     pub(crate) has_lost_numbers: bool,
+    /// The lowest number that no former process can have used for a record beyond the cursor.
+    pub(crate) untouched_seq: u64,
     /// Whether the source drops ignored and repeated findings while it is behind or over its quota.
     pub(crate) may_drop: bool,
     pub(crate) is_behind: bool,
@@ -94,6 +99,7 @@ impl Window {
     pub(crate) fn new(cursor: Cursor, stream: u32) -> Self {
         Self {
             inherited: cursor.open_until(),
+            untouched_seq: cursor.checkpoint.next_seq,
             cursor,
             has_lost_numbers: false,
             may_drop: false,
@@ -199,6 +205,7 @@ impl Window {
         let mut items: Vec<_> = self.waiting.drain(..count).collect();
         let mut events = Vec::new();
         let mut slots = Vec::new();
+        let mut relabelled = BTreeSet::new();
         for item in &mut items {
             let mut refusal = item.mapped.as_ref().and_then(|mapped| mapped.as_ref().err()).cloned();
             for (index, fields) in item.events().iter().enumerate() {
@@ -206,6 +213,9 @@ impl Window {
                 {
                     Ok(None) => mapping.tally().drop_event(),
                     Ok(Some(event)) => {
+                        if mapping.has_geo() && event.seq < self.untouched_seq {
+                            relabelled.insert((item.position, index));
+                        }
                         events.push(event);
                         slots.push((item.position, index));
                     }
@@ -221,7 +231,7 @@ impl Window {
 
         let first = slots.first().copied();
         let next_seq = self.cursor.checkpoint.next_seq;
-        self.batches.push_back(Batch { items, slots, next_seq, is_final: events.is_empty() });
+        self.batches.push_back(Batch { items, slots, relabelled, next_seq, is_final: events.is_empty() });
         Some((first?, events))
     }
 
@@ -232,13 +242,18 @@ impl Window {
             return true;
         };
 
-        batch.is_final = !fates.contains(&Fate::NumberTaken);
+        batch.is_final = true;
         for (slot, fate) in batch.slots.iter().zip(fates) {
             let index = batch.items.partition_point(|item| item.position < slot.0);
             let Some(item) = batch.items.get_mut(index) else { continue };
             match fate {
                 Fate::Decided { .. } => item.decided.push(slot.1),
-                Fate::NumberTaken => self.cursor.release(*slot),
+                // The same record has taken the number under an older MMDB file. A new number would count it twice.
+                Fate::NumberTaken if batch.relabelled.contains(slot) => item.decided.push(slot.1),
+                Fate::NumberTaken => {
+                    self.cursor.release(*slot);
+                    batch.is_final = false;
+                }
                 Fate::Refused(refusal) => {
                     item.refusal.get_or_insert(refusal);
                 }
@@ -271,4 +286,4 @@ fn bytes_of(items: &[Item]) -> usize {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -4,6 +4,7 @@
 #[cfg(feature = "gate")]
 mod broker;
 mod event_form;
+mod geo;
 mod hostile;
 mod ignored;
 mod presets;

@@ -182,6 +182,7 @@ impl Enforcer {
         {
             self.apply(in_force.set.clone(), in_force.paused_until_ms).await;
         }
+        self.parts.outputs.count_dropped();
         self.checked = Instant::now();
     }
 
@@ -228,6 +229,7 @@ impl Enforcer {
                 changed_height: written.changed_height,
                 exceptions: written.exceptions,
                 paused_until_ms: written.paused_until_ms.max(in_force.paused_until_ms),
+                dropped_packets: self.parts.outputs.count_dropped(),
                 ..in_force.enforcement()
             },
             signed_ms: self.signed_ms,
@@ -301,6 +303,8 @@ impl InForce {
             failures: List::truncated(failures.iter().cloned()),
             paused_until_ms: self.paused_until_ms,
             exceptions: self.exceptions,
+            // The count makes no acknowledgement due, and is read when one is sent.
+            dropped_packets: 0,
         }
     }
 

@@ -84,8 +84,16 @@ async fn list_agents(cluster: &Cluster, scope: Option<&str>) -> Result<Answer, F
     }
 
     let now = list.as_of.as_ref().and_then(|as_of| as_of.time);
-    let columns =
-        ["agent", "reachability", "last heard", "enforced height", "outputs", "failed", "paused until"];
+    let columns = [
+        "agent",
+        "reachability",
+        "last heard",
+        "enforced height",
+        "outputs",
+        "failed",
+        "dropped packets",
+        "paused until",
+    ];
     let answer = Answer::new(headline).entries("agents", &columns, &list.agents, |agent| {
         let last = agent.last.as_ref();
         vec![
@@ -97,10 +105,16 @@ async fn list_agents(cluster: &Cluster, scope: Option<&str>) -> Result<Answer, F
             shown(last.map(|last| last.height)),
             shown(last.map(|last| joined(&last.outputs))),
             shown(last.map(|last| last.failed)),
+            shown(last.and_then(|last| last.dropped_packets)),
             shown(last.and_then(|last| last.paused_until).filter(|until| Some(*until) > now)),
         ]
     });
-    Ok(with_proof(answer, list.as_of.as_ref(), scope).of(&list))
+    let has_counts = list
+        .agents
+        .iter()
+        .any(|agent| agent.last.as_ref().is_some_and(|last| last.dropped_packets.is_some()));
+    let note = has_counts.then_some("each agent reports its own dropped packets; nothing verifies them");
+    Ok(with_proof(answer, list.as_of.as_ref(), scope).optional("note", note).of(&list))
 }
 
 fn list_tickets(state: &mut State<'_>, scope: Option<&str>) -> Result<Answer, Error> {

@@ -1,7 +1,7 @@
 //! `cybermesh event top`: the subjects, titles, targets, types and producers with the most events.
 
 use clap::Args;
-use cybermesh_answers::{TARGET_LABEL, pb, plural};
+use cybermesh_answers::{COUNTRY_LABEL, NETWORK_LABEL, TARGET_LABEL, pb, plural};
 use cybermesh_service::Failure;
 use cybermesh_service::persons::Names;
 use cybermesh_terminal::Answer;
@@ -17,9 +17,9 @@ use crate::shared::nodes::NodeArgs;
 pub(super) struct Top {
     /// Count subjects, titles, targets, types or producers.
     ///
-    /// A count of titles or targets, or with --title, covers at most the newest 10000 events.
+    /// A count of titles, targets, countries or networks, or with --title, covers at most the newest 10000 events.
     #[arg(default_value = "subjects", hide_possible_values = true)]
-    #[arg(value_parser = ["subjects", "titles", "targets", "types", "producers"])]
+    #[arg(value_parser = ["subjects", "titles", "targets", "countries", "networks", "types", "producers"])]
     what: String,
     #[command(flatten)]
     filter: Filter,
@@ -34,6 +34,8 @@ pub(super) async fn run(Top { what, filter, limit, nodes }: &Top) -> Result<Answ
     let (by, noun) = match what.as_str() {
         "titles" => (pb::Group::Titles, "title"),
         "targets" => (pb::Group::Targets, "target"),
+        "countries" => (pb::Group::Countries, "country"),
+        "networks" => (pb::Group::Networks, "network"),
         "types" => (pb::Group::Types, "type"),
         "producers" => (pb::Group::Producers, "producer"),
         _ => (pb::Group::Subjects, "subject"),
@@ -65,7 +67,11 @@ pub(super) async fn run(Top { what, filter, limit, nodes }: &Top) -> Result<Answ
         page.push((entry, cells));
     }
 
-    let headline = format!("the top {} in {}", plural(page.len(), noun), plural(counts.events, "event"));
+    let headline = format!(
+        "the top {} in {}",
+        plural(page.len(), noun).replace("countrys", "countries"),
+        plural(counts.events, "event")
+    );
     let answer =
         Answer::new(if page.is_empty() { format!("no event with a {noun} matches") } else { headline })
             .field("proven", "the last event of each row; the counts are the node's word");
@@ -89,6 +95,12 @@ fn row(group: &pb::Counted, by: pb::Group) -> Vec<Value> {
         pb::Group::Subjects => subject(event),
         pb::Group::Titles => title(event).into(),
         pb::Group::Targets => event.labels.get(TARGET_LABEL).cloned().unwrap_or_default(),
+        pb::Group::Countries => event.labels.get(COUNTRY_LABEL).cloned().unwrap_or_default(),
+        pb::Group::Networks => {
+            let [number, owner] =
+                [NETWORK_LABEL, "geo_org"].map(|name| event.labels.get(name).map_or("", String::as_str));
+            format!("AS{number} {owner}").trim_end().to_owned()
+        }
         pb::Group::Types => event.r#type.clone(),
         _ => item.producer_name().into(),
     };

@@ -63,9 +63,10 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Show what a log's records become, and what the policies would block.
+    /// Show whom the policies would block in your logs, without a cluster.
     ///
-    /// The command signs and sends nothing.
+    /// Each preset's option takes several files: those of several hosts, also rotated and compressed ones. The command
+    /// merges them by time, and signs and sends nothing.
     Check(Box<check::Check>),
     /// Show whether your detectors are alive and any good, or their quotas.
     ///
@@ -98,6 +99,7 @@ pub(crate) fn run(arguments: Arguments, format: Format) -> Result<Answer, Failur
 }
 
 fn serve(arguments: &Arguments) -> Result<Answer, Failure> {
+    arguments.sources.refuse_repeats()?;
     let config = arguments.sources.config.as_deref();
     let of_file = config.map(read_config).transpose()?;
     if let Some(settings) = &of_file {

@@ -18,36 +18,47 @@ pub(super) struct SourceArgs {
     pub(super) config: Option<PathBuf>,
     /// Read the alerts in Suricata's eve.json.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
-    suricata: Option<String>,
+    suricata: Vec<String>,
     /// Read Zeek's notice.log, in JSON.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
-    zeek: Option<String>,
+    zeek: Vec<String>,
     /// Read Wazuh's alerts.json.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
-    wazuh: Option<String>,
+    wazuh: Vec<String>,
     /// Read Falco's JSON output.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
-    falco: Option<String>,
+    falco: Vec<String>,
     /// Read the failed logins in auth.log, or in the `journal`.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
-    sshd: Option<String>,
+    sshd: Vec<String>,
     /// Read the failures and bans in fail2ban.log.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
-    fail2ban: Option<String>,
+    fail2ban: Vec<String>,
+    /// Block the bans of this jail on all hosts (repeatable).
+    ///
+    /// A few safe jails block anyway. Trust a jail only if no client can make it ban another address; see
+    /// docs/reference/presets.md.
+    #[arg(long, value_name = "NAME", group = "presets", requires = "fail2ban", value_delimiter = ',')]
+    trust_jail: Vec<String>,
     /// Read OCSF findings, one on each line.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"], hide_short_help = true)]
-    ocsf: Option<String>,
+    ocsf: Vec<String>,
     /// Listen here for CrowdSec, which logs in as a watcher.
     #[arg(long, value_name = "IP:PORT", groups = ["source_options", "presets"])]
-    crowdsec: Option<String>,
+    crowdsec: Vec<String>,
     /// Your own network, which presets never blame (repeatable).
     ///
     /// Write a prefix such as 192.168.0.0/16.
     #[arg(long, value_name = "PREFIX", group = "presets")]
     home_network: Vec<IpNet>,
+    /// Add country and network from this MMDB file (repeatable).
+    ///
+    /// Events get the labels geo_country, geo_asn and geo_org. A new file counts from the next start.
+    #[arg(long, value_name = "FILE", group = "presets", hide_short_help = true)]
+    geo: Vec<PathBuf>,
     /// Zone of the times that name none, such as Europe/Berlin or +01:00. The default is this machine's zone.
     #[arg(long, value_name = "ZONE", group = "presets", hide_short_help = true)]
-    time_zone: Option<String>,
+    pub(super) time_zone: Option<String>,
     /// Encrypt each payload for this reader. While the reader has no key, the sources wait.
     #[arg(long, value_name = "READER", group = "presets", hide_short_help = true)]
     encrypt_for: Option<String>,
@@ -60,13 +71,9 @@ pub(super) struct SourceArgs {
 }
 
 impl SourceArgs {
-    /// Returns the settings. A configuration file names its own network and tenant.
-    pub(super) fn settings(&self, network: &str, tenant: &str) -> Result<Settings, Failure> {
-        if let Some(file) = &self.config {
-            return read_config(file);
-        }
-
-        let options = [
+    /// Returns the values of each preset's option.
+    pub(super) fn presets(&self) -> [(&'static str, &[String]); 8] {
+        [
             ("suricata", &self.suricata),
             ("zeek", &self.zeek),
             ("wazuh", &self.wazuh),
@@ -75,13 +82,35 @@ impl SourceArgs {
             ("fail2ban", &self.fail2ban),
             ("crowdsec", &self.crowdsec),
             ("ocsf", &self.ocsf),
-        ];
-        let sources: Vec<_> =
-            options.iter().filter_map(|(preset, place)| Some((*preset, place.as_deref()?))).collect();
+        ]
+    }
 
+    /// Refuses a second value of a preset's option, which only `gateway check` can read.
+    pub(super) fn refuse_repeats(&self) -> Result<(), Failure> {
+        match self.presets().into_iter().find(|(_, places)| places.len() > 1) {
+            Some((preset, _)) => Err(Failure::usage(
+                format!("--{preset} is given twice, but a running gateway takes it once"),
+                "name only the present log, or list several sources in the file of --config",
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the settings, with a source for the first value of each option. A configuration file names its own network
+    /// and tenant.
+    pub(super) fn settings(&self, network: &str, tenant: &str) -> Result<Settings, Failure> {
+        if let Some(file) = &self.config {
+            return read_config(file);
+        }
+
+        let presets = self.presets().into_iter();
+        let sources =
+            Vec::from_iter(presets.filter_map(|(preset, places)| Some((preset, places.first()?.as_str()))));
         let options = ShortOptions {
             home_networks: &self.home_network,
             time_zone: self.time_zone.as_deref(),
+            geo: &self.geo,
+            trust_jails: &self.trust_jail,
             encrypt_for: self.encrypt_for.as_deref(),
             pseudonyms: self.pseudonyms,
             linger_ms: self.linger_ms.unwrap_or_default(),

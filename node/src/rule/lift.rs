@@ -74,6 +74,13 @@ async fn false_positive(
     let mut last = None;
     for (step, event) in steps {
         let may_be_pending = allow_ms.is_some() && rows.is_empty() && session.far_reach(&subject).is_some();
+        if let Some(before) = &last
+            && session.is_needless_lift(&event, before).await
+        {
+            rows.push(vec![step, "none was left".into()]);
+            continue;
+        }
+
         let proven = session.decide(event).await?;
         let outcome = proven.verified.outcome;
         let result = match step_result(outcome) {

@@ -2,6 +2,7 @@
 
 mod approve;
 mod coverage;
+mod finding;
 mod history;
 mod lift;
 mod request;
@@ -40,7 +41,8 @@ enum Command {
     List(List),
     /// Explain whether and why a subject is blocked, and which agents enforce it.
     ///
-    /// The answer has the rule, its policy, its events and their sensors, the agents, and the proven height.
+    /// The answer has the rule, its policy, its events and their sensors, the agents, and the proven height. Without a rule,
+    /// it says what the policies make of the most severe recent finding.
     Explain(Explain),
     /// Show who has made, renewed, approved and lifted rules, when and why.
     ///
@@ -181,7 +183,10 @@ fn explain_subject(arguments: &Explain, format: Format) -> Result<Answer, Failur
                 let agents = client.ask_all(coverage::agents(&question)).await?;
                 answer.field("agents", coverage::summary(&agents)).table("rests on", &columns, lines)
             }
-            None => answer.optional("last rule", history::last_ending(&client, &subject, scope).await),
+            None => {
+                let answer = finding::with_finding(answer, &mut client, &subject, scope).await;
+                answer.optional("last rule", history::last_ending(&client, &subject, scope).await)
+            }
         };
         Ok(with_proof(with_other_rules(answer, &subject), subject.as_of.as_ref(), scope).of(&subject))
     }))
@@ -233,7 +238,7 @@ fn with_other_rules(answer: Answer, subject: &pb::Subject) -> Answer {
         switches.map(|switch| vec![describe_switch(switch, subject.as_of.as_ref()), switch.reason.clone()]);
     let answer = answer.table("other rules", &columns, subject.other_rules.iter().map(line).collect());
     let answer = answer.table("switches", &["suspended by", "reason"], switches.collect());
-    let title = subject.pending_rules.iter().find_map(|pending| pending.rule.as_ref()?.title.as_ref());
+    let title = subject.pending_rules.iter().find_map(|pending| pending.rule.as_ref()?.attack());
     let answer = answer.optional("pending for", title.map(|title| format!("{title} (the node's word)")));
     pending::with_table(answer, &subject.pending_rules)
 }

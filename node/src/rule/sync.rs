@@ -27,7 +27,7 @@ pub(super) struct Arguments {
     name: String,
     /// A file with one address, prefix or name on each line.
     ///
-    /// `-` is standard input.
+    /// A line may also be a JSON object with `cidr`, `ip` or `ip_address`. `-` is standard input.
     file: PathBuf,
     /// Allow the entries, instead of denying them.
     ///
@@ -70,7 +70,10 @@ fn read(arguments: &Arguments) -> Result<file::ListFile, Failure> {
         && let Some(first) = file.bad_lines.first()
     {
         let what = format!("{} is a web page or has an unknown format: {first}", arguments.file.display());
-        return Err(Failure::usage(what, "use a plain list, with one address, prefix or name on each line"));
+        return Err(Failure::usage(
+            what,
+            "use a list with one address, prefix, name or JSON object on each line",
+        ));
     }
     Ok(file)
 }

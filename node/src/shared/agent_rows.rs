@@ -54,6 +54,10 @@ pub(crate) fn with_enforcement(answer: Answer, signed: Option<&pb::Acknowledgeme
         .field("outputs", joined(&signed.outputs))
         .field("kinds", joined(&signed.kinds))
         .field("failed", signed.failed.to_string())
+        .optional(
+            "dropped packets",
+            signed.dropped_packets.map(|count| format!("{count}, as the agent reports")),
+        )
         .optional("paused until", signed.paused_until)
         .table("failures", &["failure"], failures.collect())
 }

@@ -47,10 +47,18 @@ pub(crate) fn approve_command(pending: &pb::PendingRule) -> String {
 }
 
 pub(crate) fn with_table(answer: Answer, all: &[pb::PendingRule]) -> Answer {
-    let columns = ["id", "pending rule", "because", "proposed by", "open until", "reason"];
+    let columns = ["id", "attack", "pending rule", "because", "proposed by", "open until", "reason"];
     answer.entries("pending rules", &columns, all, |pending| {
         let rule = rule(pending);
         let until = shown(pending.expires_at);
-        vec![short_id(pending), effect(pending), pending.held.clone(), creator(&rule), until, rule.reason]
+        vec![
+            short_id(pending),
+            shown(rule.attack()),
+            effect(pending),
+            pending.held.clone(),
+            creator(&rule),
+            until,
+            rule.reason,
+        ]
     })
 }

@@ -117,12 +117,15 @@ fn unsorted_log_is_replayed_at_its_own_times() {
       events    10
       filtered  0
       refused   0
+      hosts     web-1
+      period    2026-03-01T10:00:00.000Z to 2026-03-01T10:55:00.000Z
       policies  defaults, suricata, zeek, wazuh, falco, sshd, fail2ban, crowdsec, ocsf, anomalies, score
 
-      action  subject         times  first                     reason                                                                   title
-      block   ip 203.0.113.2  1      2026-03-01T10:04:00.000Z  policy */sshd, clause refused-connections: 5 events in 240 s, offence 1  Failed SSH login
+      action  subject         hosts  attempts  dropped  times  first                     reason                                                                   title
+      block   ip 203.0.113.2  1      5         0        1      2026-03-01T10:04:00.000Z  policy */sshd, clause refused-connections: 5 events in 240 s, offence 1  Failed SSH login
 
     the policies would block 1 subject, and propose 0
+    agents would have dropped 0 of 10 attempts (0 %)
     ");
 }
 
@@ -161,9 +164,9 @@ fn several_logs_are_read_together_but_one_file_needs_a_source() {
         ("bans", "2026-03-01 10:00:00,000 fail2ban.actions [7]: NOTICE  [dovecot] Ban 203.0.113.2"),
     ];
     let options = "--sshd auth.log --fail2ban bans";
-    assert_eq!(check(options, &files)["summary"], "the policies would block 2 subjects, and propose 0");
-    assert_eq!(check(&format!("{options} bans"), &files)["do"], "pass --source with one of: auth.log, bans");
-    assert_eq!(check(&format!("{options} --source bans bans"), &files)["events"], 1);
+    assert_eq!(check(options, &files)["subjects"].as_array().unwrap().len(), 2);
+    assert_eq!(check(&format!("bans {options}"), &files)["do"], "pass --source with one of: auth.log, bans");
+    assert_eq!(check(&format!("{options} --source bans"), &files)["events"], 1);
 }
 
 #[test]
@@ -182,6 +185,9 @@ fn journal_without_piped_records_names_the_command_that_prints_them() {
       refused   0
       policies  defaults, suricata, zeek, wazuh, falco, sshd, fail2ban, crowdsec, ocsf, anomalies, score
       note      name a file, or pipe records in, such as those of `journalctl -o json`
+
+      log    problem   likely cause
+      stdin  no event  the log is empty
 
     the policies would block 0 subjects, and propose 0
     ");

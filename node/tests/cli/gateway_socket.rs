@@ -66,6 +66,15 @@ impl Signer {
     }
 }
 
+#[test]
+fn client_of_a_socket_sets_no_geo_label() {
+    let workspace = workspace();
+    let signer = Signer::start(&workspace, "", FROM_ONE);
+    let response = signer.request(&finding(json!({"labels": {"geo_asn": "64500", "model": "m"}})));
+    let signed = SignedEvent::decode(&response.body).unwrap();
+    assert_eq!(Vec::from_iter(signed.event().labels.iter().map(|label| label.name.as_str())), ["model"]);
+}
+
 fn workspace() -> Workspace {
     let workspace = Workspace::new();
     workspace.cli("key create det.key --open-keys").ok();

@@ -7,6 +7,7 @@ pub mod auditor;
 pub mod cluster;
 pub mod gateway_check;
 pub mod gateway_socket;
+pub mod gateway_trial;
 pub mod offline;
 pub mod policies;
 pub mod presets;

@@ -2,6 +2,7 @@
 
 use serde_json::json;
 
+use crate::cli::gateway_check::check;
 use crate::cli::presets::{ATTACKER, HOME, INNOCENT, NONE, auth_log, blocked, ruled, run, with};
 
 #[test]
@@ -112,6 +113,42 @@ fn sshd_filters_the_lines_of_other_programs_and_users() {
     assert_eq!(run("sshd", &[entry(json!({}))])["events"], 1);
 }
 
+#[test]
+fn sshd_blocks_ten_invalid_names_but_not_ten_real_users() {
+    let slowly = |message: &str| {
+        let line = |hour| {
+            format!(
+                "2026-03-01T{hour}:00:00Z web-1 sshd[7]: {}",
+                message.replace("NAME", &format!("u{hour}"))
+            )
+        };
+        run("sshd", &Vec::from_iter((10..20).map(line)))
+    };
+    assert_eq!(blocked(&slowly(&format!("Invalid user NAME from {ATTACKER} port 1"))), [ATTACKER]);
+
+    for real in [
+        format!("Failed password for NAME from {INNOCENT} port 1 ssh2"),
+        format!("Connection closed by authenticating user NAME {INNOCENT} port 1 [preauth]"),
+        // sshd also writes this line for a real user whom `AllowGroups` keeps out.
+        format!("Failed password for invalid user NAME from {INNOCENT} port 1 ssh2"),
+    ] {
+        let answer = slowly(&real);
+        assert_eq!((&answer["events"], &answer["subjects"]), (&json!(10), &json!([])), "{real}");
+    }
+}
+
+#[test]
+fn sshd_counts_over_a_day_only_for_the_group_daily() {
+    let line = |hour| {
+        format!(
+            "2026-03-01T{hour:02}:00:00Z web-1 sshd[7]: Failed password for root from {ATTACKER} port 1 ssh2\n"
+        )
+    };
+    let log = String::from_iter((0..20).map(line));
+    assert_eq!(blocked(&check("--sshd log", &[("log", &log)])), NONE);
+    assert_eq!(blocked(&check("--sshd log --group daily", &[("log", &log)])), [ATTACKER]);
+}
+
 fn found(jail: &str, address: &str) -> String {
     format!(
         "2026-03-01 10:00:01,250 fail2ban.filter         [7]: INFO    [{jail}] Found {address} - 2026-03-01 10:00:00"
@@ -139,11 +176,54 @@ fn fail2ban_blocks_a_ban_of_a_listed_jail_outside_the_home_networks() {
 }
 
 #[test]
-fn fail2ban_only_proposes_for_jails_that_can_name_an_innocent() {
+fn fail2ban_makes_no_rule_for_another_jail_and_names_it() {
     for jail in ["named-refused", "asterisk", "nginx-limit-req", "postfix", "sshd", "nginx-http-auth"] {
+        let answer = run("fail2ban", &[ban(jail, INNOCENT), ban(jail, ATTACKER)]);
+        let [row] = &answer["jails"].as_array().unwrap()[..] else { panic!("{answer}") };
+        assert_eq!(
+            (&answer["subjects"], &row["jail"], &row["ignored_bans"]),
+            (&json!([]), &json!(jail), &json!("2"))
+        );
+        assert!(row["to_block_them"].as_str().unwrap().contains(&format!("--trust-jail {jail}")), "{row}");
+
         let answer = run("fail2ban", &[ban(jail, INNOCENT), ban("recidive", INNOCENT)]);
         assert_eq!((blocked(&answer), ruled(&answer, "propose")), (vec![], vec![INNOCENT]), "{jail}");
+        assert!(answer["subjects"][0]["reason"].as_str().unwrap().contains("clause recidive"), "{answer}");
     }
+}
+
+#[test]
+fn fail2ban_names_no_jail_that_the_policy_acts_on() {
+    for jail in cybermesh_gateway::KNOWN_JAILS {
+        let answer = run("fail2ban", &[ban(jail, ATTACKER)]);
+        assert_eq!(
+            (answer["subjects"].as_array().unwrap().len(), &answer["jails"]),
+            (1, &json!([])),
+            "{jail}"
+        );
+    }
+}
+
+#[test]
+fn fail2ban_blocks_the_bans_of_a_trusted_jail_but_counts_no_failure_of_it() {
+    let mut lines = vec![ban("shop", ATTACKER), ban("other", INNOCENT)];
+    lines.extend(vec![found("shop", INNOCENT); 20]);
+    let answer = check("--fail2ban log --trust-jail shop --trust-jail shpo", &[("log", &lines.join("\n"))]);
+    assert_eq!((blocked(&answer), ruled(&answer, "propose")), (vec![ATTACKER], vec![]));
+    assert_eq!(answer["warning"], "the logs have no record of the trusted jail shpo; check its spelling");
+}
+
+#[test]
+fn fail2ban_warns_of_a_trusted_jail_that_can_be_misled() {
+    for (jail, words) in
+        [("sshd", "--sshd"), ("nginx-http-auth", "ban any address"), ("recidive", "all jails")]
+    {
+        let answer = check(&format!("--fail2ban log --trust-jail {jail}"), &[("log", &ban(jail, ATTACKER))]);
+        assert_eq!((blocked(&answer), ruled(&answer, "propose")), (vec![ATTACKER], vec![]), "{jail}");
+        assert!(answer["warning"].as_str().unwrap().contains(words), "{answer}");
+    }
+    let hostile = check(r#"--fail2ban log --trust-jail 'a"]||true'"#, &[("log", "")]);
+    assert!(hostile["error"].as_str().unwrap().contains("is no jail's name"), "{hostile}");
 }
 
 #[test]

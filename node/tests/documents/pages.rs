@@ -7,8 +7,17 @@ use cybermesh_harness::{Need, needs};
 use super::reader::{Block, Reader, blocks};
 use super::{Mark, ROOT, blocks_with, read};
 
-/// The README's commands before this heading use compose, and those after it use `cybermesh dev`.
-const SURICATA: &str = "\n## Block what Suricata sees\n";
+/// The README's commands before this heading use compose, and those after it use the installed program.
+const OWN_LOGS: &str = "\n## Try it on your own logs\n";
+/// The logs of three hosts. One attacker tries twice on each, and another tries 100 times on one.
+const WRITE_LOGS: &str = r#"
+    fail() { echo "2026-03-01T10:0$(($3 / 60)):$(printf %02d $(($3 % 60)))Z $1 sshd[7]: Failed password for root from $2 port 1 ssh2"; }
+    for host in 1 2 3; do
+        mkdir -p logs/web-$host
+        fail web-$host 203.0.113.7 $host | gzip >logs/web-$host/auth.log.1.gz
+        fail web-$host 203.0.113.7 1$host >logs/web-$host/auth.log
+    done
+    for second in $(seq 20 119); do fail web-1 198.51.100.66 $second; done >>logs/web-1/auth.log"#;
 
 /// Follows a page on a new machine, and returns that machine.
 fn follow(page: &str) -> Reader {
@@ -76,7 +85,7 @@ fn guide_connects_a_model() {
 fn compose_serves_the_three_main_uses_to_stock_tools() {
     needs(&[Need::Namespaces, Need::Network, Need::Guides, Need::Python, Need::Kafka, Need::Clients]);
     let mut reader = reader_with_compose();
-    follow_part(&mut reader, "README.md", read("README.md").split_once(SURICATA).unwrap().0);
+    follow_part(&mut reader, "README.md", read("README.md").split_once(OWN_LOGS).unwrap().0);
     reader.run(r#"PYTHONPATH=$ROOT/tests/support "$PY" -B "$ROOT/tests/e2e/compose/clients.py""#);
 
     // The last of those checks has killed three nodes.
@@ -96,7 +105,8 @@ fn compose_serves_the_three_main_uses_to_stock_tools() {
 fn readme_gets_the_attacker_dropped_and_spares_its_neighbour() {
     needs(&[Need::Namespaces, Need::Network, Need::Guides]);
     let mut reader = reader_of_the_readme();
-    follow_part(&mut reader, "README.md", read("README.md").split_once(SURICATA).unwrap().1);
+    reader.run(WRITE_LOGS);
+    follow_part(&mut reader, "README.md", read("README.md").split_once(OWN_LOGS).unwrap().1);
     reader.run("cd /var/log/suricata");
     expect_block_after_alert(&mut reader, "agents acme/dev (enforcing)");
     reader.run("ping -c 1 203.0.113.67\nif ping -c 1 -W 1 203.0.113.66; then false; fi");

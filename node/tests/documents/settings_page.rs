@@ -118,6 +118,7 @@ impl ConfigFile {
             "String" | "RedisUrl" => "a text".into(),
             "Vec<String>" => "a list of texts".into(),
             "PathBuf" => "a path".into(),
+            "Vec<PathBuf>" => "a list of paths".into(),
             "SocketAddr" => "an address with its port".into(),
             "Duration" => "a time with its unit".into(),
             "PqcMode" => PqcMode::form(),

@@ -92,9 +92,10 @@ pub trait Statement: PartialEq {
 impl Statement for bool {}
 
 impl Statement for Enforcement {
-    /// A newer proof of the same rules is no change.
+    /// A newer proof of the same rules is no change. Nor are further dropped packets, or an attacker could make a whole
+    /// fleet send events.
     fn says_the_same(&self, current: &Self) -> bool {
-        *self == Self { height: self.height, ..current.clone() }
+        *self == Self { height: self.height, dropped_packets: self.dropped_packets, ..current.clone() }
     }
 }
 
@@ -119,6 +120,12 @@ mod tests {
     #[test]
     fn newer_proof_of_the_same_rules_waits_for_the_quiet_period() {
         assert_eq!(acknowledged_at_1000().due_ms(&at(9, 5), Periods::default()), 601_000);
+    }
+
+    #[test]
+    fn dropped_packets_wait_for_the_quiet_period() {
+        let attacked = Enforcement { dropped_packets: 1000, ..at(5, 5) };
+        assert_eq!(acknowledged_at_1000().due_ms(&attacked, Periods::default()), 601_000);
     }
 
     #[test]

@@ -90,6 +90,19 @@ impl Client {
         Ok((item, proven))
     }
 
+    /// Returns an event with `why_no_rule`, which the client derives from the proven event and the proven policies.
+    pub async fn explain_event(&mut self, id: ItemId) -> Result<pb::Item, Failure> {
+        let request =
+            pb::GetEventRequest { id: id.to_string(), proof: true, explain: true, ..Default::default() };
+        let proof = self.reply_of(self.queries().get_event(request).await)?.proof.unwrap_or_default();
+        let (_, receipt) = self.check_receipt(proof.receipt.clone(), id)?;
+        let build = |state: &mut State<'_>| {
+            let why_no_rule = state.why_no_rule(&receipt.leaf, &receipt.decision)?;
+            Ok(pb::Item { why_no_rule, ..state.event(&receipt.leaf, &receipt.decision, &[])? })
+        };
+        self.rebuild(&proof, 0, build).await
+    }
+
     /// Adds the links that the node reports for a proven item. Each link is proven, but the node may leave some out.
     pub async fn add_links(&mut self, item: &mut pb::Item) -> Result<(), Failure> {
         let request = pb::GetEventRequest { id: item.id.clone(), links: true, ..Default::default() };

@@ -206,6 +206,12 @@ impl<'a> Facts<'a> {
         }
     }
 
+    /// Evaluates one tree of a condition that has passed its check.
+    #[must_use]
+    pub fn meet(&self, tree: (&Node, &[Node])) -> bool {
+        holds(tree, self)
+    }
+
     fn number(&self, field: NumberField) -> i64 {
         match field {
             NumberField::SchemaVersion => self.event.schema_version.into(),

@@ -79,6 +79,8 @@ pub struct Enforcement {
     pub paused_until_ms: u64,
     /// The number of `allow` rules and kill switches among the rules.
     pub exceptions: u32,
+    /// The packets that the kernel has dropped. No rule of the chain reads the number.
+    pub dropped_packets: u64,
 }
 
 /// A subject that an output does not block in full, or an output that failed.
@@ -227,6 +229,7 @@ impl Enforcement {
     fn read(message: &pb::Enforcement) -> Result<Self, Refusal> {
         field(number_is_valid(message.height) && message.changed_height <= message.height, "height")?;
         field(number_is_valid(message.paused_until_ms), "paused_until_ms")?;
+        field(number_is_valid(message.dropped_packets), "dropped_packets")?;
         field(message.failures.len() as u64 <= u64::from(message.failed), "failed")?;
         Ok(Self {
             height: Height::new(message.height),
@@ -237,6 +240,7 @@ impl Enforcement {
             failures: required(list(&message.failures, EnforcementFailure::read), "failures")?,
             paused_until_ms: message.paused_until_ms,
             exceptions: message.exceptions,
+            dropped_packets: message.dropped_packets,
         })
     }
 
@@ -259,6 +263,7 @@ impl Enforcement {
             failures: self.failures.iter().map(failure).collect(),
             paused_until_ms: self.paused_until_ms,
             exceptions: self.exceptions,
+            dropped_packets: self.dropped_packets,
         }
     }
 }

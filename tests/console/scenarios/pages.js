@@ -74,6 +74,7 @@ function pageTest(name) {
     if (name === 'live') await cluster.send({ entity_value: BYSTANDER, severity_id: 2, confidence_bp: 100 });
     await tab.visit(routes(event)[name]);
     await tab.settled(['live', 'case'].includes(name) ? 'events' : name);
+    if (name === 'event') await tab.unfoldProof();
     await tab.shows(...CONTENT[name]);
     assert.match(await tab.heading(), /\S+ \S+/);
     assert.doesNotMatch(await tab.text(), /\b(undefined|null|NaN)\b|\[object/);
@@ -98,6 +99,7 @@ export const tests = {
     const tab = await openConsole(cluster.origin, cluster.genesis);
     await eventually(async () => {
       await tab.visit(`/event/${event.id}`);
+      await tab.unfoldProof();
       assert.match(await tab.text(), /^Outbound records$/m);
     });
     assert.deepEqual(await tab.page.locator('h1 code').allInnerTexts(), [TYPE, `ip ${ATTACKER}`]);
@@ -186,6 +188,7 @@ export const tests = {
       [`/event/${denied.id}`, 'Denied by policy acme/ssh revision 1, clause pii: No <b>personal</b> data'],
     ]) {
       await tab.visit(route);
+      if (route.startsWith('/event/')) await tab.unfoldProof();
       await tab.shows(text);
     }
   },
@@ -232,14 +235,18 @@ export const tests = {
       ['[2001:db8::7]:443', 'subject', 'ip 2001:db8::7 is not blocked because'],
       ['203[.]0[.]113[.]66', 'subject', `ip ${ATTACKER} is blocked`],
       ['hxxps://mail.evil[.]example:8443/a', 'subject', 'host mail.evil.example is'],
-      [BYSTANDER, 'subject', 'no recent event about it has completed a clause that blocks'],
+      [BYSTANDER, 'subject', `ip ${BYSTANDER} is not blocked`],
       ['shellshock', 'events', 'Shellshock attempt'],
       ['mallory', 'subject', 'user mallory'],
       [String(event.height), 'block', TYPE],
     ]) {
+      const before = tab.page.url();
       await tab.page.keyboard.press('/');
       await tab.page.keyboard.type(query);
       await tab.page.keyboard.press('Enter');
+      // The page before may have the expected text too, and until it goes, the field keeps the next `/`.
+      await tab.page.waitForURL((url) => url.href !== before);
+      await tab.page.locator('#query:not(:focus)').waitFor();
       await tab.settled(name);
       await tab.shows(text);
     }
@@ -249,6 +256,7 @@ export const tests = {
     const { cluster, event } = await shared();
     const tab = await openConsole(cluster.origin, cluster.genesis);
     await tab.visit(`/event/${event.id}`);
+    await tab.unfoldProof();
     await tab.proofs('verified').first().waitFor();
     assert.equal(await tab.proofs('failed').count(), 0);
     assert.ok(await tab.button('Check the original').isDisabled());
@@ -263,6 +271,7 @@ export const tests = {
     const { cluster, event } = await shared();
     const tab = await openConsole(cluster.origin, cluster.genesis);
     await tab.visit(`/event/${event.id}`);
+    await tab.unfoldProof();
     const download = tab.page.waitForEvent('download');
     await tab.page.getByRole('link', { name: 'Save the receipt' }).click();
     const file = join(scratch, 'saved.cmr');

@@ -96,6 +96,12 @@ class Tab {
     return this.page.locator(`[data-proof=${state}]`);
   }
 
+  /** Opens the proof and the timeline of an event's page. */
+  async unfoldProof() {
+    const details = this.page.locator('details.proof');
+    if ((await details.getAttribute('open')) === null) await details.locator('> summary').click();
+  }
+
   button(name) {
     return this.page.getByRole('button', { name });
   }

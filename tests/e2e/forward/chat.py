@@ -49,7 +49,7 @@ class Webhook(Http):
         return [text for text in self.texts if text.startswith(words)]
 
     def blocks(self) -> int:
-        return len(self.starting("Rule: deny")) + sum(
+        return sum("Rule: deny" in text for text in self.texts) + sum(
             int(re.search(r"\d+", text)[0]) for text in self.starting("More rules")
         )
 
@@ -71,19 +71,31 @@ def chat(setup: Setup) -> str:
         assert_in(DEFANGED, first, "the reason")
         assert_equal(webhook.too_early, 0, "requests before the end of Retry-After")
 
+        victim = {"target": "web-1"}
+        for address, fields in (("11.4.0.1", {}), ("11.4.0.2", {"tlp": "RED"})):
+            finding = cluster.sign(
+                entity_value=address, severity_id=4, title=HOSTILE, labels=victim, **fields
+            )
+            cluster.apply([finding])
+        secret = forwarder.until("the second block", lambda: webhook.starting("Rule: deny ip `11.4.0.2`"))
+        [named] = webhook.starting(f"{DEFANGED} against `web-1`. Rule: deny ip `11.4.0.1`")
+        assert_equal("web-1" in secret[0], False, f"the target of a red event follows {named}")
+
         flood = [cluster.sign(entity_value=f"11.2.{number}.1", severity_id=4) for number in range(FLOOD)]
         cluster.applied(cluster.submit(flood, rate=50))
-        cluster.apply([cluster.sign(entity_value="11.3.0.1", severity_id=3)])
-        [pending] = forwarder.until("the pending rule", lambda: webhook.starting("Waiting"))
+        cluster.apply([cluster.sign(entity_value="11.3.0.1", severity_id=3, title="Beacon", labels=victim)])
+        [pending] = forwarder.until(
+            "the pending rule", lambda: webhook.starting("`Beacon` against `web-1`. Waiting")
+        )
         assert_in("`ip 11.3.0.1` for `acme`: `deny, by a policy`", pending, "the pending rule")
-        forwarder.until("the last summary", lambda: webhook.blocks() > FLOOD)
+        forwarder.until("the last summary", lambda: webhook.blocks() > FLOOD + 2)
 
     periods = math.ceil((time.monotonic() - begun) / PERIOD_S)
-    assert_equal(webhook.blocks(), FLOOD + 1, "announced blocks")
+    assert_equal(webhook.blocks(), FLOOD + 3, "announced blocks")
     assert_equal(
         len(webhook.texts) <= 6 * periods + 1, True, f"{len(webhook.texts)} messages fit {periods} periods"
     )
     assert_in("429", forwarder.logged("sink_unavailable", "blocks")[0]["error"], "the log")
     for file in (forwarder.log, *forwarder.data.iterdir()):
         assert_equal(TOKEN in file.read_text(), False, f"the URL is in {file.name}")
-    return f"{FLOOD + 1} blocks and a pending rule in {len(webhook.texts)} messages"
+    return f"{FLOOD + 3} blocks and a pending rule in {len(webhook.texts)} messages"

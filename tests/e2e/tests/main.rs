@@ -338,6 +338,7 @@ fn agents() -> Vec<Test> {
     vec![
         scenario(&[Enforce, Timed], "drop", async |plan| packets::drop_and_lift(&plan, slack()).await),
         scenario(&[Enforce, Timed], "exceptions", async |plan| packets::exceptions(&plan, slack()).await),
+        scenario(&[Enforce], "dropped-packets", async |plan| enforce::dropped::run(&plan).await),
         scenario(&[Enforce], "self-defence", async |plan| packets::self_defence(&plan).await),
         scenario(&[Enforce], "refused-rule", async |plan| packets::refused_rule(&plan).await),
         scenario(&[Enforce, Timed], "nodes-down", async |plan| silence::nodes_down(&plan).await),
@@ -398,6 +399,7 @@ fn detectors() -> Vec<Test> {
         scenario(&[Detectors], "sshd", async |plan| detectors::sshd(&plan).await),
         scenario(&[Detectors], "sshd-keys", async |plan| detectors::sshd_keys(&plan).await),
         scenario(&[Detectors, Stock], "fail2ban", async |plan| enforce::fail2ban::run(&plan).await),
+        scenario(&[Detectors], "trusted-jail", async |plan| enforce::fail2ban::trusted_jail(&plan).await),
         scenario(&[Detectors], "crowdsec", async |plan| detectors::crowdsec(&plan).await),
     ]
 }

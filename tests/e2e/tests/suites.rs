@@ -117,6 +117,7 @@ fn console() -> Vec<Test> {
         in_browser(&[Console], "questions", "^questions: (?!.*shows its data)"),
         in_browser(&[Console], "health", "^health: "),
         in_browser(&[Console], "oversight", "^oversight: "),
+        in_browser(&[Console], "on-call", "^on-call: "),
         in_browser(&[Console], "acting", "^acting: "),
         in_browser(&[Console], "live", "^live: (?!the heap)"),
         in_browser(&[Console, Timed, Long], "heap", "^live: the heap"),

@@ -1,6 +1,7 @@
 //! Waits, ports, sizes, seeds and needs for all Rust tests. `support.py` has the same for Python.
 #![allow(clippy::expect_used, reason = "only tests call this crate")]
 
+pub mod mmdb;
 mod needs;
 pub mod raw_kafka;
 

@@ -227,7 +227,7 @@ fn proven_records(height: &ProvenHeight, sampler: &mut Option<Sampler>) -> SinkR
 
     let mut records = Round::new();
     for (index, leaf) in (0_u32..).zip(leaves) {
-        let origin = Origin { decision, index, leaf, path: tree.path(index as usize) };
+        let origin = Origin { decision, index, leaf, path: tree.path(index as usize), attacks: None };
         let proven = origin.proven().ok_or_else(|| unavailable("a leaf is not in the tree of its height"))?;
 
         let (tp, mut record) = outbound(&leaf.topic, leaf.partition, leaf.key.clone(), proven);

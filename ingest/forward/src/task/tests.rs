@@ -353,8 +353,13 @@ fn half_full_file_takes_refusals_but_unfit_records_are_only_counted() {
     let (files, options) = (scenario.files(), scenario.options());
     cybermesh_service::files::open_to_append(&files.path("dead")).unwrap().set_len(UNFIT_BYTES_MAX).unwrap();
     let refusal = |index| {
-        let origin =
-            Origin { decision: &HEIGHTS[0].decision, index, leaf: &HEIGHTS[0].leaves[0], path: None };
+        let origin = Origin {
+            decision: &HEIGHTS[0].decision,
+            index,
+            leaf: &HEIGHTS[0].leaves[0],
+            path: None,
+            attacks: None,
+        };
         vec![Undelivered { origin, to: String::new(), reason: String::new() }]
     };
     let mut refused = RefusedRecords { file: files.dead(), ids: BTreeSet::new(), unsaved: Vec::new() };

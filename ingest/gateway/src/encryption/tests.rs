@@ -353,9 +353,9 @@ fn survey_finds_a_name_that_another_path_copies() {
     let mapping = parse(&format!("person = '${{record.user}}'\n{EVENT}title = '${{record.text}}'")).unwrap();
     let log = "{\"user\":\"ann\",\"text\":\"su by Ann.\"}\n{\"user\":\"ann\",\"text\":\"channel\"}";
     let mut survey = Survey::default();
-    survey.add("log".into(), &mapping, Box::new(log.as_bytes())).unwrap();
+    survey.add("log".into(), &mapping, Box::new(log.as_bytes()));
     while !survey.is_finished() {
-        survey.step(1).unwrap();
+        survey.step(1);
     }
     assert_eq!(survey.named, [("title".to_owned(), 1)].into());
 }

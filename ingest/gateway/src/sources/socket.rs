@@ -22,7 +22,7 @@ use axum::routing::post;
 use cybermesh_client::{Counter, DRAFT_BYTES_MAX, Draft};
 use cybermesh_proto::event::{Bundle, SignedEvent};
 use cybermesh_proto::event_type::is_covered;
-use cybermesh_proto::limits::BUNDLE_BYTES_SAFE;
+use cybermesh_proto::limits::{BUNDLE_BYTES_SAFE, EVENT_BYTES_MAX};
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::http::{self, Accepted, Limits, WhenFull};
 use cybermesh_service::listen::accept;
@@ -44,6 +44,8 @@ use crate::mapping::is_home;
 
 /// A socket serves 64 connections, whose requests take 24 MiB at most. Further clients wait in the socket's queue.
 const CONNECTIONS_MAX: usize = 64;
+/// An event gets geo labels up to half of the largest size, which leaves room for its number and its encryption.
+const LABELLED_BYTES_MAX: usize = EVENT_BYTES_MAX / 2;
 /// A client has 10 s for the body of a request.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -67,6 +69,7 @@ impl StreamSigner {
         }
         Ok(draft
             .sparing(|prefix| is_home(prefix, &self.source.home_networks))
+            .edited(|event| self.source.geo.relabel(event, LABELLED_BYTES_MAX))
             .numbered(self.counter.stream, seq))
     }
 

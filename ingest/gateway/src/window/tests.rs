@@ -1,5 +1,7 @@
 //! Tests of the window and its cursor.
 
+pub(crate) mod geo;
+
 use cybermesh_client::submitter::Finding;
 use cybermesh_proto::{Code, Digest, Kid};
 use serde_json::json;

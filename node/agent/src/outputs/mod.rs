@@ -26,7 +26,7 @@ use cybermesh_model::rows::FrozenRule;
 use cybermesh_model::subject::Subject;
 use cybermesh_service::{Failure, process};
 use futures::future::join_all;
-use prometheus::{IntGauge, Registry};
+use prometheus::{IntCounter, IntGauge, Registry};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -66,6 +66,7 @@ pub struct Outputs {
     has_applied: bool,
     changed_at: Instant,
     prefixes: IntGauge,
+    dropped: IntCounter,
     tasks: JoinSet<()>,
 }
 
@@ -78,7 +79,7 @@ impl Outputs {
         registry: &Registry,
     ) -> Result<Self, Failure> {
         args.check()?;
-        let OutputMetrics { prefixes, repairs } = OutputMetrics::new(registry);
+        let OutputMetrics { prefixes, dropped, repairs } = OutputMetrics::new(registry);
         let kernel = match (args.nftables, args.dry_run) {
             (false, _) => None,
             (true, true) => Some(Nft::DryRun),
@@ -116,6 +117,7 @@ impl Outputs {
             has_applied: false,
             changed_at: Instant::now(),
             prefixes,
+            dropped,
             tasks,
         })
     }
@@ -175,6 +177,17 @@ impl Outputs {
                 || self.files.iter().any(|(_, status)| status.has_changed().unwrap_or(false))
                 || self.port.as_ref().is_some_and(|port| !port.is_open)
                 || is_expanding != self.was_expanding)
+    }
+
+    /// Returns the packets that the kernel has dropped, and gives the metric the same value.
+    pub fn count_dropped(&self) -> u64 {
+        let packets = self.table.as_ref().and_then(Table::dropped_packets).unwrap_or(0);
+        // Prometheus takes a lower value for a restart, which is what the kernel's counters have had.
+        if packets < self.dropped.get() {
+            self.dropped.reset();
+        }
+        self.dropped.inc_by(packets - self.dropped.get());
+        packets
     }
 
     /// Returns the time at which the effective set last changed.

@@ -198,11 +198,11 @@ pub(super) async fn case_timeline(call: Call, path: Segments<String>) -> Answer<
     Ok(Json(call.app.list_events(&call.rights, request).await?))
 }
 
-/// Counts the kept events that match a filter, by subject, title, target, type, producer or time.
+/// Counts the kept events that match a filter, by subject, title, target, country, network, type, producer or time.
 #[utoipa::path(
     get, path = "/v1/top/{group}",
     params(
-        ("group" = String, Path, pattern = "^(subjects|titles|targets|types|producers|time)$"),
+        ("group" = String, Path, pattern = "^(subjects|titles|targets|countries|networks|types|producers|time)$"),
         pb::Filter, pb::CountEventsRequest,
     ),
     responses((status = OK, body = pb::Counts)),

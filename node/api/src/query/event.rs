@@ -36,7 +36,7 @@ impl Queries {
         request: pb::GetEventRequest,
     ) -> Result<pb::Item, Status> {
         let id = request.item_id().map_err(refused)?.0;
-        let pb::GetEventRequest { wait_ms, records, proof, .. } = request;
+        let pb::GetEventRequest { wait_ms, records, proof, explain, .. } = request;
         let wanted =
             pb::ItemRequest { id: id.as_bytes().to_vec(), wait_ms, receipt: proof, by_newest: false };
         let (reply, shows_item) = items::find(&self.reads, rights, &wanted).await?;
@@ -54,7 +54,13 @@ impl Queries {
         let (leaf, decision, records) =
             self.reads.run(rights, if records { Cost::Block } else { Cost::Rows }, read).await?;
         let shown = records.clone();
-        let build = move |_: &ClientView, state: &mut State<'_>| state.event(&leaf, &decision, &shown);
+        let build = move |_: &ClientView, state: &mut State<'_>| {
+            let mut item = state.event(&leaf, &decision, &shown)?;
+            if explain && shows_item {
+                item.why_no_rule = state.why_no_rule(&leaf, &decision)?;
+            }
+            Ok(item)
+        };
         let (item, proof) = self.reads.state(rights, 0, proof, build).await?;
 
         if !shows_item {

@@ -10,7 +10,7 @@ pub(crate) mod watch;
 
 use std::sync::Arc;
 
-use cybermesh_answers::{Block, Question, State, optional, parse_scope, pb};
+use cybermesh_answers::{Block, Question, State, TARGET_LABEL, optional, parse_scope, pb};
 use cybermesh_engine::NodeState;
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_net::PeerState;
@@ -103,43 +103,55 @@ impl Queries {
     ) -> Result<pb::Subject, Status> {
         rights.set_object(about(&request.kind, &request.subject));
         let mut subject = self.ask(rights, Space::Rules, &request.tenant, &request).await?;
-        self.add_titles(rights, subject.rule.as_mut_slice(), &mut subject.pending_rules).await?;
+        self.add_titles(rights, subject.rule.as_mut_slice(), &mut subject.pending_rules, TITLES_MAX).await?;
         Ok(subject)
     }
 
     pub(crate) async fn list_rules(
         &self,
         rights: &Rights,
-        request: pb::ListRulesRequest,
+        mut request: pb::ListRulesRequest,
     ) -> Result<pb::RuleList, Status> {
+        // The state has no titles, so the node applies this filter to the finished page. The question refuses any other use.
+        let may_filter = request.newest && !request.proof;
+        let wanted =
+            if may_filter { std::mem::take(&mut request.title).to_lowercase() } else { String::new() };
+
         let mut list = self.ask(rights, Space::Rules, &request.tenant, &request).await?;
-        if request.newest {
-            self.add_titles(rights, &mut list.rules, &mut []).await?;
+        if !wanted.is_empty() {
+            self.add_titles(rights, &mut list.rules, &mut [], usize::MAX).await?;
+            list.rules.retain(|rule| rule.title().to_lowercase().contains(&wanted));
+            list.total = None;
+            list.lists.clear();
+        } else if request.newest {
+            self.add_titles(rights, &mut list.rules, &mut [], TITLES_MAX).await?;
         }
         Ok(list)
     }
 
-    /// Gives the first automatic rules the titles of their events, as far as the node has these and the client may read them.
+    /// Gives the first automatic rules the titles and targets of their events, as far as the node has these and the client may read them.
     async fn add_titles(
         &self,
         rights: &Rights,
         rules: &mut [pb::Rule],
         pending: &mut [pb::PendingRule],
+        rules_max: usize,
     ) -> Result<(), Status> {
         let caused = rules
             .iter_mut()
             .chain(pending.iter_mut().filter_map(|pending| pending.rule.as_mut()))
             .filter(|rule| rule.cause.is_some())
-            .take(TITLES_MAX)
+            .take(rules_max)
             .collect::<Vec<_>>();
         if caused.is_empty() {
             return Ok(());
         }
         let ids = Vec::from_iter(caused.iter().map(|rule| Digest::from_hex(rule.rests_on.first()?)));
+        let cost = if ids.len() > TITLES_MAX { Cost::Search } else { Cost::Rows };
         let read =
-            move |view: &ClientView| Ok(Vec::from_iter(ids.into_iter().map(|id| title(view, ItemId(id?)))));
-        for (rule, title) in caused.into_iter().zip(self.reads.run(rights, Cost::Rows, read).await?) {
-            rule.title = title;
+            move |view: &ClientView| Ok(Vec::from_iter(ids.into_iter().map(|id| attack(view, ItemId(id?)))));
+        for (rule, attack) in caused.into_iter().zip(self.reads.run(rights, cost, read).await?) {
+            (rule.title, rule.target) = attack.unwrap_or_default();
         }
         Ok(())
     }
@@ -150,7 +162,7 @@ impl Queries {
         request: pb::ListPendingRulesRequest,
     ) -> Result<pb::PendingRuleList, Status> {
         let mut list = self.ask(rights, Space::Pending, &request.tenant, &request).await?;
-        self.add_titles(rights, &mut [], &mut list.pending_rules).await?;
+        self.add_titles(rights, &mut [], &mut list.pending_rules, TITLES_MAX).await?;
         Ok(list)
     }
 
@@ -292,10 +304,16 @@ impl Queries {
     }
 }
 
-fn title(view: &ClientView, id: ItemId) -> Option<String> {
+/// Returns the title and the target of an event that the client may read.
+fn attack(view: &ClientView, id: ItemId) -> Option<(Option<String>, Option<String>)> {
     let position = view.lookup().first_final(&id, Height::ZERO).ok()??;
     let item = view.transaction(position).ok()?;
-    if view.sees(&Audience::of_transaction(&item)) { optional(&item.event()?.event().title) } else { None }
+    if !view.sees(&Audience::of_transaction(&item)) {
+        return None;
+    }
+    let signed = item.event()?;
+    let target = signed.event().labels.iter().find(|label| label.name == TARGET_LABEL);
+    Some((optional(&signed.event().title), target.map(|label| label.value.clone())))
 }
 
 /// Describes this node's link to a validator.

@@ -14,7 +14,7 @@ mod titles;
 
 use std::num::NonZeroU64;
 
-use cybermesh_answers::{argument, at, page_size};
+use cybermesh_answers::{COUNTRY_LABEL, NETWORK_LABEL, TARGET_LABEL, argument, at, page_size};
 use cybermesh_api::pb;
 use cybermesh_model::rows::{KeyRow, Space, keys, read};
 use cybermesh_proto::{Height, Refusal};
@@ -109,11 +109,15 @@ fn grouping(request: &pb::CountEventsRequest) -> Result<(&'static str, Key, usiz
         (pb::Group::Types, _) => ("type", column(events::TYPE), GROUPS_DEFAULT),
         (pb::Group::Producers, _) => ("producer", column(events::PRODUCER), GROUPS_DEFAULT),
         (pb::Group::Titles, _) => ("title", Key::Title, GROUPS_DEFAULT),
-        (pb::Group::Targets, _) => ("target", Key::Target, GROUPS_DEFAULT),
+        (pb::Group::Targets, _) => ("target", Key::Label(TARGET_LABEL), GROUPS_DEFAULT),
+        (pb::Group::Countries, _) => ("country", Key::Label(COUNTRY_LABEL), GROUPS_DEFAULT),
+        (pb::Group::Networks, _) => ("network", Key::Label(NETWORK_LABEL), GROUPS_DEFAULT),
         (pb::Group::Time, Some(step_ms)) => ("time", Key::Indexed(GroupBy::Time(step_ms)), LIMIT_MAX),
         (pb::Group::Time, None) => return Err(argument("step_ms: specify the length of an interval")),
         (pb::Group::Unspecified, _) => {
-            return Err(argument("by: specify subjects, titles, targets, types, producers or time"));
+            return Err(argument(
+                "by: specify subjects, titles, targets, countries, networks, types, producers or time",
+            ));
         }
     };
     Ok((name, by, if request.limit == 0 { default } else { page_size(request.limit) }))

@@ -1,4 +1,4 @@
-//! Finds and counts events by title or target. The index selects the candidates, and their items supply these values.
+//! Finds and counts events by title or by the value of a label. The index selects the candidates, and their items supply these values.
 //!
 //! Each search is one slice, with limits on the candidates and on the bytes of their items. Only events that the client
 //! may read are candidates, so no count or cursor tells whether a hidden event matches.
@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use cybermesh_answers::{TARGET_LABEL, at};
+use cybermesh_answers::at;
 use cybermesh_api::pb;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_state::search::{Counted, Found, Group, GroupBy, HITS_MAX, Hit, Order, Paging, SLICE_BYTES};
@@ -23,7 +23,8 @@ const ITEMS_BYTES_MAX: usize = 16 * 1024 * 1024;
 pub(super) enum Key {
     Indexed(GroupBy),
     Title,
-    Target,
+    /// The value of the label with this name.
+    Label(&'static str),
 }
 
 impl Key {
@@ -34,8 +35,8 @@ impl Key {
             Self::Indexed(GroupBy::Column(_)) => hit.values.concat(),
             Self::Indexed(GroupBy::Time(step_ms)) => (time_ms - time_ms % step_ms).to_be_bytes().into(),
             Self::Title => event.title.as_bytes().into(),
-            Self::Target => {
-                let label = event.labels.iter().find(|label| label.name == TARGET_LABEL);
+            Self::Label(name) => {
+                let label = event.labels.iter().find(|label| label.name == name);
                 label.map(|label| label.value.as_bytes().to_vec()).unwrap_or_default()
             }
         }

@@ -19,6 +19,7 @@
 
 mod actions;
 mod admission;
+mod approvals;
 mod files;
 mod offline;
 mod pages;

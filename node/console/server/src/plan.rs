@@ -22,8 +22,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
+use crate::approvals::{Attack, Waiting};
+
 /// The confirmation replaces this reason.
-const NO_REASON: &str = "not given";
+pub(crate) const NO_REASON: &str = "not given";
 /// A preview names 20 agents, which fit into a dialog.
 const NAMES_MAX: usize = 20;
 /// The comparison with all other rules gets 2 s, because an analyst waits for the dialog.
@@ -38,6 +40,8 @@ enum Verb {
     Lift,
     FalsePositive,
     Approve,
+    ApproveAll,
+    RejectAll,
     Suspend,
     Resume,
 }
@@ -57,6 +61,9 @@ pub(crate) struct Request {
     rule: Option<String>,
     /// The whole id of the pending rule to approve.
     id: Option<String>,
+    /// The whole ids of several pending rules to approve or to reject.
+    #[serde(default)]
+    ids: Vec<String>,
 }
 
 #[derive(Clone, Default, Serialize)]
@@ -71,11 +78,15 @@ pub(crate) struct Preview {
     priority: Option<u32>,
     proposer: Option<String>,
     proposed_reason: Option<String>,
+    /// The attack behind the pending rule.
+    pub(crate) attack: Option<Attack>,
+    /// The pending rules of a request about several.
+    pub(crate) rules: Vec<Waiting>,
     /// The number of bound agents and their first names, or null if they could not be read.
     agents: Value,
     pub(crate) risk: Option<String>,
     /// The rules that a lift ends. The texts name no times, so a renewal does not change them.
-    ends: BTreeSet<String>,
+    pub(crate) ends: BTreeSet<String>,
     warnings: Vec<String>,
     height: u64,
 }
@@ -90,6 +101,8 @@ pub(crate) struct Plan {
     pub(crate) may_wait: bool,
     /// The action of the rule that the plan makes or lifts.
     action: RuleAction,
+    /// The event behind the pending rule that the plan approves.
+    cited: Option<String>,
 }
 
 impl Plan {
@@ -101,12 +114,15 @@ impl Plan {
         session.set_scope(request.scope.as_deref())?;
 
         let subject = match (request.action, request.value.as_deref().unwrap_or_default()) {
-            (Verb::Approve | Verb::Suspend | Verb::Resume, _) => Subject::automatic_rules(),
+            (Verb::Approve | Verb::ApproveAll | Verb::RejectAll | Verb::Suspend | Verb::Resume, _) => {
+                Subject::automatic_rules()
+            }
             (_, value) => subject_of(request.kind.as_deref().unwrap_or_default(), value)?,
         };
         let Request { action, ttl_ms, .. } = *request;
         let preview = Preview { action, effect: "lift", height: session.height, ..Preview::default() };
-        let mut plan = Self { subject, steps: vec![], preview, may_wait: false, action: RuleAction::Deny };
+        let mut plan =
+            Self { subject, steps: vec![], preview, may_wait: false, action: RuleAction::Deny, cited: None };
 
         match action {
             Verb::Deny => plan.make(session, RuleAction::Deny, request)?,
@@ -116,6 +132,12 @@ impl Plan {
             Verb::FalsePositive => plan.false_positive(session, ttl_ms).await?,
             Verb::Approve => plan.approve(session, request.id.as_deref()).await?,
             Verb::Resume => plan.resume(session)?,
+            Verb::ApproveAll | Verb::RejectAll => {
+                plan.preview.effect = "several";
+                plan.preview.scope = session.scope.clone();
+                plan.decide_several(session, &request.ids, action == Verb::ApproveAll).await?;
+                return Ok(plan);
+            }
         }
 
         let reach = session.far_reach(&plan.subject);
@@ -213,6 +235,7 @@ impl Plan {
         }
         // The first operator who approves a policy's rule counts as its proposer.
         self.may_wait = rule.by.is_none();
+        self.cited = Attack::cited_by(&rule);
         self.preview.proposer = Some(creator(&rule));
         self.preview.proposed_reason = Some(rule.reason);
         self.steps.push((format!("approve {}", pending.id), session.approval(pending, NO_REASON)?));
@@ -240,6 +263,10 @@ impl Plan {
             None => self.warn("The agents could not be read."),
         }
 
+        self.preview.attack = hint(Attack::read(session, self.cited.as_deref())).await.flatten();
+        if !self.preview.rules.is_empty() {
+            return self.add_hints_for_several(session, self.preview.action == Verb::ApproveAll).await;
+        }
         if !matches!(timeout(COMPARISON_TIMEOUT, self.compare(session)).await, Ok(Ok(()))) {
             self.warn("The other rules could not be read in time. One of them may still decide.");
         }
@@ -261,11 +288,8 @@ impl Plan {
             self.warn(&format!("The kill switch for {} stays in force.", scope_label(&switch.scope)));
         }
 
-        if self.preview.effect == "deny" && self.subject.net().is_some() && is_tenant(&session.scope) {
-            let policies = session.client.read(|state| state.in_force(&self.preview.scope)).await?;
-            for partner in BTreeSet::from_iter(policies.receivers()) {
-                self.warn(&format!("The block may be offered to the partner {partner}."));
-            }
+        if self.preview.effect == "deny" && self.subject.net().is_some() {
+            self.warn_of_offers(session).await?;
         }
 
         let made = if verb == Verb::FalsePositive { RuleAction::Allow } else { self.action };
@@ -293,12 +317,22 @@ impl Plan {
         Ok(())
     }
 
-    fn warn(&mut self, sentence: &str) {
+    pub(crate) async fn warn_of_offers(&mut self, session: &mut Session) -> Result<(), Failure> {
+        if is_tenant(&session.scope) {
+            let policies = session.client.read(|state| state.in_force(&self.preview.scope)).await?;
+            for partner in BTreeSet::from_iter(policies.receivers()) {
+                self.warn(&format!("The block may be offered to the partner {partner}."));
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn warn(&mut self, sentence: &str) {
         self.preview.warnings.push(sentence.into());
     }
 }
 
-fn subject_of(kind: &str, value: &str) -> Result<Subject, Failure> {
+pub(crate) fn subject_of(kind: &str, value: &str) -> Result<Subject, Failure> {
     if value.trim_start().starts_with("person:") {
         return Err(Failure::usage("a person's name would stay on the chain for good", "use the pseudonym"));
     }

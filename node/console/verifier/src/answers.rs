@@ -24,9 +24,10 @@ pub(crate) fn proven(decision: &Decision, value: &Value) -> Value {
     json!({ "value": value, "height": decision.height.get(), "time_ms": decision.time_us.ms() })
 }
 
-/// Reads the only field of a rule that is the node's word.
+/// Reads the two fields of a rule that are the node's word.
 pub(crate) fn title_of(rule: Fields<'_>) -> pb::Rule {
-    pb::Rule { title: rule.optional_text("title").map(Into::into), ..Default::default() }
+    let [title, target] = ["title", "target"].map(|name| rule.optional_text(name).map(Into::into));
+    pb::Rule { title, target, ..Default::default() }
 }
 
 /// Reads the ids and titles of a reply's pending rules.
@@ -79,14 +80,19 @@ impl Follower {
     }
 
     pub(crate) fn event(&mut self, request: Fields<'_>) -> Result<Value, Refusal> {
-        let id = request.parse::<pb::GetEventRequest>("question")?.item_id()?;
+        let question: pb::GetEventRequest = request.parse("question")?;
+        let id = question.item_id()?;
         let proof: pb::Proof = request.get("reply").parse("proof")?;
         let memory = self.light_client.memory();
         let trust = Trust { chain: memory.chain, memory: Some(&memory), producer: None };
         let receipt = check_item(&proof.receipt, id, trust, &PureRust)?.receipt;
         let decision = &receipt.decision;
         self.rebuild(request, 0, &mut |state| {
-            Ok(proven(decision, &json!(state.event(&receipt.leaf, decision, &proof.records)?)))
+            let mut item = state.event(&receipt.leaf, decision, &proof.records)?;
+            if question.explain {
+                item.why_no_rule = state.why_no_rule(&receipt.leaf, decision)?;
+            }
+            Ok(proven(decision, &json!(item)))
         })
     }
 

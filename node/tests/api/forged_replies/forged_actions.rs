@@ -1,5 +1,7 @@
 //! Attacks the key of `cybermesh console`. The proxy keeps all that the console sends, so each test counts the signatures.
 
+mod several;
+
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;

@@ -8,6 +8,7 @@ mod forged_history;
 mod forged_lists;
 mod forged_loads;
 mod forged_motions;
+mod forged_reasons;
 mod forged_rules;
 
 use std::sync::atomic::{AtomicUsize, Ordering};

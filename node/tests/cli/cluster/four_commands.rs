@@ -118,13 +118,16 @@ fn rule_is_enforced_and_explained(dev: &Dev) {
       events  2
       filtered  0
       refused  0
+      hosts  fw-1
+      period  [TIME] to [TIME]
       policies  anomalies, crowdsec, defaults, fail2ban, falco, ocsf, score, sshd, suricata, wazuh, zeek
 
-      action  subject  times  first  reason  title
-      block  ip 203.0.113.1  1  [TIME]  policy */suricata, clause priority-1: 1 event, offence 1  ET EXPLOIT Log4j attempt
-      block  ip 203.0.113.66  1  [TIME]  policy */suricata, clause priority-1: 1 event, offence 1  ET EXPLOIT Log4j attempt
+      action  subject  hosts  attempts  dropped  times  first  reason  title
+      block  ip 203.0.113.1  1  1  0  1  [TIME]  policy */suricata, clause priority-1: 1 event, offence 1  ET EXPLOIT Log4j attempt
+      block  ip 203.0.113.66  1  1  0  1  [TIME]  policy */suricata, clause priority-1: 1 event, offence 1  ET EXPLOIT Log4j attempt
 
     the policies would block 2 subjects, and propose 0
+    agents would have dropped 0 of 2 attempts (0 %)
     --- stderr
     note: using the cluster of `cybermesh dev` in [DIR]/cluster
     ");

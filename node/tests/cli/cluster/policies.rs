@@ -126,6 +126,8 @@ fn shadow_counts_and_enabled_policy_blocks(cluster: &Cluster) {
       score  0 %
       producers  0
       score of  tenant acme
+      finding  Anomaly.Found.v1 at [TIME] (event [ID])
+      its effect  clause guessing of policy acme/ssh counts it, but needs 2 such events within 1h
       proven  height [N], [TIME] ([AGE] ago)
       complete for  tenant acme
 

@@ -150,6 +150,13 @@ impl Draft {
         Self { prefix: self.prefix.filter(|prefix| !is_home(prefix)), ..self }
     }
 
+    /// Lets the signer change the event, for example to add labels of its own.
+    #[must_use]
+    pub fn edited(mut self, edit: impl FnOnce(&mut Event)) -> Self {
+        edit(&mut self.event);
+        self
+    }
+
     /// Returns the event without its producer. `now_ms` is the default of its time.
     #[must_use]
     pub fn into_event(self, now_ms: u64) -> Event {

@@ -20,6 +20,7 @@ use prost::Message as _;
 
 use super::lookups::{actions, scope_label};
 use super::session::Session;
+use crate::ProvenItem;
 
 /// An operator's rule beats automatic ones, and leaves room above it.
 pub const PRIORITY_DEFAULT: u32 = 500;
@@ -165,6 +166,19 @@ impl Session {
             steps.insert(0, (format!("allow for {}", format_duration(ttl_ms)), allow));
         }
         Ok((subject, steps))
+    }
+
+    /// Returns whether a step is a lift for which the command `before` has provably left nothing to end. The chain would
+    /// reject that lift, and keep it as a dead letter.
+    pub async fn is_needless_lift(&mut self, step: &Event, before: &ProvenItem) -> bool {
+        let Some(subject) = Subject::parse(&step.entity_kind, &step.entity_value) else { return false };
+        if step.r#type != "Rule.Lift.v1" || self.outcome_at_own_node(before.id).await.is_err() {
+            return false;
+        }
+
+        let action = RuleRequest::decode(&step.payload[..]).map(|request| request.action);
+        let left = self.rules_of(&subject).await;
+        !self.was_denied && left.is_ok_and(|left| left.iter().all(|(_, rule)| Ok(rule.action) != action))
     }
 
     /// Returns the verdicts and the lifts that free a subject.

@@ -35,6 +35,8 @@ pub(crate) fn attributes(attributes: &Attributes) -> BTreeMap<String, String> {
 }
 
 pub(crate) fn acknowledgement(id: ItemId, at_ms: u64, signed: &Enforcement) -> pb::Acknowledgement {
+    // Only the kernel counts, and a zero from any other output would read as "no attack".
+    let has_counter = signed.outputs.iter().any(|output| output.as_str() == "nftables");
     pb::Acknowledgement {
         id: id.to_string(),
         at: at(at_ms),
@@ -44,6 +46,7 @@ pub(crate) fn acknowledgement(id: ItemId, at_ms: u64, signed: &Enforcement) -> p
         failed: signed.failed,
         failures: signed.failures.iter().map(failure).collect(),
         paused_until: at(signed.paused_until_ms),
+        dropped_packets: has_counter.then_some(signed.dropped_packets),
     }
 }
 

@@ -35,6 +35,7 @@ mod score;
 mod state;
 mod subject;
 mod timestamp;
+mod why_no_rule;
 
 pub use audit::AuditFields;
 pub use cluster::Block;
@@ -59,6 +60,10 @@ pub mod pb {
 
 /// The label that names the victim of an attack.
 pub const TARGET_LABEL: &str = "target";
+/// The label with the country of an address.
+pub const COUNTRY_LABEL: &str = "geo_country";
+/// The label with the number of an address's network.
+pub const NETWORK_LABEL: &str = "geo_asn";
 
 /// Returns a text, unless it is empty.
 #[must_use]

@@ -13,10 +13,12 @@ use cybermesh_proto::scope::binds;
 
 use crate::page::Page;
 use crate::state::whole;
-use crate::{Error, Question, State, at, page_size, parse_scope, parse_subject, pb, texts};
+use crate::{Error, Question, State, argument, at, page_size, parse_scope, parse_subject, pb, texts};
 
 /// An answer describes 16 kill switches, because each description passes over all rules.
 const SWITCHES_MAX: usize = 16;
+/// An answer sums up 100 lists, which fill two screens.
+const LISTS_MAX: usize = 100;
 
 fn reason(row: &RuleRow) -> String {
     let words = String::from_utf8_lossy(row.reason.as_slice());
@@ -51,8 +53,18 @@ impl From<&RuleRow> for pb::Rule {
 
 impl pb::Rule {
     /// Only an automatic rule has a title, so a node cannot present an operator's rule as the answer to an attack.
-    pub(crate) fn take_title(&mut self, claimed: Option<String>) {
-        self.title = self.cause.as_ref().and(claimed);
+    pub(crate) fn take_attack(&mut self, claimed: &Self) {
+        if self.cause.is_some() {
+            self.title.clone_from(&claimed.title);
+            self.target.clone_from(&claimed.target);
+        }
+    }
+
+    /// Names the attack behind the rule and its target, if the answer has them.
+    #[must_use]
+    pub fn attack(&self) -> Option<String> {
+        let title = self.title.as_ref()?;
+        Some(self.target.as_ref().map_or_else(|| title.clone(), |target| format!("{title} against {target}")))
     }
 }
 
@@ -217,17 +229,49 @@ fn selector(request: &pb::ListRulesRequest) -> impl Fn(&RuleRow) -> bool {
                 .any(has_text)
     };
 
-    let pb::ListRulesRequest { action, origin, policy, search, .. } = request;
+    let pb::ListRulesRequest { action, origin, policy, list, search, .. } = request;
     move |rule: &RuleRow| {
         [0, i32::from(u8::from(rule.action))].contains(action)
             && [0, i32::from(u8::from(rule.origin))].contains(origin)
             && (policy.is_empty() || rule.cause.iter().any(|cause| cause.policy.to_string() == *policy))
+            && (list.is_empty() || rule.list.iter().any(|name| name.as_str() == list))
             && (search.is_empty() || is_found(rule))
+    }
+}
+
+/// The summaries of lists, sorted by name, scope and action.
+#[derive(Default)]
+struct Lists(Vec<pb::ListSummary>);
+
+impl Lists {
+    /// Counts an entry. A list that falls beyond the limit never returns, so the result does not depend on the order.
+    fn add(&mut self, name: &str, entry: &RuleRow) {
+        let scope = entry.scope.to_string();
+        let action = u8::from(entry.action).into();
+        let key = (name, scope.as_str(), action);
+        let index = match self.0.binary_search_by(|list| (&*list.name, &*list.scope, list.action).cmp(&key)) {
+            Ok(index) => index,
+            Err(index) => {
+                let expires_at = at(entry.expires_ms);
+                let list = pb::ListSummary { name: name.to_owned(), scope, action, expires_at, ..Default::default() };
+                self.0.insert(index, list);
+                index
+            }
+        };
+
+        let list = &mut self.0[index];
+        list.entries += 1;
+        list.changed_at = list.changed_at.max(at(entry.made_ms));
+        list.expires_at = list.expires_at.min(at(entry.expires_ms));
+        self.0.truncate(LISTS_MAX);
     }
 }
 
 impl Question for pb::ListRulesRequest {
     fn answer(&self, state: &mut State<'_>) -> Result<pb::RuleList, Error> {
+        if !self.title.is_empty() {
+            return Err(argument("title: a search by title needs `newest`, and has no proof").into());
+        }
         let scope = parse_scope(&self.tenant)?;
         let mut page = Page::new(state, Space::Rules, self.page_size, &self.page_token)?;
         let is_selected = selector(self);
@@ -238,6 +282,7 @@ impl Question for pb::ListRulesRequest {
             Switches::among(&state.matching(&scopes, &Subject::automatic_rules())?, state.now_ms);
 
         let mut total = 0;
+        let mut lists = Lists::default();
         if self.newest {
             // The place of a rule begins like a key, so that it can be a token.
             let start = keys::subtree(Space::Rules, ALL_TENANTS);
@@ -245,8 +290,13 @@ impl Question for pb::ListRulesRequest {
             for scope in &scopes {
                 state.scan(&scope.name, &mut |key, rule: RuleRow| {
                     switches.count(&rule);
-                    if is_selected(&rule) {
-                        total += 1;
+                    if !is_selected(&rule) {
+                        return;
+                    }
+                    total += 1;
+                    if let (Some(name), true) = (&rule.list, self.fold_lists) {
+                        lists.add(name.as_str(), &rule);
+                    } else {
                         let age = (u64::MAX - rule.made_ms).to_be_bytes();
                         page.keep(&mut newest, [start.as_slice(), age.as_slice(), key].concat(), rule);
                     }
@@ -265,10 +315,11 @@ impl Question for pb::ListRulesRequest {
 
         Ok(pb::RuleList {
             rules: page.entries,
+            lists: lists.0,
             total: self.newest.then_some(total),
             kill_switches: switches.list(state)?,
             next_page_token: page.next,
-            as_of: state.as_of(if self.newest { &["rules.title"] } else { &[] }),
+            as_of: state.as_of(if self.newest { &["rules.title", "rules.target"] } else { &[] }),
             proof: None,
         })
     }
@@ -276,11 +327,9 @@ impl Question for pb::ListRulesRequest {
     fn add_word(answer: &mut pb::RuleList, word: pb::RuleList) {
         // Only the list of the newest rules has a total, and titles.
         if answer.total.is_some() {
-            answer
-                .rules
-                .iter_mut()
-                .zip(word.rules)
-                .for_each(|(rule, claimed)| rule.take_title(claimed.title));
+            for (rule, claimed) in answer.rules.iter_mut().zip(&word.rules) {
+                rule.take_attack(claimed);
+            }
         }
     }
 }
@@ -304,7 +353,7 @@ impl Question for pb::ListPendingRulesRequest {
         Ok(pb::PendingRuleList {
             pending_rules: page.entries,
             next_page_token: page.next,
-            as_of: state.as_of(&["pending_rules.rule.title"]),
+            as_of: state.as_of(&["pending_rules.rule.title", "pending_rules.rule.target"]),
             proof: None,
         })
     }
@@ -318,8 +367,10 @@ impl Question for pb::ListPendingRulesRequest {
 pub(crate) fn copy_titles(proven: &mut [pb::PendingRule], word: &[pb::PendingRule]) {
     for pending in proven {
         let claimed = word.iter().take(page_size(u32::MAX)).find(|claimed| claimed.id == pending.id);
-        if let Some(rule) = &mut pending.rule {
-            rule.take_title(claimed.and_then(|claimed| claimed.rule.as_ref()?.title.clone()));
+        if let Some((rule, claimed)) =
+            pending.rule.as_mut().zip(claimed.and_then(|claimed| claimed.rule.as_ref()))
+        {
+            rule.take_attack(claimed);
         }
     }
 }

@@ -71,7 +71,12 @@ impl Question for pb::GetSubjectRequest {
             Some(rule) => rule.reason.clone(),
             None => why_no_rule(state, &answer, &subject, scope, scores.first())?,
         };
-        answer.as_of = state.as_of(&["rule.title", "pending_rules.rule.title"]);
+        answer.as_of = state.as_of(&[
+            "rule.title",
+            "rule.target",
+            "pending_rules.rule.title",
+            "pending_rules.rule.target",
+        ]);
         // The node chooses the tenants if the request names none, so the sentence says what it leaves open.
         if scope.is_none() && !answer.blocked() && answer.as_of.iter().any(|as_of| !as_of.all_tenants) {
             answer.summary += &format!(" (the answer covers only {})", tenants.join(", "));
@@ -82,7 +87,7 @@ impl Question for pb::GetSubjectRequest {
     fn add_word(answer: &mut pb::Subject, word: pb::Subject) {
         copy_titles(&mut answer.pending_rules, &word.pending_rules);
         if let Some((rule, claimed)) = answer.rule.as_mut().zip(word.rule) {
-            rule.take_title(claimed.title);
+            rule.take_attack(&claimed);
         }
     }
 }

@@ -128,6 +128,8 @@ impl Fleet {
             1 => signed.kinds = List::default(),
             2 => (signed.failed, signed.failures) = (2, List::from([failure("ip", "198.51.100.1")])),
             3 => signed.exceptions = 1,
+            4 => signed.dropped_packets = now_ms,
+            5 => signed.dropped_packets = i64::MAX as u64 + now_ms % 2,
             _ => {}
         }
         let signed_ms = match rng.below(16) {

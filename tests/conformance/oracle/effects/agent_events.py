@@ -44,6 +44,7 @@ ENFORCEMENT = Message(
     Field(7, "failures", MESSAGE, ENFORCEMENT_FAILURE, repeated=True),
     Field(8, "paused_until_ms", UINT64),
     Field(9, "exceptions", UINT32),
+    Field(10, "dropped_packets", UINT64),
 )
 
 
@@ -89,6 +90,7 @@ def _enforcement_rules(enforcement):
         yield "kind and value", has_subject or failure.kind == failure.value == ""
         yield "reason", len(failure.reason) <= REASON_BYTES_MAX and value_is_valid(failure.reason)
     yield "paused_until_ms", enforcement.paused_until_ms <= NUMBER_MAX
+    yield "dropped_packets", enforcement.dropped_packets <= NUMBER_MAX
 
 
 def _is_word(text: str) -> bool:

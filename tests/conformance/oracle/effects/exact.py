@@ -183,4 +183,5 @@ def _enforcement(signed) -> tuple:
         failures,
         signed.paused_until_ms,
         signed.exceptions,
+        signed.dropped_packets,
     )

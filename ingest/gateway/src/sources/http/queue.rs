@@ -23,7 +23,7 @@ use tokio::time::timeout_at;
 use super::body::Records;
 use crate::DirectSource;
 use crate::encryption::{BatchKeys, Encryptor, names};
-use crate::mapping::Fields;
+use crate::fields::Fields;
 
 /// A batch ends after 16,384 records, so that its events do not wait behind a flood of filtered records.
 const BATCH_RECORDS_MAX: usize = 16_384;

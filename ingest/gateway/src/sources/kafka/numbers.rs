@@ -12,6 +12,7 @@ use cybermesh_kafka::Committed;
 use crate::StartAt;
 use crate::chain::Conditions;
 use crate::cursor::{Checkpoint, Cursor, Location, Origin};
+use crate::window::Window;
 
 const WINDOW: u64 = WINDOW_EVENTS_MAX as u64;
 
@@ -73,10 +74,13 @@ impl Numbering {
         Committed { offset: self.offset, metadata: self.checkpoint.to_string() }
     }
 
-    pub(super) fn cursor(&self) -> Cursor {
+    /// Returns the window in which the owner begins.
+    pub(super) fn window(&self, stream: u32) -> Window {
         let mut cursor = Cursor::new(Location(0, self.offset), self.checkpoint.origin.clone());
         cursor.checkpoint.next_seq = self.checkpoint.next_seq;
-        cursor
+        let mut window = Window::new(cursor, stream);
+        window.untouched_seq = self.untouched_seq;
+        window
     }
 
     /// Returns a new checkpoint if the next batch cannot follow from the present one. The result holds only while no batch

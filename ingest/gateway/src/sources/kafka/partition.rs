@@ -71,7 +71,7 @@ pub(super) async fn follow(
         None => Numbering::begin(committed, &log, &origin, begin, delivery.chain.highest_seq().await),
     };
 
-    let mut window = Window::new(numbering.cursor(), stream);
+    let mut window = numbering.window(stream);
     let mut feed = KafkaFeed { tp, numbering, mailbox };
     feed.commit().await;
     tracing::info!(

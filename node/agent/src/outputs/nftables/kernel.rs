@@ -14,6 +14,8 @@ use rustix::net::{self, RecvFlags, SendFlags};
 use tokio::process::Command;
 use tokio::time::timeout;
 
+use super::counters::{self, Count};
+
 /// `nft` has 60 s. It loads 100,000 elements in about one.
 const NFT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A datagram of notifications has at most 64 KiB.
@@ -22,13 +24,13 @@ const DATAGRAM_BYTES_MAX: usize = 64 << 10;
 const DATAGRAMS_MAX: usize = 4096;
 
 // The numbers are those of `linux/netfilter/nfnetlink.h` and `nf_tables.h`.
-const SUBSYSTEM_NFTABLES: u16 = 10;
+pub(super) const SUBSYSTEM_NFTABLES: u16 = 10;
 const NEW_GENERATION: u16 = SUBSYSTEM_NFTABLES << 8 | 15;
 const GET_GENERATION: u16 = SUBSYSTEM_NFTABLES << 8 | 16;
-const FLAG_REQUEST: u16 = 1;
-const FAMILY_INET: u8 = 1;
+pub(super) const FLAG_REQUEST: u16 = 1;
+pub(super) const FAMILY_INET: u8 = 1;
 /// The size of the headers of netlink and of netfilter.
-const HEADER_BYTES: u8 = 20;
+pub(super) const HEADER_BYTES: u8 = 20;
 
 /// The receiver of scripts.
 pub(in crate::outputs) trait Kernel {
@@ -38,6 +40,8 @@ pub(in crate::outputs) trait Kernel {
     async fn check(&mut self, script: &str) -> Result<(), String>;
     /// Returns whether another program may have changed the table since the last call.
     fn take_foreign_change(&mut self) -> bool;
+    /// Returns the counters of the table, or `None` if the kernel lacks them.
+    fn counters(&self) -> Option<[Count; 2]>;
 }
 
 /// The kernel of this host, or standard output.
@@ -73,6 +77,13 @@ impl Kernel for Nft {
 
     async fn check(&mut self, script: &str) -> Result<(), String> {
         run(&["-c", "-f", "-"], script).await
+    }
+
+    fn counters(&self) -> Option<[Count; 2]> {
+        match self {
+            Self::DryRun => None,
+            Self::Real(_) => counters::read(),
+        }
     }
 
     fn take_foreign_change(&mut self) -> bool {

@@ -4,6 +4,7 @@
 //! update need several. The first update, and the one after a change by another program, replace the whole table. The
 //! table outlives the agent, and its timeouts end each block.
 
+mod counters;
 mod kernel;
 mod script;
 
@@ -56,6 +57,13 @@ impl<K: Kernel> Table<K> {
         self.refused.iter().map(|(net, (_, reason))| (*net, reason.as_str()))
     }
 
+    /// Returns the packets that the table has dropped, or `None` while it is missing. The sum stays below 2^63, because
+    /// the chain would refuse the whole acknowledgement.
+    pub fn dropped_packets(&self) -> Option<u64> {
+        let [source, destination] = self.kernel.counters()?;
+        Some(source.packets.saturating_add(destination.packets).min(i64::MAX as u64))
+    }
+
     /// Returns the time in ms from which an update tries the refused elements again.
     pub fn retry_ms(&self) -> Option<u64> {
         (!self.refused.is_empty()).then_some(self.retry_ms)
@@ -65,7 +73,8 @@ impl<K: Kernel> Table<K> {
     pub async fn update(&mut self, effective: &Arc<Effective>, now_ms: u64) -> Result<(), String> {
         let mut head = String::new();
         if self.needs_repair() {
-            head = script::empty_table();
+            // A restart of the agent must not look like the end of an attack.
+            head = script::empty_table(self.kernel.counters().unwrap_or_default());
             self.refused.clear();
         }
 
@@ -148,6 +157,7 @@ impl<K: Kernel> Table<K> {
 
 #[cfg(test)]
 mod tests {
+    use super::counters::Count;
     use super::*;
     use crate::effective::tests::{deny, effective};
 
@@ -159,6 +169,7 @@ mod tests {
         runs: usize,
         elements_max: Option<usize>,
         is_changed: bool,
+        counters: Option<[Count; 2]>,
     }
 
     impl Kernel for FakeKernel {
@@ -174,6 +185,10 @@ mod tests {
                 return Err("nft: Could not process rule: Message too long".into());
             }
             if self.refuses.is_some_and(|text| script.contains(text)) { Err("no".into()) } else { Ok(()) }
+        }
+
+        fn counters(&self) -> Option<[Count; 2]> {
+            self.counters
         }
 
         fn take_foreign_change(&mut self) -> bool {
@@ -205,6 +220,16 @@ mod tests {
         assert_eq!(added, "add element inet cybermesh block4_32 {\n  10.0.0.2 timeout 0d899s0ms,\n}\n");
         assert!(first.contains("delete table") && repair.contains("delete table"));
         assert_eq!((repair.matches(" timeout 0d").count(), table.repairs.get()), (3, 1));
+    }
+
+    #[tokio::test]
+    async fn new_table_continues_the_counters_whose_sum_never_overflows() {
+        let mut table = table(None);
+        table.kernel.counters =
+            Some([Count { packets: 7, bytes: 420 }, Count { packets: u64::MAX, bytes: 0 }]);
+        table.update(&addresses(1), 1).await.unwrap();
+        assert!(table.kernel.committed[0].contains("counter inet cybermesh source { packets 7 bytes 420 }"));
+        assert_eq!(table.dropped_packets(), Some(9_223_372_036_854_775_807));
     }
 
     #[tokio::test]

@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use cybermesh_model::subject::Net;
 
+use super::counters::{COUNTERS, Count};
 use crate::effective::{Change, MAPPED};
 
 const TABLE: &str = "inet cybermesh";
@@ -56,12 +57,13 @@ fn address(bits: u128) -> IpAddr {
     Ipv6Addr::from_bits(bits).to_canonical()
 }
 
-/// Returns the commands that replace the table by one without sets.
-pub(super) fn empty_table() -> String {
+/// Returns the commands that replace the table by one without sets. Its counters continue at these values.
+pub(super) fn empty_table(counts: [Count; 2]) -> String {
     let mut lines = vec![format!("add table {TABLE}\ndelete table {TABLE}\nadd table {TABLE}\n")];
-    lines.push(format!(
-        "add counter {TABLE} source\nadd counter {TABLE} destination\nadd chain {TABLE} blocks\n"
-    ));
+    for (name, Count { packets, bytes }) in COUNTERS.into_iter().zip(counts) {
+        lines.push(format!("add counter {TABLE} {name} {{ packets {packets} bytes {bytes} }}\n"));
+    }
+    lines.push(format!("add chain {TABLE} blocks\n"));
 
     for hook in ["input", "forward", "output"] {
         // The chain never asks for the state of a connection, so it also stops open ones.
@@ -94,7 +96,7 @@ pub(super) fn sets(old: &BTreeSet<Length>, new: &BTreeSet<Length>) -> String {
     for length in new {
         let block = length.set("block");
         let wait = length.set("wait");
-        for (field, counter) in [("saddr", "source"), ("daddr", "destination")] {
+        for (field, counter) in ["saddr", "daddr"].into_iter().zip(COUNTERS) {
             let key = format!("{} {field} & {}", if length.is_ipv6 { "ip6" } else { "ip" }, length.mask());
             lines.push(format!(
                 "add rule {TABLE} blocks {key} @{block} {key} != @{wait} counter name {counter} drop\n"

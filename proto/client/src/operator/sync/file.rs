@@ -4,11 +4,14 @@ use std::collections::BTreeSet;
 
 use cybermesh_answers::parse_subject;
 use cybermesh_model::subject::Subject;
+use serde_json::{Map, Value};
 
 /// A hosts file blocks names by giving them one of these addresses.
 const SINKS: [&str; 4] = ["0.0.0.0", "127.0.0.1", "::", "::1"];
 /// Hosts files begin with these names of the machine itself.
 const OWN_NAMES: [&str; 5] = ["localhost", "localhost.localdomain", "local", "ip6-localhost", "ip6-loopback"];
+/// The members in which feeds of JSON lines name their entry.
+const ENTRY_MEMBERS: [&str; 3] = ["cidr", "ip", "ip_address"];
 /// The first 5 bad lines are named. A file can have millions.
 const BAD_LINES_MAX: usize = 5;
 
@@ -45,6 +48,10 @@ pub fn parse(text: &str) -> ListFile {
 }
 
 fn parse_line(line: &str) -> Option<Vec<Subject>> {
+    if line.starts_with('{') {
+        return parse_json_line(line);
+    }
+
     // A `#` within a word begins no comment: an ad blocker's `shop.example##.banner` must not block the shop.
     let words = line.split(';').next()?.split_whitespace().take_while(|word| !word.starts_with('#'));
     match Vec::from_iter(words).as_slice() {
@@ -54,6 +61,19 @@ fn parse_line(line: &str) -> Option<Vec<Subject>> {
         [sink, names @ ..] if SINKS.contains(sink) => {
             names.iter().copied().filter(|name| !OWN_NAMES.contains(name)).map(subject).collect()
         }
+        _ => None,
+    }
+}
+
+/// Reads an object such as `{"cidr": "192.0.2.0/24", "sblid": "SBL1"}`.
+fn parse_json_line(line: &str) -> Option<Vec<Subject>> {
+    let object: Map<String, Value> = serde_json::from_str(line).ok()?;
+    let entries = Vec::from_iter(ENTRY_MEMBERS.iter().filter_map(|name| object.get(*name)));
+    match entries.as_slice() {
+        // Spamhaus ends a file with a line about the file itself.
+        [] if object.get("type").is_some_and(|kind| kind == "metadata") => Some(Vec::new()),
+        [Value::String(word)] => Some(vec![subject(word).filter(|entry| entry.net().is_some())?]),
+        // Beside an address, a prefix may only name its provider's network. A guess could block all of that.
         _ => None,
     }
 }
@@ -80,6 +100,8 @@ mod tests {
             ("127.0.0.1 localhost\n0.0.0.0 A.example b.example. # ads\n", "a.example b.example"),
             ("\u{feff}2001:DB8::/32\r\n2001:db8::1", "2001:db8::/32 2001:db8::1"),
             ("*.bad.example", "*.bad.example"),
+            (r#"{"cidr":"192.0.2.0/24","sblid":"SBL1; #2"}"#, "192.0.2.0/24"),
+            ("{\"ip_address\": \"192.0.2.1\"}\n{\"type\":\"metadata\",\"records\":1}", "192.0.2.1"),
         ] {
             let file = parse(text);
             let values = Vec::from_iter(file.subjects.iter().map(|subject| subject.value.as_str()));
@@ -108,6 +130,10 @@ mod tests {
             "[section.example]",
             "Forbidden.",
             "*.com",
+            r#"{"ip":"192.0.2.1","cidr":"192.0.0.0/8"}"#,
+            r#"{"ip":"shop.example"}"#,
+            r#"{"asn":64496,"domain":"shop.example"}"#,
+            r#"{"cidr":"192.0.2.0/2"#,
         ] {
             let file = parse(&format!("# list\n{line}\n"));
             assert_eq!(file.bad_lines, [format!("line 2 `{line}`")]);

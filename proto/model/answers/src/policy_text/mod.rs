@@ -98,7 +98,8 @@ pub fn print_condition(condition: &Condition) -> String {
     }
 }
 
-fn tree((root, below): (&Node, &[Node])) -> String {
+/// Prints one tree of a condition that has passed its check.
+pub(crate) fn tree((root, below): (&Node, &[Node])) -> String {
     let child = |child: (&Node, &[Node])| match child.0 {
         Node::All(1..) | Node::Any(1..) => format!("({})", tree(child)),
         _ => tree(child),

@@ -35,6 +35,19 @@ const FAIL2BAN: &str = r#"
     export PYTHONPATH="$1/usr/lib/python3/dist-packages"
     exec python3 "$1/usr/bin/fail2ban-server" -f -c fail2ban -s fail2ban.socket -p fail2ban.pid start"#;
 
+/// A jail that no policy knows.
+const HOME_MADE_JAIL: &str = "
+[shop]
+enabled = true
+filter =
+failregex = shop: wrong coupon from <ADDR>$
+logpath = /var/log/access.log
+maxretry = 2
+
+[sshd]
+enabled = false
+";
+
 const NGINX: &str = r#"
     echo 'alice:{PLAIN}secret' >users; echo shop >index.html
     echo 'daemon off; master_process off; user root root; pid nginx.pid; error_log stderr; events {}
@@ -90,29 +103,86 @@ pub async fn run(plan: &Plan) -> Result<Table, TestError> {
     .await
 }
 
+/// The web server's own jail bans the attacker. The mail server drops it only once the gateway trusts that jail.
+pub async fn trusted_jail(plan: &Plan) -> Result<Table, TestError> {
+    let keys = vec![ProducerPlan::detector("web-1", TENANT).in_groups(&["fail2ban"])];
+    site::run(&Plan { keys, ..plan.clone() }, async |site| {
+        site.network.bypass_host()?;
+        administer(site.cluster, &["policy", "add", "fail2ban"]).await?;
+        site.ticket(GROUP, 1, &[]).await?;
+        let agent = site.host_cli("agent").through(site.network.enter_inside());
+        site.start_agent_as(agent, &format!("{GROUP}/mail-1"), &["--nftables"])?;
+        start_fail2ban(site, "web-1", HOME_MADE_JAIL).await?;
+
+        start_gateway(site, "web-1", "untrusting", "").await?;
+        provoke_ban(site, NEIGHBOUR)?;
+        await_text(site, "untrusting.log", "block nothing on other hosts; add --trust-jail shop").await?;
+        site.until("the cluster has the ban", async |site| {
+            Ok(run_cli(site.cluster, &["event", "list"]).await?.contains("Banned by the jail shop"))
+        })
+        .await?;
+        let pending = run_cli(site.cluster, &["rule", "list", "--pending"]).await?;
+        ensure(pending.starts_with("0 pending rules"), || {
+            format!("an untrusted jail has proposed: {pending}")
+        })?;
+        let explained = run_cli(site.cluster, &["rule", "explain", &NEIGHBOUR.to_string()]).await?;
+        ensure(explained.contains(r#"would need event.labels.trusted == "true""#), || explained.clone())?;
+
+        site.programs.kill("untrusting");
+        start_gateway(site, "web-1", "trusting", "--trust-jail shop --trust-jail sshd").await?;
+        await_text(
+            site,
+            "trusting.log",
+            "the jail sshd is trusted, but a client can make it ban any address",
+        )
+        .await?;
+        ensure(reaches_mail(site, ATTACKER)?, || "the attacker is blocked before its attack".into())?;
+        provoke_ban(site, ATTACKER)?;
+        site.until("the mail server drops the attacker", async |site| Ok(!reaches_mail(site, ATTACKER)?))
+            .await?;
+
+        ensure(reaches_mail(site, NEIGHBOUR)?, || "the ban of an untrusted jail has blocked".into())?;
+        Ok(vec![("blocked on the other host", ATTACKER.to_string()), ("not blocked", NEIGHBOUR.to_string())])
+    })
+    .await
+}
+
+fn provoke_ban(site: &Site<'_>, source: IpAddr) -> Result<(), TestError> {
+    let line = format!("{} shop: wrong coupon from {source}\n", utc_from_ms(now_ms()));
+    Ok(File::options().append(true).open(site.file("access.log"))?.write_all(line.repeat(2).as_bytes())?)
+}
+
 /// Starts nginx, and each server's fail2ban and gateway.
 async fn start_servers(site: &mut Site<'_>) -> Result<(), TestError> {
     let mut nginx = command_in(&unpacked("enforcers")?, "sh");
     site.programs.spawn("nginx", nginx.args(["-ec", NGINX]), Signal::KILL);
     site.until("nginx serves", async |site| log_in(site, NEIGHBOUR, "secret")).await?;
 
-    let tree = unpacked("detectors")?;
     for (name, block) in SERVERS.into_iter().zip(GUIDE.split("```ini\n").skip(1)) {
         let (jails, _) =
             block.split_once("```").ok_or_else(|| violation("a block of the guide has no end"))?;
-        let folder = format!("jails-{name}");
-        let log = format!("{folder}/fail2ban.log");
-        let mut fail2ban = command_in(&tree, "sh");
-        fail2ban.args(["-ec", FAIL2BAN, "sh"]).arg(&tree).arg(&folder).arg(jails);
-        site.programs.spawn(&folder, &fail2ban, Signal::TERM);
-        await_text(site, &log, "' started").await?;
-
-        let gateway = site.cluster.cli(format!("gateway --fail2ban {log} --key producers/{name}.key"));
-        let gateway = gateway.through(["unshare", "-u", "sh", "-ec", r#"hostname "$0"; exec "$@""#, name]);
-        site.programs.spawn(&format!("gateway-{name}"), &gateway.command(), Signal::KILL);
-        await_text(site, &format!("gateway-{name}.log"), FOLLOWING).await?;
+        start_fail2ban(site, name, jails).await?;
+        start_gateway(site, name, &format!("gateway-{name}"), "").await?;
     }
     Ok(())
+}
+
+async fn start_fail2ban(site: &mut Site<'_>, host: &str, jails: &str) -> Result<(), TestError> {
+    let tree = unpacked("detectors")?;
+    let folder = format!("jails-{host}");
+    let mut fail2ban = command_in(&tree, "sh");
+    fail2ban.args(["-ec", FAIL2BAN, "sh"]).arg(&tree).arg(&folder).arg(jails);
+    site.programs.spawn(&folder, &fail2ban, Signal::TERM);
+    await_text(site, &format!("{folder}/fail2ban.log"), "' started").await
+}
+
+/// Starts a host's gateway as the process `name`.
+async fn start_gateway(site: &mut Site<'_>, host: &str, name: &str, options: &str) -> Result<(), TestError> {
+    let line = format!("gateway --fail2ban jails-{host}/fail2ban.log --key producers/{host}.key {options}");
+    let gateway =
+        site.cluster.cli(line).through(["unshare", "-u", "sh", "-ec", r#"hostname "$0"; exec "$@""#, host]);
+    site.programs.spawn(name, &gateway.command(), Signal::KILL);
+    await_text(site, &format!("{name}.log"), FOLLOWING).await
 }
 
 async fn await_text(site: &mut Site<'_>, file: &str, text: &str) -> Result<(), TestError> {

@@ -8,6 +8,7 @@ pub mod churn;
 pub mod console;
 pub mod detectors;
 pub mod differential;
+pub mod dropped;
 pub mod fail2ban;
 pub mod fleet;
 pub mod isolation;

@@ -165,6 +165,18 @@ fn ready_file_announces_blocks_but_no_entry_of_a_list() {
 }
 
 #[test]
+fn ready_file_leads_with_the_attack_and_defangs_it() {
+    let audit = json!({ "kind": "rule", "method": "propose", "object": "ip 192.0.2.1", "reason": "deny, by a policy" });
+    for (target, expected) in
+        [(json!("@here"), "`(at)all` against `(at)here`. Waiting"), (Value::Null, "`(at)all`. Waiting")]
+    {
+        let attack = json!({ "title": "@all", "target": target });
+        let text = announcement(&json!({ "topic": "control.audit.v1", "audit": audit, "attack": attack }));
+        assert!(text.starts_with(expected), "{text}");
+    }
+}
+
+#[test]
 fn ready_file_announces_silence_and_its_end() {
     for (is_source, from, to, expected) in [
         (true, "healthy", "stale", "Sensor `acme/a` is stale: it has stopped reporting."),

@@ -14,7 +14,7 @@ use cybermesh_proto::{Code, Digest, Height, Kid};
 use proptest::prelude::*;
 
 use super::*;
-use crate::window::{Item, Window};
+use crate::window::Item;
 use crate::{Settings, Source};
 
 /// One step of a test case.
@@ -107,7 +107,7 @@ impl Model {
             None => Numbering::begin(None, &log, &origin, StartAt::Oldest, highest_seq),
         };
         self.committed = Some(numbering.committed());
-        let mut window = Window::new(numbering.cursor(), 0);
+        let mut window = numbering.window(0);
         let unread = self.records.iter().filter(|record| record.offset >= numbering.offset);
         window.push(unread.map(|record| Item::new(Location(0, record.offset + 1), record.clone())).collect());
 
@@ -202,6 +202,22 @@ fn owner_leaves_its_window_only_through_a_checkpoint_beyond_it() {
         let next = numbering.next_checkpoint(&conditions, has_lost_numbers);
         assert_eq!(next.map(|checkpoint| checkpoint.next_seq), expected);
     }
+}
+
+#[test]
+fn next_owner_with_a_new_mmdb_file_does_not_count_a_record_twice() {
+    let metadata = Checkpoint { origin: origin("m/a"), next_seq: 10 }.to_string();
+    let numbering = Numbering::resume(&Committed { offset: 5, metadata }, &(0..=9), &origin("m")).unwrap();
+    let mut window = numbering.window(0);
+    let value = Some(br#"{"types": ["A.B.v1"]}"#.to_vec());
+    window.push(vec![Item::new(Location(0, 6), Record { value, time_ms: 1, ..Record::default() })]);
+
+    let mapping = crate::window::tests::geo::mapping_in(Some("FR"));
+    let count = window.map_next(&mapping, 1);
+    let (first, events) = window.number(count, &mapping, &Conditions::default()).unwrap();
+    assert_eq!(events[0].seq, 10);
+    assert!(window.on_fates(first, vec![Fate::NumberTaken]));
+    assert_eq!(window.take_finished().unwrap().next_seq, 11);
 }
 
 proptest! {

@@ -1,0 +1,114 @@
+//! Turns a file into records. The first bytes tell whether the file is compressed, so its name does not matter.
+//!
+//! A log has one record on each line, or is one JSON value of up to 16 MiB, whose elements are the records if it is an
+//! array.
+
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, Cursor, Read};
+use std::path::Path;
+use std::process::{Child, ChildStdout, Command, Stdio};
+
+use flate2::read::MultiGzDecoder;
+use serde::de::IgnoredAny;
+use serde_json::Value;
+
+use crate::cursor::Location;
+use crate::document::RECORD_BYTES_MAX;
+use crate::sources::log::Line;
+
+/// A log that is one JSON value has at most 16 MiB, because its parsed form is about ten times larger.
+const DOCUMENT_BYTES_MAX: u64 = 16 << 20;
+/// The longest signature of a compressed file has 6 bytes.
+const SIGNATURE_BYTES: u64 = 6;
+const GZIP: &[u8] = b"\x1f\x8b";
+/// The rarer formats. A host whose logrotate writes one of them has its program.
+const UNPACKERS: [(&[u8], &str); 3] =
+    [(b"\xfd7zXZ\0", "xz"), (b"\x28\xb5\x2f\xfd", "zstd"), (b"BZh", "bzip2")];
+
+pub(super) type Records = Box<dyn Iterator<Item = io::Result<Vec<u8>>>>;
+
+/// Returns the records of `input`, which has the content of `path`.
+pub(super) fn records(path: &Path, input: Box<dyn Read>) -> io::Result<Records> {
+    let mut input = BufReader::new(unpacked(path, input)?);
+
+    // Many logs are open at once, so only a log that may be one JSON value is read ahead.
+    let mut head = Vec::new();
+    while head.trim_ascii().is_empty() {
+        let room = DOCUMENT_BYTES_MAX.saturating_sub(head.len() as u64);
+        if input.by_ref().take(room).read_until(b'\n', &mut head)? == 0 {
+            break;
+        }
+    }
+    if may_begin_document(head.trim_ascii()) {
+        input.by_ref().take(DOCUMENT_BYTES_MAX).read_to_end(&mut head)?;
+        match serde_json::from_slice(&head) {
+            Ok(Value::Array(items)) => {
+                return Ok(Box::new(items.into_iter().map(|item| Ok(item.to_string().into()))));
+            }
+            Ok(_) => return Ok(Box::new(std::iter::once(Ok(head.trim_ascii().to_vec())))),
+            Err(_) => {}
+        }
+    }
+
+    let mut input = Cursor::new(head).chain(input).chain(&b"\n"[..]);
+    // One byte beyond the limit makes the mapping refuse an overlong line.
+    let bytes_max = (RECORD_BYTES_MAX as u64).saturating_add(1);
+    Ok(Box::new(std::iter::from_fn(move || {
+        let line = Line::read(&mut input, Location(0, 0), bytes_max).transpose()?;
+        Some(line.map(|line| line.text))
+    })))
+}
+
+fn may_begin_document(first_line: &[u8]) -> bool {
+    match first_line.first() {
+        Some(b'[') => true,
+        Some(b'{') => serde_json::from_slice::<IgnoredAny>(first_line).is_err(),
+        _ => false,
+    }
+}
+
+fn unpacked(path: &Path, mut input: Box<dyn Read>) -> io::Result<Box<dyn Read>> {
+    let mut start = Vec::new();
+    input.by_ref().take(SIGNATURE_BYTES).read_to_end(&mut start)?;
+
+    if let Some((_, program)) = UNPACKERS.iter().find(|(signature, _)| start.starts_with(signature)) {
+        return Ok(Box::new(Unpacker::start(program, path)?));
+    }
+    let is_gzip = start.starts_with(GZIP);
+    let whole = Cursor::new(start).chain(input);
+    if is_gzip { Ok(Box::new(MultiGzDecoder::new(whole))) } else { Ok(Box::new(whole)) }
+}
+
+/// The output of a program that unpacks a file.
+struct Unpacker {
+    program: &'static str,
+    child: Child,
+    output: ChildStdout,
+}
+
+impl Unpacker {
+    fn start(program: &'static str, path: &Path) -> io::Result<Self> {
+        // A pipe has lost its first bytes.
+        if !path.is_file() {
+            return Err(io::Error::other(format!("it is compressed; pipe it through `{program} -dc`")));
+        }
+
+        let mut command = Command::new(program);
+        command.arg("-dc").stdin(File::open(path)?).stdout(Stdio::piped()).stderr(Stdio::null());
+        let missing =
+            |error| io::Error::other(format!("it needs the program {program} ({error}); install that"));
+        let mut child = command.spawn().map_err(missing)?;
+        let output = child.stdout.take().ok_or_else(|| io::Error::other("the program has no output"))?;
+        Ok(Self { program, child, output })
+    }
+}
+
+impl Read for Unpacker {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.output.read(buffer)?;
+        if length == 0 && !buffer.is_empty() && !self.child.wait()?.success() {
+            return Err(io::Error::other(format!("{} finds it damaged", self.program)));
+        }
+        Ok(length)
+    }
+}

@@ -1,0 +1,330 @@
+//! Maps whole logs without sending anything, counts what becomes of their records, and merges the events by time.
+//!
+//! Memory does not grow with a log's length. A log that breaks off is named, and the other logs go on.
+
+mod diagnosis;
+mod input;
+
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::atomic::Ordering;
+
+use cybermesh_client::UnsignedEvent;
+use cybermesh_kafka::source::Record;
+use cybermesh_model::subject::Subject;
+use cybermesh_proto::hash::sha256;
+use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::{Code, Digest, Kid, Refusal};
+
+use self::diagnosis::Sample;
+use self::input::{Records, records};
+use crate::jails::{JAILS_MAX, untrusted_jail};
+use crate::mapping::{Mapped, Mapping};
+use crate::texts::{cleaned, label};
+
+/// At most 100,000 events wait to be sorted, which take about 150 MB.
+const WINDOW_MAX: usize = 100_000;
+
+struct Log<'a> {
+    path: PathBuf,
+    mapping: &'a Mapping,
+    records: Records,
+    /// The host of the records that name none.
+    host: Rc<str>,
+    reads_device: bool,
+    /// The number of the last read record, from 1.
+    number: u64,
+    /// The time of the last event, or `None` before the first one.
+    time_ms: Option<u64>,
+    sample: Sample,
+    /// The reason why the first record gave no event.
+    first_reason: String,
+}
+
+/// An event, and the host that has seen it.
+#[derive(Clone, Debug)]
+pub struct Sighting {
+    /// The event, without its payload.
+    pub event: Event,
+    /// The device that the record names, or else the path of its log without the suffixes of a rotation.
+    pub host: Rc<str>,
+}
+
+/// The records that give no event for one reason.
+#[derive(Clone, Debug)]
+pub struct Skipped {
+    /// Their number.
+    pub records: u64,
+    /// The reason for the first one, which names the field of a refusal.
+    pub reason: String,
+    /// The log and the number of the first one.
+    pub place: String,
+    /// The start of the first one, without invisible characters.
+    pub sample: String,
+}
+
+/// A log that gave no event, or that broke off.
+#[derive(Clone, Debug)]
+pub struct Unmatched {
+    /// The path of the log.
+    pub path: PathBuf,
+    /// The likely cause.
+    pub cause: String,
+    /// Whether a part of the log could not be read.
+    pub is_damaged: bool,
+}
+
+/// The counts over several logs.
+#[derive(Default)]
+pub struct Survey<'a> {
+    /// The number of records that have been read.
+    pub records: u64,
+    /// The number of their events.
+    pub events: u64,
+    /// The filtered records, by reason.
+    pub filtered: BTreeMap<String, Skipped>,
+    /// The refused records, by reason.
+    pub refused: BTreeMap<String, Skipped>,
+    /// The finished logs that need a look.
+    pub unmatched: Vec<Unmatched>,
+    /// The number of bans that block nothing, for each jail of fail2ban that has a record.
+    pub untrusted_bans: BTreeMap<String, u64>,
+    /// The first event, with its payload.
+    pub first: Option<Event>,
+    /// The number of events that still show their person's name, by field.
+    pub named: BTreeMap<String, u64>,
+    /// The logs with unread records. The log that lags most is the last.
+    logs: Vec<Log<'a>>,
+    /// The mapping of each log.
+    mappings: Vec<&'a Mapping>,
+    window: BTreeMap<(u64, u64), Sighting>,
+}
+
+impl<'a> Survey<'a> {
+    /// Adds a log, which may be compressed.
+    pub fn add(&mut self, path: PathBuf, mapping: &'a Mapping, input: Box<dyn Read>) {
+        self.mappings.push(mapping);
+        let records = match records(&path, input) {
+            Ok(records) => records,
+            Err(error) => {
+                let cause = format!("it cannot be read: {error}");
+                return self.unmatched.push(Unmatched { path, cause, is_damaged: true });
+            }
+        };
+        self.logs.push(Log {
+            host: without_rotation(&path).into(),
+            reads_device: mapping.reads_device(),
+            path,
+            mapping,
+            records,
+            number: 0,
+            time_ms: None,
+            sample: Sample::default(),
+            first_reason: String::new(),
+        });
+    }
+
+    /// Returns the number of all logs.
+    #[must_use]
+    pub fn log_count(&self) -> usize {
+        self.mappings.len()
+    }
+
+    /// Returns whether all logs have ended, and no event waits.
+    #[must_use]
+    pub fn is_finished(&self) -> bool {
+        self.logs.is_empty() && self.window.is_empty()
+    }
+
+    /// Returns the warnings about paths of `person` that no record has had.
+    #[must_use]
+    pub fn person_warnings(&self) -> Vec<String> {
+        let mut warnings =
+            Vec::from_iter(self.mappings.iter().filter_map(|mapping| mapping.person_warning()));
+        warnings.dedup();
+        warnings
+    }
+
+    /// Says what the mappings have assumed about incomplete times. `zone` describes the zone of the settings.
+    #[must_use]
+    pub fn assumptions(&self, zone: &str) -> Vec<String> {
+        let guesses = || self.mappings.iter().map(|mapping| &mapping.guesses);
+        let mut assumptions = Vec::new();
+        if guesses().any(|guess| guess.zone.load(Ordering::Relaxed)) {
+            assumptions.push(format!("times without an offset are in {zone}"));
+        }
+        if guesses().any(|guess| guess.year.load(Ordering::Relaxed)) {
+            assumptions.push("dates without a year lie in the last twelve months".into());
+        }
+        if guesses().any(|guess| guess.time.load(Ordering::Relaxed)) {
+            assumptions.push("records without a time all happened just now".into());
+        }
+        assumptions
+    }
+
+    /// Reads one record, or returns the oldest waiting event once the window is full or all logs have ended.
+    pub fn step(&mut self, now_ms: u64) -> Option<Sighting> {
+        if self.logs.is_empty() || self.window.len() >= WINDOW_MAX {
+            return self.window.pop_first().map(|(_, sighting)| sighting);
+        }
+
+        let mut log = self.logs.pop()?;
+        match log.records.next() {
+            Some(Ok(line)) => {
+                self.read(&mut log, line, now_ms);
+                // The log that lags most comes next, so that the window covers the same times of all logs.
+                let position = self.logs.partition_point(|other| other.time_ms >= log.time_ms);
+                self.logs.insert(position, log);
+            }
+            Some(Err(error)) => {
+                let cause = format!("it breaks off after record {}: {error}", log.number);
+                self.unmatched.push(Unmatched { path: log.path, cause, is_damaged: true });
+            }
+            None if log.time_ms.is_none() => {
+                let cause = log.sample.likely_cause(log.mapping.preset(), &log.first_reason);
+                self.unmatched.push(Unmatched { path: log.path, cause, is_damaged: false });
+            }
+            None => {}
+        }
+        None
+    }
+
+    fn read(&mut self, log: &mut Log<'_>, line: Vec<u8>, now_ms: u64) {
+        log.number = log.number.saturating_add(1);
+        if line.is_empty() {
+            return;
+        }
+        self.records = self.records.saturating_add(1);
+
+        let record = Record { value: Some(line), time_ms: now_ms, ..Record::default() };
+        let (reasons, reason) = match log.mapping.map(&record, None).and_then(checked) {
+            Err(refusal) => (&mut self.refused, refusal.note.into_owned()),
+            Ok(Mapped::Filtered(reason)) => (&mut self.filtered, reason.to_owned()),
+            Ok(Mapped::Events(events, name)) => {
+                log.sample = Sample::default();
+                for event in events {
+                    self.add_event(log, event, name.as_deref());
+                }
+                return;
+            }
+        };
+
+        // Numbers and details differ between records, and would make the reasons unbounded.
+        let general = reason.chars().take_while(|next| *next != ':').filter(|next| !next.is_ascii_digit());
+        let skipped = reasons.entry(general.collect()).or_insert_with(|| Skipped {
+            records: 0,
+            reason: reason.replace(char::is_control, " "),
+            place: format!("{}:{}", log.path.display(), log.number),
+            sample: cleaned(
+                String::from_utf8_lossy(record.value.as_deref().unwrap_or_default()).into_owned(),
+            ),
+        });
+        skipped.records = skipped.records.saturating_add(1);
+
+        if log.time_ms.is_none() {
+            log.sample.add(record);
+            if log.first_reason.is_empty() {
+                log.first_reason = reason;
+            }
+        }
+    }
+
+    fn add_event(&mut self, log: &mut Log<'_>, mut event: Event, person: Option<&str>) {
+        for field in person.iter().flat_map(|name| fields_with(name, &event)) {
+            let count = self.named.entry(field).or_default();
+            *count = count.saturating_add(1);
+        }
+        self.count_jail(&event);
+        self.first.get_or_insert_with(|| event.clone());
+
+        // No policy reads the payload.
+        event.payload = Vec::new().into();
+        event.content_sha256 = sha256(&[]).as_bytes().to_vec();
+        let names_host = log.reads_device && !event.device_id.is_empty();
+        let host = if names_host { event.device_id.as_str().into() } else { Rc::clone(&log.host) };
+
+        log.time_ms = Some(event.created_at_ms);
+        self.events = self.events.saturating_add(1);
+        self.window.insert((event.created_at_ms, self.events), Sighting { event, host });
+    }
+
+    fn count_jail(&mut self, event: &Event) {
+        let jail = label(event, "jail");
+        let has_room = self.untrusted_bans.len() < JAILS_MAX || self.untrusted_bans.contains_key(jail);
+        if !jail.is_empty() && has_room {
+            let bans = self.untrusted_bans.entry(jail.to_owned()).or_default();
+            *bans = bans.saturating_add(untrusted_jail(event).is_some().into());
+        }
+    }
+}
+
+/// Returns the name that a log had before its rotation: `auth.log` for `auth.log.2.gz` and for `auth.log-20260301`.
+fn without_rotation(path: &Path) -> String {
+    let path = path.to_string_lossy();
+    let compressions = [".gz", ".xz", ".zst", ".bz2"];
+    let name = compressions.iter().find_map(|suffix| path.strip_suffix(suffix)).unwrap_or(&path);
+
+    // The number in `web-1` or in `10.0.0.7` tells hosts apart, so only a log's usual ending or a date marks a rotation.
+    let stem = name.trim_end_matches(|next: char| next.is_ascii_digit() || ".-_".contains(next));
+    let has_ending = [".log", ".json"].iter().any(|ending| stem.ends_with(ending));
+    match name.rsplit_once(['.', '-', '_']) {
+        _ if has_ending => stem.to_owned(),
+        Some((start, date)) if date.len() >= 8 && date.bytes().all(|byte| byte.is_ascii_digit()) => {
+            start.to_owned()
+        }
+        Some((start, number))
+            if number.parse::<u8>().is_ok() && name.ends_with(&format!(".{number}")) && start == stem =>
+        {
+            start.to_owned()
+        }
+        _ => name.to_owned(),
+    }
+}
+
+/// Returns the readable fields in which a canonical name stands as a word.
+fn fields_with(name: &str, event: &Event) -> Vec<String> {
+    let correlation_id = event.trace.as_ref().map(|trace| ("correlation_id", &trace.correlation_id));
+    let fixed =
+        [("entity_value", &event.entity_value), ("title", &event.title), ("resource", &event.resource)];
+    let labels = event.labels.iter().map(|label| (label.name.as_str(), &label.value));
+    let texts =
+        fixed.into_iter().chain([("device_id", &event.device_id)]).chain(correlation_id).chain(labels);
+    let words =
+        |text: &str| format!(" {} ", text.to_lowercase().replace(|next: char| !next.is_alphanumeric(), " "));
+    texts.filter(|(_, text)| words(text).contains(&words(name))).map(|(field, _)| field.to_owned()).collect()
+}
+
+/// Refuses the events that the gateway would not sign, or whose subject the chain would reject.
+fn checked(mapped: Mapped) -> Result<Mapped, Refusal> {
+    let Mapped::Events(events, _) = &mapped else { return Ok(mapped) };
+    for event in events {
+        UnsignedEvent::new(event.clone(), Kid(Digest::ZERO), 0, 1)?;
+        let Event { entity_kind, entity_value, .. } = event;
+        if Subject::parse(entity_kind, entity_value).is_none() {
+            let note = format!("entity_value does not fit entity_kind: {entity_kind} {entity_value}");
+            return Err(Refusal::new(Code::EventSubject, note));
+        }
+    }
+    Ok(mapped)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rotated_logs_belong_to_one_host_and_numbered_hosts_stay_apart() {
+        for (path, host) in [
+            ("web-1/fail2ban.log.2.gz", "web-1/fail2ban.log"),
+            ("web-1.log-2026-03-01.xz", "web-1.log"),
+            ("web-1/secure-20260301", "web-1/secure"),
+            ("web-1/bans.3", "web-1/bans"),
+            ("bans/web-1", "bans/web-1"),
+            ("bans/10.0.0.7", "bans/10.0.0.7"),
+        ] {
+            assert_eq!(without_rotation(Path::new(path)), host);
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Plans the approval or the rejection of several pending rules, and finds the attack behind a pending rule.
+//!
+//! **Guarantees.** The request names each rule by its whole id, which is the hash of its row. If one of them has ended or
+//! changed at the confirmation, nothing is signed. A rule that would need a warning of its own is refused, so that a long
+//! list cannot hide a wide prefix, an `allow`, or the end of an active block.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use cybermesh_answers::{TARGET_LABEL, ms, pb};
+use cybermesh_client::operator::{Session, creator, hint, summary};
+use cybermesh_model::rows::{Held, Origin, RuleAction, RuleRow, keys};
+use cybermesh_model::subject::Subject;
+use cybermesh_proto::scope::tenant_of;
+use cybermesh_proto::{Digest, ItemId};
+use cybermesh_service::Failure;
+use serde::Serialize;
+use tokio::time::timeout;
+
+use crate::plan::{NO_REASON, Plan, subject_of};
+
+/// One preview has at most 50 rules, which a person can still read, and which one page of the console lists.
+const RULES_MAX: usize = 50;
+/// The attacks of all rules get 5 s, because an analyst waits for the dialog.
+const ATTACKS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The title and the target of the proven event that has completed an offence.
+#[derive(Clone, Serialize)]
+pub(crate) struct Attack {
+    title: String,
+    target: Option<String>,
+}
+
+/// One of several pending rules in a preview.
+#[derive(Clone, Serialize)]
+pub(crate) struct Waiting {
+    id: String,
+    effect: &'static str,
+    kind: String,
+    value: String,
+    ttl_ms: u64,
+    proposer: String,
+    attack: Option<Attack>,
+    #[serde(skip)]
+    cited: Option<String>,
+}
+
+impl Attack {
+    /// Returns the id of the event behind a policy's rule. An operator's rule answers no attack.
+    pub(crate) fn cited_by(rule: &pb::Rule) -> Option<String> {
+        rule.cause.as_ref().and(rule.rests_on.first().cloned())
+    }
+
+    pub(crate) async fn read(session: &mut Session, cited: Option<&str>) -> Result<Option<Self>, Failure> {
+        let Some(id) = cited.and_then(Digest::from_hex) else { return Ok(None) };
+        let (item, _) = session.client.event(ItemId(id)).await?;
+        Ok(item.event.map(|mut event| Self {
+            target: event.labels.remove(TARGET_LABEL),
+            title: event.title.unwrap_or(event.r#type),
+        }))
+    }
+}
+
+impl Plan {
+    /// Adds a step for each of these pending rules of the session's scope.
+    pub(crate) async fn decide_several(
+        &mut self,
+        session: &mut Session,
+        ids: &[String],
+        approves: bool,
+    ) -> Result<(), Failure> {
+        if ids.is_empty() || ids.len() > RULES_MAX || BTreeSet::from_iter(ids).len() < ids.len() {
+            let what = format!("one preview takes 1 to {RULES_MAX} different pending rules");
+            return Err(Failure::usage(what, "change the selection"));
+        }
+
+        let all = session.pending_rules(None).await?.pending_rules;
+        let tenant = tenant_of(&session.scope).to_owned();
+        let policies = session.client.read(|state| state.in_force(&tenant)).await?;
+        let mut lifted = BTreeSet::new();
+
+        for id in ids {
+            let pending = all.iter().find(|pending| pending.id == *id).ok_or_else(|| {
+                Failure::not_found("one of the pending rules has ended, was replaced, or has another scope")
+                    .with_remedy("reload the page, and select the rules of one scope")
+            })?;
+            let rule = pending.rule.clone().unwrap_or_default();
+            let subject = subject_of(&rule.kind, &rule.value)?;
+            let action = match rule.action() {
+                pb::RuleAction::Deny if !pending.lifts => RuleAction::Deny,
+                pb::RuleAction::Quarantine if !pending.lifts => RuleAction::Quarantine,
+                _ => return Err(needs_own_preview(&subject, "has no pending block")),
+            };
+
+            if approves {
+                let spared = policies.spares(&subject).then_some("overlaps a policy's never_block");
+                if let Some(risk) = session.far_reach(&subject).or(spared) {
+                    return Err(needs_own_preview(&subject, risk));
+                }
+                self.steps.push((format!("approve {subject}"), session.approval(pending, NO_REASON)?));
+            } else {
+                check_rejection(session, &all, ids, (&subject, action), &rule).await?;
+                self.preview.ends.insert(format!("pending rule of {}: {}", creator(&rule), summary(&rule)));
+                // One lift ends all pending rules of its subject and action.
+                if lifted.insert((subject.clone(), action)) {
+                    self.steps
+                        .push((format!("reject {subject}"), session.lift(action, &subject, NO_REASON)?));
+                }
+            }
+
+            let lifetime_ms = ms(rule.expires_at).saturating_sub(ms(rule.made_at));
+            self.preview.rules.push(Waiting {
+                id: id.clone(),
+                effect: action.name(),
+                ttl_ms: lifetime_ms.min(session.parameters.requested_ttl_max_ms),
+                proposer: creator(&rule),
+                attack: None,
+                cited: Attack::cited_by(&rule),
+                kind: rule.kind,
+                value: rule.value,
+            });
+        }
+        Ok(())
+    }
+
+    /// Adds the attack of each rule, as far as the time allows, and the warning of offers.
+    pub(crate) async fn add_hints_for_several(&mut self, session: &mut Session, approves: bool) {
+        let attacks = async {
+            for rule in &mut self.preview.rules {
+                rule.attack = Attack::read(session, rule.cited.as_deref()).await.ok().flatten();
+            }
+        };
+        if timeout(ATTACKS_TIMEOUT, attacks).await.is_err() {
+            self.warn("Some of the attacks could not be read in time.");
+        }
+        if approves && hint(self.warn_of_offers(session)).await.is_none() {
+            self.warn("The policies could not be read. The blocks may be offered to partners.");
+        }
+    }
+}
+
+/// A rejection is a lift. This function refuses one that would end more than the selected pending rules, or nothing.
+async fn check_rejection(
+    session: &mut Session,
+    all: &[pb::PendingRule],
+    ids: &[String],
+    (subject, action): (&Subject, RuleAction),
+    rule: &pb::Rule,
+) -> Result<(), Failure> {
+    if rule.list.is_some() {
+        return Err(needs_own_preview(subject, "is the entry of a list, which only a sync changes"));
+    }
+
+    for other in all.iter().filter(|other| !ids.contains(&other.id) && other.held != Held::Shadow.name()) {
+        let Some(other) = &other.rule else { continue };
+        if (&other.kind, &other.value, other.action, &other.list)
+            == (&rule.kind, &rule.value, rule.action, &None)
+        {
+            return Err(needs_own_preview(
+                subject,
+                "has another pending rule, which a rejection would end too",
+            ));
+        }
+    }
+
+    for origin in [Origin::Requested, Origin::Policy, Origin::Shared] {
+        let key = keys::rule(subject, &session.scope, origin, action.into());
+        if session.client.get::<RuleRow>(key).await?.is_some() {
+            return Err(needs_own_preview(subject, "also has an active block, which a rejection would end"));
+        }
+    }
+    Ok(())
+}
+
+fn needs_own_preview(subject: &Subject, why: &str) -> Failure {
+    Failure::usage(
+        format!("{} {why}", subject.value),
+        "take it out of the selection, and use the buttons of its row",
+    )
+}

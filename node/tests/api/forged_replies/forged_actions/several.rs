@@ -1,0 +1,143 @@
+//! Attacks the approval and the rejection of several pending rules.
+
+use cybermesh_proto::message::pb::event::v1::Label;
+
+use super::*;
+
+const POLICY: &str = r#"policy: {name: ask, version: 1, tenant: acme, rules: [
+    {name: doubtful, condition: 'event.severity_id == 2', action: propose, for: 1h}]}"#;
+const SERVERS: [&str; 2] = ["44.1.0.1", "44.1.0.2"];
+
+impl Desk {
+    /// Starts with a pending rule for each of [`SERVERS`], and returns their ids.
+    async fn with_pending_rules() -> (Self, Vec<String>) {
+        let mut desk = Self::new().await;
+        let policy = encode_canonical(&cybermesh_policy::parse(POLICY).unwrap().policy);
+        desk.node.govern(vec![Action::SetPolicy(SetPolicy {
+            policy,
+            revision: 0,
+            mode: PolicyMode::Enabled.into(),
+        })]);
+
+        let mut ids = Vec::new();
+        for (seq, address) in (1..).zip(SERVERS) {
+            desk.report(seq, address);
+            ids.push(desk.pending_id(address).await);
+        }
+        (desk, ids)
+    }
+
+    fn report(&mut self, seq: u64, address: &str) {
+        let item = self.node.event_with(seq, |event| {
+            event.created_at_ms = now_ms();
+            event.entity_value = address.into();
+            event.severity_id = 2;
+            event.title = "Malware calls home".into();
+            event.labels = vec![Label { name: "target".into(), value: "laptop-7".into() }];
+        });
+        self.node.decide(vec![item]);
+    }
+
+    async fn pending_id(&mut self, value: &str) -> String {
+        let list = self.proxied.client.ask(pb::ListPendingRulesRequest::default()).await.unwrap();
+        list.pending_rules
+            .into_iter()
+            .find(|pending| pending.rule.as_ref().unwrap().value == value)
+            .unwrap()
+            .id
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn confirmation_signs_exactly_the_previewed_ids() {
+    let (mut desk, ids) = Desk::with_pending_rules().await;
+    let action = desk.preview(json!({ "action": "approve_all", "ids": ids })).await;
+    let attack = json!({ "title": "Malware calls home", "target": "laptop-7" });
+    assert_eq!(action["preview"]["rules"][1]["attack"], attack, "{action}");
+
+    desk.report(3, "44.1.0.3");
+    assert_eq!(desk.confirm(&action).await, OK);
+    let mut decided = Vec::new();
+    for count in 1..=2 {
+        until("the next approval", || desk.signed().len() == count);
+        let next = Vec::from_iter(desk.signed().into_iter().filter(|item| !decided.contains(item)));
+        decided.extend(next.clone());
+        desk.node.decide(next);
+    }
+    desk.until(&action, "done").await;
+
+    let left = desk.proxied.client.ask(pb::ListPendingRulesRequest::default()).await.unwrap().pending_rules;
+    assert_eq!(
+        Vec::from_iter(left.iter().map(|pending| &pending.rule.as_ref().unwrap().value)),
+        ["44.1.0.3"]
+    );
+    assert_eq!(desk.signed().len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_signed_if_one_rule_is_replaced_after_the_preview() {
+    for verb in ["approve_all", "reject_all"] {
+        let (mut desk, ids) = Desk::with_pending_rules().await;
+        let action = desk.preview(json!({ "action": verb, "ids": ids })).await;
+        // A new revision has counters of its own, so the next event replaces the pending rule.
+        let policy = encode_canonical(&cybermesh_policy::parse(&POLICY.replace("1h", "30d")).unwrap().policy);
+        desk.node.govern(vec![Action::SetPolicy(SetPolicy {
+            policy,
+            revision: 1,
+            mode: PolicyMode::Enabled.into(),
+        })]);
+        desk.report(3, SERVERS[1]);
+        assert_ne!(desk.pending_id(SERVERS[1]).await, ids[1]);
+
+        assert_eq!(desk.confirm(&action).await, OK);
+        desk.assert_unsigned(&action, "failed").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn forged_pending_rule_gets_neither_a_preview_nor_a_signature() {
+    let (desk, ids) = Desk::with_pending_rules().await;
+    let request = json!({ "action": "approve_all", "ids": ids });
+    let action = desk.preview(request.clone()).await;
+    desk.proxied.forge(|bytes| {
+        while let Some(address) = bytes.windows(8).position(|word| word == SERVERS[0].as_bytes()) {
+            bytes[address] = b'5';
+        }
+    });
+
+    let refusal = desk.preview(request).await;
+    assert!(refusal["detail"].to_string().contains("failed verification"), "{refusal}");
+    assert_eq!(desk.confirm(&action).await, OK);
+    desk.assert_unsigned(&action, "failed").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn list_hides_no_wide_prefix_no_allow_and_no_end_of_an_active_block() {
+    let (mut desk, ids) = Desk::with_pending_rules().await;
+    desk.deny_directly(3, WIDE);
+    desk.request_directly("Rule.Allow.v1", 4, "45.0.0.0/8");
+    desk.deny_directly(5, "44.1.0.1/32");
+    let (wide, allow) = (desk.pending_id(WIDE).await, desk.pending_id("45.0.0.0/8").await);
+
+    for (verb, ids, expected) in [
+        ("approve_all", vec![&ids[1], &wide], "44.0.0.0/8 is wider than /16"),
+        ("approve_all", vec![&ids[1], &allow], "45.0.0.0/8 has no pending block"),
+        ("reject_all", vec![&ids[1], &ids[0]], "44.1.0.1 also has an active block"),
+        ("approve_all", vec![&ids[1], &ids[1]], "1 to 50 different pending rules"),
+        ("approve_all", vec![], "1 to 50 different pending rules"),
+    ] {
+        let refusal = desk.preview(json!({ "action": verb, "ids": ids })).await;
+        assert!(refusal["detail"].to_string().contains(expected), "{refusal}");
+    }
+    assert!(desk.signed().is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn foreign_page_confirms_no_list_even_with_the_token() {
+    let (desk, ids) = Desk::with_pending_rules().await;
+    let action = desk.preview(json!({ "action": "approve_all", "ids": ids })).await;
+    let foreign = desk.console.anonymous.with_token(&desk.console.token);
+    let foreign = foreign.with_header("origin", "http://evil.example");
+    assert_eq!(confirm_as(&foreign, &action).await, CROSS_SITE);
+    desk.assert_unsigned(&action, "previewed").await;
+}
