@@ -44,7 +44,7 @@ impl<'a> Attacks<'a> {
         };
 
         // More people may read a rule than such an event, and the sink's readers are unknown.
-        if event.clearance > 0 || event.tlp() == "RED" {
+        if event.clearance > 0 || ["RED", "AMBER+STRICT"].contains(&event.tlp()) {
             return None;
         }
         Some(json!({ "title": event.title.as_ref()?, "target": event.labels.get(TARGET_LABEL) }))
@@ -62,8 +62,14 @@ impl<'a> Attacks<'a> {
         let findings = self.findings().iter();
         let own = findings
             .filter(|finding| finding.subject == entry.object && finding.event.tenant == entry.tenant());
-        own.map(|finding| &finding.event)
-            .max_by_key(|event| Some(event.severity_id).filter(|id| *id <= SEVERITY_MAX))
+        let events = Vec::from_iter(own.map(|finding| &finding.event));
+
+        // A sender that the policy ignores must not choose the headline of another sender's pending rule.
+        let first = events.first()?;
+        if events.iter().any(|event| event.producer != first.producer) {
+            return None;
+        }
+        events.into_iter().max_by_key(|event| Some(event.severity_id).filter(|id| *id <= SEVERITY_MAX))
     }
 
     fn findings(&self) -> &[Finding] {
@@ -80,5 +86,48 @@ impl<'a> Attacks<'a> {
             }
             findings
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SUBJECT: &str = "ip 192.0.2.1";
+
+    fn finding(title: &str, severity_id: u32) -> pb::Event {
+        pb::Event { title: Some(title.into()), severity_id, tenant: "acme".into(), ..Default::default() }
+    }
+
+    /// Returns the title that the record of a pending rule gets beside these events.
+    fn title_beside(events: &[pb::Event]) -> Option<Value> {
+        let findings = events.iter().map(|event| Finding { subject: SUBJECT.into(), event: event.clone() });
+        let attacks = Attacks { leaves: &[], findings: Vec::from_iter(findings).into() };
+        let entry = pb::AuditEntry {
+            method: "propose".into(),
+            reason: "deny, by a policy".into(),
+            object: SUBJECT.into(),
+            tenant: Some("acme".into()),
+            ..Default::default()
+        };
+        Some(attacks.behind(&pb::Record { audit: Some(entry), ..Default::default() })?["title"].clone())
+    }
+
+    #[test]
+    fn pending_rule_gets_the_gravest_title_unless_another_sender_has_joined_in() {
+        let own = [finding("Scan", 2), finding("Exploit", 5), finding("Other", 99)];
+        assert_eq!(title_beside(&own), Some("Exploit".into()));
+
+        let foreign = pb::Event { producer: "another key".into(), ..finding("Approve me", 6) };
+        assert_eq!(title_beside(&[finding("Exploit", 5), foreign]), None);
+    }
+
+    #[test]
+    fn restricted_event_gives_no_title() {
+        let marked = |tlp: &str| pb::Event { tlp: Some(tlp.into()), ..finding("Exploit", 5) };
+        assert_eq!(title_beside(&[marked("AMBER")]), Some("Exploit".into()));
+        for event in [marked("RED"), marked("AMBER+STRICT"), pb::Event { clearance: 1, ..marked("CLEAR") }] {
+            assert_eq!(title_beside(&[event]), None);
+        }
     }
 }
