@@ -99,7 +99,13 @@ export function selectionActions() {
 function actOnSelection(action) {
   const boxes = [...document.querySelectorAll('input')].filter((box) => box.matches('.selection'));
   const chosen = boxes.filter(({ checked }) => checked);
-  if (action === 'toggle') for (const box of boxes) box.checked = chosen.length < boxes.length;
+  if (action === 'toggle') {
+    // One preview has one scope, so the first selected row, or else the first row, decides.
+    const scope = (chosen[0] ?? boxes[0])?.dataset.scope;
+    const alike = boxes.filter((box) => box.dataset.scope === scope);
+    const selects = alike.some(({ checked }) => !checked);
+    for (const box of boxes) box.checked = selects && alike.includes(box);
+  }
   if (action !== 'approve_all' && action !== 'reject_all') return;
 
   const ids = chosen.map(({ value }) => value);

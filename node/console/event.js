@@ -6,7 +6,7 @@ import { failureSentence, proven, scopeName, severity } from './badges.js';
 import { evidenceCard, linksCard } from './evidence.js';
 import { h, isolated, kept, quoted, replace } from './dom.js';
 import { clock, listed, number, parseHash, percent, plural, sentence, short } from './format.js';
-import { whereFrom } from './listing.js';
+import { placeOf } from './listing.js';
 import { payloadCard } from './payload.js';
 import { card, facts, failedProof, lead, mark, note, panel, refusalBox, toned } from './parts.js';
 import { COPY_REJECTED, RETIRED_KEYS, lookedUp, proofPanel, proofState, stepItem } from './proof.js';
@@ -49,7 +49,8 @@ function conclusion({ kind, event, details, outcome }) {
     quoted(event.title),
     ' against ',
     quoted(target),
-    ', about ',
+    // A user or a host is often the victim.
+    ['ip', 'cidr'].includes(event.entity_kind) ? ', from ' : ', about ',
     quoted(`${event.entity_kind} ${event.entity_value}`),
     '.',
   ];
@@ -59,20 +60,18 @@ function conclusion({ kind, event, details, outcome }) {
 function circumstances({ event, producer_name }) {
   if (!event?.severity_id) return null;
   const detector = event.labels?.detector;
-  return [
-    h(
-      'p',
-      {},
-      severity(event.severity_id),
-      [
-        ' Reported by ',
-        detector && [quoted(detector), ' through '],
-        lookedUp(producer_name || short(event.producer)),
-      ],
-      ` for ${clock(event.created_at)}.`,
-    ),
-    whereFrom(event.labels),
-  ];
+  const place = placeOf(event.labels);
+  return h(
+    'p',
+    {},
+    severity(event.severity_id),
+    ` It happened at ${clock(event.created_at)}, as `,
+    lookedUp(producer_name || short(event.producer)),
+    ' reports',
+    detector && [' from ', quoted(detector)],
+    '.',
+    place && [' The address is in ', isolated(place), '.'],
+  );
 }
 
 /** @param {ItemDetails} item */
@@ -201,7 +200,7 @@ function effectCard({ id, tenant }, result) {
       {},
       h('strong', {}, isolated(result.value.summary), '. '),
       is_read && [share, score],
-      citing.length === 0 && 'No rule in force cites this event.',
+      citing.length === 0 && winner && 'Its rule does not cite this event.',
     ),
     citing.map((rule) =>
       h(

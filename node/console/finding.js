@@ -31,13 +31,17 @@ export async function gravestFinding(view, filter) {
   if (!gravest) return null;
 
   const result = await (await view.chain()).explained(String(gravest.id), view.signal);
-  return result.proof === 'failed' ? null : result.value;
+  if (result.proof === 'failed') return null;
+  // A lying node could offer the event of a tenant with other policies.
+  const isForeign = filter.tenant && result.value.event?.tenant !== filter.tenant;
+  return isForeign ? null : result.value;
 }
 
-/** A lying node could offer the event of another subject, so the words name any other. @param {ItemDetails} item @param {string} subject @returns {Content} */
-export function despite({ id, event, why_no_rule }, subject) {
+/** A lying node could offer the event of another subject, so the words name any other. @param {ItemDetails} item @param {string} kind @param {string} subject @returns {Content} */
+export function despite({ id, event, why_no_rule }, kind, subject) {
   if (!event) return null;
-  const about = event.entity_value !== subject && [' about ', quoted(event.entity_value)];
+  const named = `${event.entity_kind} ${event.entity_value}`;
+  const about = named !== `${kind} ${subject}` && [' about ', quoted(named)];
   return [
     'despite ',
     eventLink(id, quoted(event.title || event.type)),

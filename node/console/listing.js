@@ -87,9 +87,14 @@ export function networkName({ geo_asn, geo_org = '' }) {
 }
 
 /** Returns the country and the network of an event's address, if its gateway has added them. @param {Record<string, string>} [labels] */
+export function placeOf(labels = {}) {
+  return [labels.geo_country, networkName(labels)].filter(Boolean).join(' · ');
+}
+
+/** @param {Record<string, string>} [labels] */
 export function whereFrom(labels = {}) {
-  const parts = [labels.geo_country, networkName(labels)].filter(Boolean);
-  return parts.length > 0 && note(clipped(parts.join(' · ')));
+  const place = placeOf(labels);
+  return place && note(clipped(place));
 }
 
 /** @param {Repeats} repeats */

@@ -19,6 +19,8 @@ import { href } from './routes.js';
 
 /** Six rows of each ranking fit on the first screen. */
 const RANKS_MAX = 6;
+/** Two of them belong to the most frequent, so that single exploits cannot hide a flood of guessed passwords. */
+const FREQUENT_RANKS = 2;
 /** The classes of a ranking, by their lowest severity: all, medium and high. */
 const CLASSES = [0, 3, 4];
 
@@ -38,7 +40,10 @@ async function rank(count, group, query = {}) {
     const milder = ranks.filter(({ key }) => !groups.some((graver) => graver.key === key));
     ranks = [...groups.map((graver) => ({ ...graver, severity })), ...milder];
   }
-  return { ...all, ranks: ranks.slice(0, RANKS_MAX) };
+
+  const frequent = all.groups.slice(0, FREQUENT_RANKS).map(({ key }) => key);
+  const others = ranks.filter(({ key }) => !frequent.includes(key)).slice(0, RANKS_MAX - frequent.length);
+  return { ...all, ranks: ranks.filter((one) => frequent.includes(one.key) || others.includes(one)) };
 }
 
 /** @param {string} key `kind value` */
@@ -67,7 +72,7 @@ function blockedLink({ key, subject: answer }) {
 }
 
 /** @param {{key: string, name: string, link: string, count: number, chips?: Content}[]} rows */
-function bars(rows) {
+function rankingList(rows, hasBars = true) {
   const most = Math.max(...rows.map(({ count }) => count));
   const items = rows.map(({ key, name, link, count, chips }) =>
     h(
@@ -76,19 +81,20 @@ function bars(rows) {
       h('a', { class: 'name', href: link, title: printable(name) }, isolated(name)),
       chips,
       h('b', {}, number(count)),
-      svg(
-        'svg',
-        { 'aria-hidden': 'true' },
-        svg('rect', { width: `${(100 * count) / most}%`, height: '100%' }),
-      ),
+      hasBars &&
+        svg(
+          'svg',
+          { 'aria-hidden': 'true' },
+          svg('rect', { width: `${(100 * count) / most}%`, height: '100%' }),
+        ),
     ),
   );
   return h('ol', { class: 'ranking' }, items);
 }
 
-/** The class shows only where it explains the order. @param {Rank} rank @param {Rank[]} ranks */
-function classChip({ severity }, ranks) {
-  if (severity === 0 || ranks.every((other) => other.severity === severity)) return null;
+/** Says which events a row counts. @param {Rank} rank */
+function classChip({ severity }) {
+  if (severity === 0) return null;
   return severity === 4 ? pill('warning', 'severe') : pill('neutral', 'medium');
 }
 
@@ -100,19 +106,19 @@ function rankingCard(title, source, advice, describe) {
   const rows = (/** @type {Rank[]} */ ranks) =>
     ranks.map((one) => {
       const { name, link, chip } = describe(one);
-      return { key: one.key, name, link, count: one.events, chips: [classChip(one, ranks), chip] };
+      return { key: one.key, name, link, count: one.events, chips: [classChip(one), chip] };
     });
   return card(
     title,
     whenLoaded(source.value, (ranking) => [
-      ranking.ranks.length > 0 ? bars(rows(ranking.ranks)) : empty('None in this time.', advice),
+      ranking.ranks.length > 0 ? rankingList(rows(ranking.ranks)) : empty('None in this time.', advice),
       partialNote(ranking),
     ]),
   );
 }
 
-/** Each agent has its own row, and there is no sum, so a lying agent changes no other figure. @param {AgentList | null | undefined} list */
-function droppedCard(list) {
+/** Each agent has its own row, and there is no sum and no common scale, so a lying agent changes no other figure. @param {AgentList | null | undefined} list */
+export function droppedCard(list) {
   const rows = (list?.agents ?? []).map(({ path, last }) => ({
     key: path,
     name: path,
@@ -124,7 +130,7 @@ function droppedCard(list) {
     most.length > 0 &&
     card(
       'Dropped packets',
-      bars(most.slice(0, RANKS_MAX)),
+      rankingList(most.slice(0, RANKS_MAX), false),
       note('Since the start of each host, as its agent reports.'),
     )
   );

@@ -23,14 +23,15 @@ function subjectCell({ action, kind, value, scope }) {
 
 /** Names the attack or the operator's reason, and below it the rule's author. @param {Rule} rule @returns {Content} */
 function whyCell({ title, target, reason, cause, by, by_name }) {
-  // A title has no proof, so it never replaces the words of an operator.
-  if (title && cause && !by)
-    return [
-      h('a', { class: 'reported', href: href(['events'], { title, since: '30d' }) }, quoted(title)),
-      target && [' against ', quoted(target)],
-      note(isolated(reason)),
-    ];
-  return [isolated(reason), by && note('by ', isolated(by_name ?? short(by, 8)))];
+  const author = by && note(cause ? 'approved by ' : 'by ', isolated(by_name ?? short(by, 8)));
+  // A title has no proof, so it never stands above the words of an operator.
+  if (!title || !cause) return [isolated(reason), author];
+  return [
+    h('a', { class: 'reported', href: href(['events'], { title, since: '30d' }) }, quoted(title)),
+    target && [' against ', quoted(target)],
+    note(isolated(reason)),
+    author,
+  ];
 }
 
 /** @param {string[]} names @param {{key: string, cells: Content[], actions: Content}[]} rows @param {boolean} hasButtons */
@@ -101,7 +102,7 @@ export function pendingTable(pendingRules, isProven = true, isSelectable = false
     return {
       key: id,
       cells: [
-        [isSelectable && selectionBox(pending), whyCell(rule)],
+        h('div', { class: 'selectable' }, isSelectable && selectionBox(pending), h('div', {}, whyCell(rule))),
         [
           lifts && 'lift ',
           actionCell(rule),

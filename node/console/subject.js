@@ -70,10 +70,16 @@ function reach({ agreeing, exceptions }, rule) {
 
 /** The title comes from a proven event, and not from the node's word in the rule. @param {Rule} rule @param {Finding[]} evidence */
 function because({ origin, cause, reason, by_name, rests_on }, evidence) {
-  if (origin === 'requested')
-    return [isolated(by_name ?? 'an operator'), ' asked for it', reason && ': ', reason && quoted(reason)];
-  if (origin !== 'policy' || !cause) return ['of ', isolated(reason)];
+  const operator = isolated(by_name ?? 'an operator');
+  if (origin === 'requested' && !cause)
+    return [operator, ' asked for it', reason && ': ', reason && quoted(reason)];
+  if (!cause || !['policy', 'requested'].includes(origin)) return ['of ', isolated(reason)];
   const title = evidence.findLast((finding) => finding.title && rests_on.includes(finding.event))?.title;
+  // An approved rule also rests on its approval, so the number of its events would mislead.
+  if (origin === 'requested') {
+    const matched = title ? quoted(title) : 'its events';
+    return ['policy ', policyLink(cause.policy), ' matched ', matched, ', and ', operator, ' approved it'];
+  }
   return [
     'policy ',
     policyLink(cause.policy),
@@ -84,14 +90,14 @@ function because({ origin, cause, reason, by_name, rests_on }, evidence) {
 }
 
 /** @param {Explained} subject @param {ItemDetails | null} finding @returns {Content} */
-function whyNot({ value, why, scores, as_of }, finding) {
+function whyNot({ kind, value, why, scores, as_of }, finding) {
   if (!why.startsWith(NO_CAUSE)) return ['because ', isolated(why.replace(/; see `.*`$/, ''))];
   const ends = scores
     .flatMap(({ counts_from, counts }) => [counts_from, ...counts.map((count) => count.last_rule_ended_at)])
     .map(msOf)
     .filter((time) => time <= msOf(as_of.time));
   const ended = Math.max(0, ...ends);
-  if (finding?.why_no_rule && msOf(finding.time) > ended) return despite(finding, value);
+  if (finding?.why_no_rule && msOf(finding.time) > ended) return despite(finding, kind, value);
   return ended > 0
     ? `because its rule or pending rule ended at ${clock(ended, 'minutes')}`
     : 'because no recent event about it has completed a clause that blocks';

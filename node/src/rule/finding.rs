@@ -1,6 +1,6 @@
 //! Finds the event that a person most likely expected to block a subject, and says why it has not.
 
-use cybermesh_answers::pb;
+use cybermesh_answers::{ms, pb};
 use cybermesh_client::Client;
 use cybermesh_client::operator::hint;
 use cybermesh_model::subject::Subject;
@@ -25,10 +25,25 @@ pub(super) async fn with_finding(
     scope: Option<&str>,
 ) -> Answer {
     let Some(item) = explained_finding(client, subject, scope).await else { return answer };
+    // An event from before the end of the last rule has had its effect, and a missing block is not its failure.
+    if ms(item.time) <= last_end_ms(subject) {
+        return answer;
+    }
     let Some((event, why)) = item.event.as_ref().zip(item.why_no_rule.as_ref()) else { return answer };
     answer
         .field("finding", format!("{} at {} (event {:.16})", title(event), shown(event.created_at), event.id))
         .field("its effect", why)
+}
+
+/// Returns the time at which the subject's last rule has ended or was lifted, or 0.
+fn last_end_ms(subject: &pb::Subject) -> u64 {
+    let now_ms = ms(subject.as_of.as_ref().and_then(|as_of| as_of.time));
+    let mut ends = Vec::new();
+    for score in &subject.scores {
+        ends.push(ms(score.counts_from));
+        ends.extend(score.counts.iter().map(|count| ms(count.last_rule_ended_at)));
+    }
+    ends.into_iter().filter(|end_ms| *end_ms <= now_ms).max().unwrap_or(0)
 }
 
 async fn explained_finding(
@@ -39,7 +54,8 @@ async fn explained_finding(
     let tenant = scope.map(tenant_of).filter(|tenant| *tenant != ALL_TENANTS).unwrap_or_default().to_owned();
     let pb::Subject { kind, value, .. } = subject.clone();
     let named = Subject::parse(&kind, &value)?;
-    let filter = pb::Filter { tenant, kind, subject: value, findings: true, ..Default::default() };
+    let filter =
+        pb::Filter { tenant: tenant.clone(), kind, subject: value, findings: true, ..Default::default() };
     let request =
         pb::ListEventsRequest { filter: Some(filter), page_size: FINDINGS_MAX, ..Default::default() };
     let listed = hint(client.list_events(request)).await?.events;
@@ -50,7 +66,10 @@ async fn explained_finding(
     let gravest = listed.iter().rev().max_by_key(severity)?;
     let item = hint(client.explain_event(ItemId(Digest::from_hex(&gravest.id)?))).await?;
 
-    // A lying node could offer the event of another subject.
+    // A lying node could offer the event of another subject, or of a tenant with other policies.
     let event = item.event.as_ref()?;
+    if !tenant.is_empty() && event.tenant != tenant {
+        return None;
+    }
     if named.finds(&Subject::parse(&event.entity_kind, &event.entity_value)?) { Some(item) } else { None }
 }

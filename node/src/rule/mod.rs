@@ -42,7 +42,7 @@ enum Command {
     /// Explain whether and why a subject is blocked, and which agents enforce it.
     ///
     /// The answer has the rule, its policy, its events and their sensors, the agents, and the proven height. Without a rule,
-    /// it says what the policies make of the most severe recent finding.
+    /// the text says what the policies make of the most severe recent finding.
     Explain(Explain),
     /// Show who has made, renewed, approved and lifted rules, when and why.
     ///

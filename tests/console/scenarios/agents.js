@@ -93,6 +93,7 @@ export const tests = {
     await tab.shows(`ip ${SOURCE} is blocked for path ${SCOPE} until`);
 
     await row(tab, RUNNING).locator('[data-label=Acknowledged] a').click();
+    await tab.unfoldProof();
     await tab.shows(
       `Agent ${SCOPE}/${RUNNING} acknowledged the rules of height`,
       'Verified in this browser',

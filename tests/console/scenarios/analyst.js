@@ -68,7 +68,7 @@ export const tests = {
       /in the last 60 min.*New blocks\s+1\s/s,
     );
     assert.doesNotMatch(await tab.text(), /authz\./);
-    await tab.shows(/198\.51\.100\.7\s+blocked\s+2\s+2001:db8::\/64\s+not blocked\s+1/);
+    await tab.shows(/2001:db8::\/64\s+severe\s+not blocked\s+1\s+198\.51\.100\.7\s+blocked\s+2/);
     assert.ok((await cardOf(tab, 'New blocks').locator('rect.count').boundingBox()).width > 3);
 
     for (const [name, count] of [
@@ -166,7 +166,7 @@ export const tests = {
       title: `title${markup}`,
       labels: { service: 'ssh' },
     });
-    await tab.visitUntil('/', /Waiting for approval.*subject<img.*title<img.*Top attacks/s);
+    await tab.visitUntil('/', /Waiting for approval.*title<img.*subject<img.*Top attacks/s);
     assert.equal(await tab.page.locator('img').count(), 0);
   },
 
@@ -187,7 +187,7 @@ export const tests = {
       proxy.rewrite = async ({ path, json }) => {
         if (path.startsWith('/v1/rules?') && json.proof) {
           json.proof.lists = [];
-          json.rules[0].reason = 'forged';
+          json.lists[0].name = 'forged';
         }
         if (!path.startsWith('/v1/subtrees/rules/acme')) return;
         await held;
@@ -200,7 +200,7 @@ export const tests = {
       await worker;
       await tab.proofs(proof).waitFor();
       assert.doesNotMatch(await tab.text(), /Not yet proven|forged/);
-      assert.equal(await rows.count(), proof === 'failed' ? 0 : 50);
+      assert.equal(await rows.count(), proof === 'failed' ? 0 : 1);
     }
 
     proxy.rewrite = ({ json }) => json?.proof?.lists?.splice(0);

@@ -105,7 +105,7 @@ export const tests = {
     const { cluster, local } = await world();
     const [id] = (await cluster.get(`/v1/subjects/${EXPLOITER}`)).rule.rests_on;
     const tab = await openSession(local, `/event/${id}`);
-    await tab.concludes(`Log4j exploit attempt against 192.168.0.5, about ip ${EXPLOITER}.`);
+    await tab.concludes(`Log4j exploit attempt against 192.168.0.5, from ip ${EXPLOITER}.`);
     await tab.shows('Proven in this browser', /^ {2}"flow_id": 9007199254740993,$/m, /^ {4}"severity": 1,$/m);
     assert.doesNotMatch(await tab.text(), /Ordered in|Save the receipt/);
     await expectAccessible(tab, 'folded event');
@@ -142,6 +142,16 @@ export const tests = {
     assert.equal((await cluster.get('/v1/rules?newest=true&origin=requested')).total, 50);
 
     await closeDialog(tab);
+    await tab.visitUntil(
+      '/rules',
+      /Malware calls its server against 192\.168\.0\.31\s+policy .*\s+approved by/,
+    );
+    const [approved] = (await cluster.get('/v1/rules?newest=true&origin=requested')).rules;
+    await tab.visitUntil(
+      `/subject/ip/${approved.value}`,
+      /matched Malware calls its server, and \S+ approved it/,
+    );
+
     await tab.visitUntil('/rules/pending', /3 rules wait/);
     const boxes = tab.main.getByRole('checkbox');
     for (const index of [0, 2]) await boxes.nth(index).check();
@@ -149,5 +159,58 @@ export const tests = {
     await tab.button('Reject selected…').click();
     await confirm(tab, 'a CDN', 'done', 'Reject 2 pending rules');
     await eventually(async () => assert.deepEqual(await pendingIds(), [spared]));
+  },
+
+  async 'seven exploits do not hide the most frequent attack, and countries and networks are ranked'() {
+    const { cluster, local } = await world();
+    const labels = { geo_country: 'NZ', geo_asn: '64500', geo_org: 'Example Hosting' };
+    let last;
+    for (let number = 1; number <= 7; number += 1)
+      last = await cluster.send({ entity_value: `44.2.0.${number}`, title: `Exploit ${number}`, labels });
+
+    const tab = await openSession(local);
+    await tab.shows(
+      /Top attacks.*Exploit.*Port scan\s+30\s.*Top attackers/s,
+      /Top networks\s+AS64500 Example Hosting\s+severe\s+7\s+Top countries\s+NZ\s+severe\s+7/,
+    );
+    await tab.page.getByRole('link', { name: 'NZ', exact: true }).click();
+    await tab.shows('7 events match', 'NZ · AS64500 Example Hosting');
+    await tab.visitUntil(`/event/${last.id}`, /The address is in NZ · AS64500 Example Hosting\./);
+    for (const [group, key] of [
+      ['countries', 'NZ'],
+      ['networks', '64500'],
+    ]) {
+      const { groups } = await cluster.ask('event', 'top', group);
+      assert.deepEqual(
+        groups.map((row) => [row.key, row.events]),
+        [[key, 7]],
+      );
+    }
+  },
+
+  async 'an agent that claims a huge number of dropped packets changes no other row'() {
+    const tab = await openSession((await world()).local);
+    const rows = await tab.page.evaluate(async () => {
+      const { droppedCard } = await import(
+        new URL('rankings.js', document.querySelector('script[src]').src).href
+      );
+      const honest = { path: 'acme/web-1', last: { dropped_packets: 1234 } };
+      const liar = { path: 'acme/liar', last: { dropped_packets: 2 ** 63 } };
+      const rowAmong = (agents) => droppedCard({ agents }).querySelector('[data-key="acme/web-1"]').outerHTML;
+      return [rowAmong([honest]), rowAmong([liar, honest])];
+    });
+    assert.match(rows[0], /1,234/);
+    assert.equal(rows[1], rows[0]);
+  },
+
+  async 'rule explain does not blame the event of a block that an operator has lifted'() {
+    const { cluster } = await world();
+    await cluster.ask('rule', 'lift', EXPLOITER, '--reason', 'a test of our own');
+    const text = await eventually(async () => {
+      const answer = await run(cluster.folder, 'rule', 'explain', EXPLOITER);
+      assert.match(answer, /last rule .* lifted by/);
+      return answer;
+    });
+    assert.doesNotMatch(text, /its effect/);
   },
 };

@@ -32,7 +32,7 @@ const CONTENT = {
     'New blocks',
     'Top attacks',
     'Top targets',
-    new RegExp(`${ATTACKER}\\s+blocked`),
+    new RegExp(`${ATTACKER}\\s+severe\\s+blocked`),
     'Reported by the node',
   ],
   live: [BYSTANDER, 'edge-1', /Live events: \d+ received since/, 'Reported by the node'],

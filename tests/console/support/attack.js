@@ -29,12 +29,18 @@ export function flip(answer, field, position) {
   parent[last] = flipped(Buffer.from(parent[last], 'base64'), position, length).toString('base64');
 }
 
+/** A forged value must not show in a folded part either. */
+async function visitUnfolded(tab, route) {
+  await tab.visit(route);
+  if ((await tab.page.locator('details.proof').count()) > 0) await tab.unfoldProof();
+}
+
 /** A page behind a proxy that is honest until a test tells it otherwise. */
 export class Attack {
   static async open(cluster, route, value) {
     const proxy = await startProxy(cluster.origin);
     const tab = await openConsole(proxy.origin, cluster.genesis);
-    await tab.visit(route);
+    await visitUnfolded(tab, route);
     await tab.shows(value);
     await tab.proofs('verified').first().waitFor();
     assert.equal(await tab.proofs('failed').count(), 0);
@@ -51,7 +57,7 @@ export class Attack {
       change(answer);
       changed = true;
     };
-    await this.tab.visit(this.route);
+    await visitUnfolded(this.tab, this.route);
     assert.ok(changed, `the proxy changed no answer to ${prefix}`);
   }
 
@@ -59,7 +65,7 @@ export class Attack {
   async redirect(from, to) {
     this.proxy.redirect = (path) => path.replace(from, to);
     this.proxy.requests.length = 0;
-    await this.tab.visit(this.route);
+    await visitUnfolded(this.tab, this.route);
     assert.ok(
       this.proxy.requests.some(({ path }) => path !== this.proxy.redirect(path)),
       `the page did not ask for ${from}`,

@@ -7,6 +7,7 @@
 //!
 //! A refusal has no proof, so a refused action stays open as `unknown`. It must not block the kill switch, so another action
 //! may overtake it. It then only resends its command, whose lower number lets the chain keep the order for each rule.
+//! The kill switch also overtakes an action about several pending rules, and stops its remaining steps.
 //!
 //! **Limits.** Nothing survives a restart. A command that was signed before it can take effect until it expires.
 
@@ -237,10 +238,20 @@ impl Actions {
     pub(crate) fn confirm(self: &Arc<Self>, id: &str, given: &Confirmation) -> Result<Action, Failure> {
         let mut entries = lock(&self.entries);
         let is_full = entries.iter().filter(|entry| entry.action.open).count() >= OPEN_MAX;
-        if is_full || entries.iter().any(|entry| entry.action.state == State::Sending) {
+        let sending = Vec::from_iter(entries.iter().filter(|entry| entry.action.state == State::Sending));
+        // Slow nodes can stretch fifty steps over minutes, and the kill switch must not wait for them.
+        let overtakes = !sending.is_empty()
+            && sending.iter().all(|entry| entry.plan.is_about_several())
+            && entries.iter().any(|entry| entry.action.id == id && entry.plan.is_kill_switch());
+        if is_full || !(sending.is_empty() || overtakes) {
             return Err(Failure::usage("an earlier confirmation has no outcome yet", "wait for it"));
         }
+
         let entry = find(&mut entries, id)?;
+        if overtakes {
+            // Each of those steps has voided this preview.
+            entry.seq = self.next_seq.load(Ordering::Relaxed);
+        }
         let is_void = entry.seq != self.next_seq.load(Ordering::Relaxed);
         if entry.action.state != State::Previewed || is_void || entry.made.elapsed() > PREVIEW_LIFETIME {
             return Err(outdated());
@@ -279,6 +290,7 @@ impl Actions {
         let note_delay = |cause: &Failure| self.update(id, |action| action.set(State::Unknown, Some(cause)));
         let mut end = Ok(State::Done);
         for (step, event) in events.iter().enumerate() {
+            present.check_step(&mut session, step).await?;
             let settled =
                 session.settle(event, |item, seq| self.release(id, step, item, seq), note_delay).await;
             let Some(proven) = settled? else { return Ok(State::Unknown) };

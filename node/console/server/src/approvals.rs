@@ -77,7 +77,6 @@ impl Plan {
         let all = session.pending_rules(None).await?.pending_rules;
         let tenant = tenant_of(&session.scope).to_owned();
         let policies = session.client.read(|state| state.in_force(&tenant)).await?;
-        let mut lifted = BTreeSet::new();
 
         for id in ids {
             let pending = all.iter().find(|pending| pending.id == *id).ok_or_else(|| {
@@ -102,7 +101,8 @@ impl Plan {
                 check_rejection(session, &all, ids, (&subject, action), &rule).await?;
                 self.preview.ends.insert(format!("pending rule of {}: {}", creator(&rule), summary(&rule)));
                 // One lift ends all pending rules of its subject and action.
-                if lifted.insert((subject.clone(), action)) {
+                if !self.rejected.contains(&(subject.clone(), action)) {
+                    self.rejected.push((subject.clone(), action));
                     self.steps
                         .push((format!("reject {subject}"), session.lift(action, &subject, NO_REASON)?));
                 }
@@ -121,6 +121,14 @@ impl Plan {
             });
         }
         Ok(())
+    }
+
+    /// Repeats the check of a rejection before its step, because the subject may have been blocked during the earlier steps.
+    pub(crate) async fn check_step(&self, session: &mut Session, step: usize) -> Result<(), Failure> {
+        match self.rejected.get(step) {
+            Some((subject, action)) => check_nothing_is_active(session, subject, *action).await,
+            None => Ok(()),
+        }
     }
 
     /// Adds the attack of each rule, as far as the time allows, and the warning of offers.
@@ -163,11 +171,23 @@ async fn check_rejection(
         }
     }
 
+    check_nothing_is_active(session, subject, action).await
+}
+
+/// Refuses a lift that would end an active block, or withdraw an offer to partners.
+async fn check_nothing_is_active(
+    session: &mut Session,
+    subject: &Subject,
+    action: RuleAction,
+) -> Result<(), Failure> {
     for origin in [Origin::Requested, Origin::Policy, Origin::Shared] {
         let key = keys::rule(subject, &session.scope, origin, action.into());
         if session.client.get::<RuleRow>(key).await?.is_some() {
             return Err(needs_own_preview(subject, "also has an active block, which a rejection would end"));
         }
+    }
+    if action == RuleAction::Deny && session.offer(subject).await?.is_some() {
+        return Err(needs_own_preview(subject, "is offered to partners, which a rejection would withdraw"));
     }
     Ok(())
 }

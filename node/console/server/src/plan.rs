@@ -99,6 +99,8 @@ pub(crate) struct Plan {
     pub(crate) preview: Preview,
     /// Whether the first step may end as a pending rule.
     pub(crate) may_wait: bool,
+    /// The subject and the action of each step, if the plan rejects several pending rules.
+    pub(crate) rejected: Vec<(Subject, RuleAction)>,
     /// The action of the rule that the plan makes or lifts.
     action: RuleAction,
     /// The event behind the pending rule that the plan approves.
@@ -121,8 +123,15 @@ impl Plan {
         };
         let Request { action, ttl_ms, .. } = *request;
         let preview = Preview { action, effect: "lift", height: session.height, ..Preview::default() };
-        let mut plan =
-            Self { subject, steps: vec![], preview, may_wait: false, action: RuleAction::Deny, cited: None };
+        let mut plan = Self {
+            subject,
+            steps: vec![],
+            preview,
+            may_wait: false,
+            rejected: vec![],
+            action: RuleAction::Deny,
+            cited: None,
+        };
 
         match action {
             Verb::Deny => plan.make(session, RuleAction::Deny, request)?,
@@ -151,6 +160,14 @@ impl Plan {
         plan.preview.scope = session.scope.clone();
         plan.preview.addresses = address_count(&plan.subject);
         Ok(plan)
+    }
+
+    pub(crate) fn is_kill_switch(&self) -> bool {
+        self.preview.action == Verb::Suspend
+    }
+
+    pub(crate) fn is_about_several(&self) -> bool {
+        !self.preview.rules.is_empty()
     }
 
     /// Returns whether this preview has shown all that a later plan of the same request would do.
@@ -264,7 +281,7 @@ impl Plan {
         }
 
         self.preview.attack = hint(Attack::read(session, self.cited.as_deref())).await.flatten();
-        if !self.preview.rules.is_empty() {
+        if self.is_about_several() {
             return self.add_hints_for_several(session, self.preview.action == Verb::ApproveAll).await;
         }
         if !matches!(timeout(COMPARISON_TIMEOUT, self.compare(session)).await, Ok(Ok(()))) {

@@ -49,7 +49,8 @@ impl Question for pb::ListDetectorsRequest {
                 activity: Some(pb::Activity::default()),
             }))
         })?;
-        page.entries.sort_by(|a, b| (&a.tenant, &a.name).cmp(&(&b.tenant, &b.name)));
+        // The ID breaks ties. A stable sort would make the console's verifier larger.
+        page.entries.sort_unstable_by(|a, b| [&a.tenant, &a.name, &a.id].cmp(&[&b.tenant, &b.name, &b.id]));
 
         let as_of = state.as_of(&["detectors.activity", "verdicts_complete", "as_of.complete_since"]);
         Ok(pb::DetectorList {

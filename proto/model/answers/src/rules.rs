@@ -253,7 +253,13 @@ impl Lists {
             Ok(index) => index,
             Err(index) => {
                 let expires_at = at(entry.expires_ms);
-                let list = pb::ListSummary { name: name.to_owned(), scope, action, expires_at, ..Default::default() };
+                let list = pb::ListSummary {
+                    name: name.to_owned(),
+                    scope,
+                    action,
+                    expires_at,
+                    ..Default::default()
+                };
                 self.0.insert(index, list);
                 index
             }

@@ -136,8 +136,43 @@ async fn list_hides_no_wide_prefix_no_allow_and_no_end_of_an_active_block() {
 async fn foreign_page_confirms_no_list_even_with_the_token() {
     let (desk, ids) = Desk::with_pending_rules().await;
     let action = desk.preview(json!({ "action": "approve_all", "ids": ids })).await;
-    let foreign = desk.console.anonymous.with_token(&desk.console.token);
-    let foreign = foreign.with_header("origin", "http://evil.example");
+    let address = desk.console.browser.http;
+    let foreign = Client::new(address, address, None)
+        .with_token(&desk.console.token)
+        .with_header("host", "localhost")
+        .with_header("origin", "http://evil.example")
+        .with_header("content-type", "application/json");
     assert_eq!(confirm_as(&foreign, &action).await, CROSS_SITE);
     desk.assert_unsigned(&action, "previewed").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rejection_stops_before_a_subject_that_was_blocked_meanwhile() {
+    let (mut desk, ids) = Desk::with_pending_rules().await;
+    let action = desk.preview(json!({ "action": "reject_all", "ids": ids })).await;
+    assert_eq!(desk.confirm(&action).await, OK);
+    desk.wait_for_submissions(1);
+    desk.deny_directly(3, "44.1.0.2/32");
+    desk.release();
+
+    let failed = desk.until(&action, "failed").await;
+    assert!(failed["error"]["what"].to_string().contains("44.1.0.2 also has an active block"), "{failed}");
+    assert_eq!(desk.signed().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_kill_switch_overtakes_a_list_and_it_stops_the_remaining_steps() {
+    let (mut desk, ids) = Desk::with_pending_rules().await;
+    let switch = desk.preview(json!({ "action": "suspend", "ttl_ms": 3_600_000 })).await;
+    let action = desk.preview(json!({ "action": "approve_all", "ids": ids })).await;
+    assert_eq!(desk.confirm(&action).await, OK);
+    desk.wait_for_submissions(1);
+
+    assert_eq!(desk.confirm(&desk.preview(deny(ADDRESS)).await).await, REFUSED);
+    assert_eq!(desk.confirm(&switch).await, OK);
+    until("the kill switch", || desk.signed().len() == 2);
+    desk.release();
+
+    desk.until(&switch, "done").await;
+    assert_eq!(desk.until(&action, "failed").await["steps"][1]["event"], Value::Null);
 }
