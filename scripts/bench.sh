@@ -2,7 +2,7 @@
 # `make bench` runs the benchmarks that docs/internals/testing.md describes. ONLY names some of them, and ARGS has
 # their options. EVENTS (100000) is the number of events that are stored before stores, reads, searches and pruning.
 . "$(dirname "$0")/steps.sh"
-all='messages consensus tree effects whatif policies blocks reads access gateway search pruning sizes counts speed sizing cost'
+all='messages consensus tree effects whatif policies blocks reads access gateway search pruning sizes counts speed sizing cost trial'
 begin bench install python kafka plots
 export EVENTS=${EVENTS:-100000}
 read -ra options <<<"${ARGS:-}"
@@ -19,7 +19,7 @@ for name in $ONLY; do
         whatif) step whatif bench effects whatif ;;
         sizes) step sizes tool sizes ;;
         counts) step counts tool cybermesh-counts ;;
-        speed | sizing | cost) build_program release && step "$name" env -C "$CLONE" "$PY" "tests/e2e/$name.py" "${options[@]}" "$programs/cybermesh" ;;
+        speed | sizing | cost | trial) build_program release && step "$name" env -C "$CLONE" "$PY" "tests/e2e/$name.py" "${options[@]}" "$programs/cybermesh" ;;
         *) step "$name" bench "$name" ;;
     esac
 done

@@ -67,6 +67,12 @@ policy:
       within: 1d
       action: block
       for: 7d
+    # The name of this clause is the answer of `rule explain` for such a ban.
+    - name: jail-not-trusted
+      condition: >-
+        event.labels.detector == "fail2ban" && event.labels.stage == "ban" && event.labels.trusted != "true"
+        && !(event.labels.jail in ["nginx-login", "postfix-sasl", "dovecot", "apache-shellshock"])
+      action: ignore
     # Without this clause, mistyped passwords or forged packets on several hosts would block through the score.
     - name: unproven
       condition: event.labels.detector == "fail2ban"

@@ -81,8 +81,8 @@ impl<'a> Fleet<'a> {
         self.attackers.keys().any(|subject| spared.lists(subject))
     }
 
-    /// Rehearses the next event, which this host has seen.
-    pub fn event(&mut self, event: Event, host: &str) -> Result<(), WhatIfError> {
+    /// Rehearses the next event, which this host has seen. An *echo* is the second report of one attempt.
+    pub fn event(&mut self, event: Event, host: &str, is_echo: bool) -> Result<(), WhatIfError> {
         let Some(subject) = Subject::parse(&event.entity_kind, &event.entity_value) else { return Ok(()) };
         if self.attackers.len() > ROWS_MAX {
             return Err(WhatIfError::TooLarge(ROWS_MAX));
@@ -93,8 +93,8 @@ impl<'a> Fleet<'a> {
         let is_dropped = !is_ban && self.is_dropped(&subject, event.created_at_ms);
         let attacker = self.attackers.entry(subject.clone()).or_default();
         attacker.hosts.extend(host);
-        attacker.attempts += u64::from(!is_ban);
-        attacker.dropped += u64::from(is_dropped);
+        attacker.attempts += u64::from(!is_ban && !is_echo);
+        attacker.dropped += u64::from(is_dropped && !is_echo);
         attacker.is_stopped_alone |= is_ban;
 
         // Once one host has stopped the subject, its further events cannot change that answer.

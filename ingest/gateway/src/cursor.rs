@@ -16,6 +16,8 @@ use crate::fields::Fields;
 
 /// The first word of a checkpoint.
 const PREFIX: &str = "cybermesh-gateway/1";
+/// The end of a checkpoint whose events may have had geo labels.
+const GEO_MARK: &str = " geo";
 
 /// The place of a record in its source: the ID of a Redis entry, the number of a file and the offset after a line, or
 /// 0 and the offset after a Kafka record.
@@ -53,21 +55,25 @@ pub(crate) struct Checkpoint {
     pub(crate) origin: Origin,
     /// The sequence number of the next event.
     pub(crate) next_seq: u64,
+    /// Whether a process with an MMDB file has ever used this checkpoint. Its successor may have another file, or none.
+    pub(crate) had_geo: bool,
 }
 
 impl Checkpoint {
     /// Returns `None` if the text is not a checkpoint.
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        let words: Vec<_> = text.split(' ').collect();
+        let without_mark = text.strip_suffix(GEO_MARK);
+        let words: Vec<_> = without_mark.unwrap_or(text).split(' ').collect();
         let [PREFIX, producer, mapping, next_seq] = *words.as_slice() else { return None };
         let origin = Origin { producer: Kid(Digest::from_hex(producer)?), mapping: mapping.to_owned() };
-        Some(Self { origin, next_seq: next_seq.parse().ok()? })
+        Some(Self { origin, next_seq: next_seq.parse().ok()?, had_geo: without_mark.is_some() })
     }
 }
 
 impl fmt::Display for Checkpoint {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{PREFIX} {} {} {}", self.origin.producer, self.origin.mapping, self.next_seq)
+        let mark = if self.had_geo { GEO_MARK } else { "" };
+        write!(formatter, "{PREFIX} {} {} {}{mark}", self.origin.producer, self.origin.mapping, self.next_seq)
     }
 }
 
@@ -110,7 +116,11 @@ pub(crate) struct Cursor {
 impl Cursor {
     /// Creates the cursor of a source without a stored one.
     pub(crate) const fn new(after: Location, origin: Origin) -> Self {
-        Self { after, checkpoint: Checkpoint { origin, next_seq: 1 }, reserved: BTreeMap::new() }
+        Self {
+            after,
+            checkpoint: Checkpoint { origin, next_seq: 1, had_geo: false },
+            reserved: BTreeMap::new(),
+        }
     }
 
     /// Returns `None` if the text is not a cursor.

@@ -17,8 +17,7 @@ pub(crate) const JAILS_MAX: usize = 256;
 /// Returns the template of the label `trusted`.
 pub(crate) fn trust_template(jails: &[String]) -> Result<Template, String> {
     for jail in jails {
-        let is_plain = jail.chars().all(|next| next.is_ascii_alphanumeric() || "-_.:@+".contains(next));
-        if jail.is_empty() || !is_plain {
+        if !is_plain(jail) {
             return Err(format!("`{jail}` is no jail's name; write it as `fail2ban-client status` shows it"));
         }
     }
@@ -26,23 +25,49 @@ pub(crate) fn trust_template(jails: &[String]) -> Result<Template, String> {
     Template::parse(&text).map_err(|error| error.to_string())
 }
 
-/// Returns the warning for a trusted jail with which an attacker can get an innocent address blocked.
-pub(crate) fn risk_of_trust(jail: &str) -> Option<String> {
-    let (risk, remedy) = match jail {
-        "sshd" => (FRAMING, "read sshd's own log with --sshd instead"),
-        "nginx-http-auth" => {
-            (FRAMING, "use the jail nginx-login of docs/guides/web-and-mail.md instead, and --sshd for SSH")
-        }
-        "recidive" => (
-            "it counts the bans of all jails, also of those that a client can mislead",
-            "trust single jails instead",
-        ),
-        _ => return None,
-    };
-    Some(format!("the jail {jail} is trusted, but {risk}; {remedy}"))
+fn is_plain(jail: &str) -> bool {
+    !jail.is_empty() && jail.chars().all(|next| next.is_ascii_alphanumeric() || "-_.:@+".contains(next))
 }
 
-const FRAMING: &str = "a client can make it ban any address, which all hosts then block";
+/// Returns whether a jail watches sshd. Old versions of fail2ban call it `ssh` or `ssh-iptables`.
+pub(crate) fn watches_sshd(jail: &str) -> bool {
+    jail.starts_with("ssh")
+}
+
+/// The reason not to trust a jail, and a better way to block its attackers.
+struct Risk {
+    danger: &'static str,
+    remedy: &'static str,
+}
+
+/// Returns the risk of one of the jails that fail2ban ships. A jail that is not listed here can still have one.
+fn known_risk(jail: &str) -> Option<Risk> {
+    const FRAMING: &str = "a client can make it ban any address, which all hosts then block";
+    const LOCAL: &str = "leave its bans to the host's own fail2ban";
+
+    let (danger, remedy) = match jail {
+        _ if watches_sshd(jail) => (FRAMING, "read sshd's own log with --sshd"),
+        "nginx-http-auth" => {
+            (FRAMING, "use the jail nginx-login of docs/guides/web-and-mail.md, and --sshd for SSH")
+        }
+        "recidive" => {
+            ("it counts the bans of all jails, also of those that a client can mislead", "trust single jails")
+        }
+        "asterisk" | "freeswitch" | "named-refused" | "named-refused-udp" | "nsd" => {
+            ("it reads UDP, whose sender can forge any address", LOCAL)
+        }
+        "apache-auth" => ("a foreign page can make each of its visitors match", LOCAL),
+        "nginx-limit-req" | "postfix" | "postfix-rbl" => ("honest clients match it too", LOCAL),
+        _ => return None,
+    };
+    Some(Risk { danger, remedy })
+}
+
+/// Returns the warning for a trusted jail with which an innocent address can get blocked.
+pub(crate) fn risk_of_trust(jail: &str) -> Option<String> {
+    let Risk { danger, remedy } = known_risk(jail)?;
+    Some(format!("the jail {jail} is trusted, but {danger}; {remedy} instead"))
+}
 
 /// Returns the jail of a ban that the built-in policy ignores.
 pub(crate) fn untrusted_jail(event: &Event) -> Option<&str> {
@@ -55,12 +80,12 @@ pub(crate) fn untrusted_jail(event: &Event) -> Option<&str> {
 /// Says how the owner gets the attackers of an untrusted jail blocked.
 #[must_use]
 pub fn jail_remedy(jail: &str) -> String {
-    match jail {
-        "sshd" => "add --sshd, which is safer than --trust-jail sshd".to_owned(),
-        "nginx-http-auth" => {
-            "use the jail nginx-login of docs/guides/web-and-mail.md, which is safer than --trust-jail nginx-http-auth"
-                .to_owned()
+    match known_risk(jail) {
+        Some(Risk { remedy, .. }) => format!("{remedy}, which is safer than --trust-jail NAME"),
+        None if is_plain(jail) => {
+            format!("add --trust-jail {jail}, if no client can make it ban another address")
         }
-        _ => format!("add --trust-jail {jail}"),
+        // People paste this advice into a shell.
+        None => "give the jail a name of letters, digits and `-`, for --trust-jail NAME".to_owned(),
     }
 }

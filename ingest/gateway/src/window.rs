@@ -202,6 +202,7 @@ impl Window {
             false
         };
 
+        self.cursor.checkpoint.had_geo |= mapping.has_geo();
         let mut items: Vec<_> = self.waiting.drain(..count).collect();
         let mut events = Vec::new();
         let mut slots = Vec::new();
@@ -213,7 +214,7 @@ impl Window {
                 {
                     Ok(None) => mapping.tally().drop_event(),
                     Ok(Some(event)) => {
-                        if mapping.has_geo() && event.seq < self.untouched_seq {
+                        if self.cursor.checkpoint.had_geo && event.seq < self.untouched_seq {
                             relabelled.insert((item.position, index));
                         }
                         events.push(event);

@@ -124,6 +124,11 @@ fn log_without_an_event_is_named_with_its_likely_cause() {
             "Mar  1 10:00:00 web-1 sshd[7]: Accepted publickey for ann",
             "sshd has logged no failed login",
         ),
+        (
+            "--sshd",
+            "Mar  1 10:00:00 web-1 sshd(pam_unix)[7]: authentication failure; rhost=192.0.2.1",
+            "only PAM's lines",
+        ),
         ("--sshd", "LPKSHHRH\0\0", "pipe in `journalctl -o json --file FILE`"),
         ("--fail2ban", &failures("web-1", 0, SLOW, [0]), "it looks like a log for --sshd"),
         ("--zeek", "#separator \\x09", "`redef LogAscii::use_json = T;`"),
@@ -163,18 +168,63 @@ fn policy_spares_one_network_and_blocks_another() {
     ];
     write(&workspace, "asn.mmdb", mmdb::file(&networks));
     let page = include_str!("../../../docs/guides/gateway.md");
-    let example = page.split("```yaml\n").find(|block| block.contains("geo_asn ==")).unwrap();
-    write(&workspace, "networks.yaml", example.split_once("```").unwrap().0);
+    let blocks = page.split("```yaml\n").skip(1).map(|block| block.split_once("```").unwrap().0);
+    let [hosters, exemption] = Vec::from_iter(blocks.filter(|block| block.contains("geo_asn")))[..] else {
+        panic!("the guide has two examples")
+    };
+    write(&workspace, "hosters.yaml", hosters);
+    let blocking = "      action: block\n";
+    let sshd = include_str!("../../../deploy/policies/sshd.yaml");
+    write(&workspace, "sshd.yaml", sshd.replace(blocking, &format!("{exemption}{blocking}")));
     let other = "192.0.2.9";
     let log = [(SLOW, 0..9), (LOUD, 0..1), (other, 0..5)]
         .map(|(address, seconds)| failures("web-1", 0, address, seconds));
     write(&workspace, "log", log.concat());
 
-    assert_eq!(
-        blocked(&trial(&workspace, "--sshd log --geo asn.mmdb --policy networks.yaml")),
-        [other, LOUD]
+    let labelled = trial(&workspace, "--sshd log --geo asn.mmdb --policy hosters.yaml sshd.yaml");
+    assert_eq!(blocked(&labelled), [other, LOUD]);
+    assert_eq!(labelled["geo"], json!({ "countries": 0, "networks": 10 }));
+    assert_eq!(blocked(&trial(&workspace, "--sshd log --policy hosters.yaml sshd.yaml")), [SLOW, other]);
+}
+
+#[test]
+fn both_logs_of_one_host_are_one_host_and_each_login_is_one_attempt() {
+    let workspace = Workspace::new();
+    write(&workspace, "w/auth.log", failures("web-1", 0, SLOW, 0..3));
+    let found = format!(
+        "2026-03-01 10:00:01,250 fail2ban.filter [7]: INFO [sshd] Found {SLOW} - 2026-03-01 10:00:00\n"
     );
-    assert_eq!(blocked(&trial(&workspace, "--sshd log --policy networks.yaml")), [SLOW, other]);
+    write(&workspace, "w/fail2ban.log", found.repeat(3));
+
+    let answer = trial(&workspace, "--sshd w/auth.log --fail2ban w/fail2ban.log");
+    assert_eq!((&answer["hosts"], &answer["attempts"]), (&json!(["web-1"]), &json!(3)));
+    assert_eq!(trial(&workspace, "--fail2ban w/fail2ban.log")["attempts"], 3);
+}
+
+#[test]
+fn report_warns_of_one_host_in_several_directories_and_of_an_unknown_group() {
+    let workspace = Workspace::new();
+    for name in ["a/auth.log", "a/auth.log.1", "b/auth.log"] {
+        write(&workspace, name, failures("localhost", 0, SLOW, [0]));
+    }
+    assert_eq!(trial(&workspace, "--sshd a/auth.log a/auth.log.1 --group daily")["warning"], Value::Null);
+    assert_eq!(
+        trial(&workspace, "--sshd a/auth.log b/auth.log --group dayly")["warning"],
+        "logs in 2 directories name the host localhost, so they count as one host, and a copy counts twice; \
+         no policy names the group dayly; check its spelling"
+    );
+}
+
+#[test]
+fn log_in_reverse_order_gives_the_same_blocks() {
+    let reversed = check("--sshd log", &[("log", &failures("web-1", 0, LOUD, (0..20).rev()))]);
+    assert_eq!((blocked(&reversed), &reversed["dropped"]), (vec![LOUD], &json!(15)));
+}
+
+#[test]
+fn millions_of_blank_lines_do_not_stall_the_check() {
+    let log = "\n".repeat(2_000_000) + &failures("web-1", 0, LOUD, 0..5);
+    assert_eq!(blocked(&check("--sshd log", &[("log", &log)])), [LOUD]);
 }
 
 #[test]

@@ -184,11 +184,22 @@ fn fail2ban_makes_no_rule_for_another_jail_and_names_it() {
             (&answer["subjects"], &row["jail"], &row["ignored_bans"]),
             (&json!([]), &json!(jail), &json!("2"))
         );
-        assert!(row["to_block_them"].as_str().unwrap().contains(&format!("--trust-jail {jail}")), "{row}");
+        assert!(row["to_block_them"].as_str().unwrap().ends_with("safer than --trust-jail NAME"), "{row}");
 
         let answer = run("fail2ban", &[ban(jail, INNOCENT), ban("recidive", INNOCENT)]);
         assert_eq!((blocked(&answer), ruled(&answer, "propose")), (vec![], vec![INNOCENT]), "{jail}");
         assert!(answer["subjects"][0]["reason"].as_str().unwrap().contains("clause recidive"), "{answer}");
+    }
+}
+
+#[test]
+fn fail2ban_offers_the_option_only_with_its_condition_and_for_a_plain_name() {
+    for (jail, expected) in [
+        ("shop", "add --trust-jail shop, if no client can make it ban another address"),
+        ("ssh-iptables", "read sshd's own log with --sshd, which is safer than --trust-jail NAME"),
+        ("x;$(id)", "give the jail a name of letters, digits and `-`, for --trust-jail NAME"),
+    ] {
+        assert_eq!(run("fail2ban", &[ban(jail, ATTACKER)])["jails"][0]["to_block_them"], expected);
     }
 }
 
@@ -215,9 +226,13 @@ fn fail2ban_blocks_the_bans_of_a_trusted_jail_but_counts_no_failure_of_it() {
 
 #[test]
 fn fail2ban_warns_of_a_trusted_jail_that_can_be_misled() {
-    for (jail, words) in
-        [("sshd", "--sshd"), ("nginx-http-auth", "ban any address"), ("recidive", "all jails")]
-    {
+    for (jail, words) in [
+        ("sshd", "--sshd"),
+        ("ssh", "--sshd"),
+        ("nginx-http-auth", "ban any address"),
+        ("named-refused", "UDP"),
+        ("recidive", "all jails"),
+    ] {
         let answer = check(&format!("--fail2ban log --trust-jail {jail}"), &[("log", &ban(jail, ATTACKER))]);
         assert_eq!((blocked(&answer), ruled(&answer, "propose")), (vec![ATTACKER], vec![]), "{jail}");
         assert!(answer["warning"].as_str().unwrap().contains(words), "{answer}");

@@ -44,6 +44,9 @@ impl Sample {
             Some("sshd") if self.mentions("Failed password") || self.mentions("Invalid user") => {
                 "its failed logins lack syslog's `TIME HOST sshd[PID]:`, or an address; use auth.log, or `journalctl -o json`"
             }
+            Some("sshd") if self.mentions("authentication failure") => {
+                "it has only PAM's lines, which the preset does not read; use the log that has sshd's `Failed password`"
+            }
             Some("sshd") if self.mentions("sshd") => "sshd has logged no failed login",
             Some("sshd") => {
                 "its first lines are not from sshd; use auth.log or secure, or pipe in `journalctl -o json`"

@@ -10,13 +10,13 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use flate2::read::MultiGzDecoder;
 use serde::de::IgnoredAny;
-use serde_json::Value;
+use serde_json::value::RawValue;
 
 use crate::cursor::Location;
 use crate::document::RECORD_BYTES_MAX;
 use crate::sources::log::Line;
 
-/// A log that is one JSON value has at most 16 MiB, because its parsed form is about ten times larger.
+/// A log that is one JSON value has at most 16 MiB, because it stays in memory.
 const DOCUMENT_BYTES_MAX: u64 = 16 << 20;
 /// The longest signature of a compressed file has 6 bytes.
 const SIGNATURE_BYTES: u64 = 6;
@@ -33,20 +33,26 @@ pub(super) fn records(path: &Path, input: Box<dyn Read>) -> io::Result<Records> 
 
     // Many logs are open at once, so only a log that may be one JSON value is read ahead.
     let mut head = Vec::new();
-    while head.trim_ascii().is_empty() {
-        let room = DOCUMENT_BYTES_MAX.saturating_sub(head.len() as u64);
-        if input.by_ref().take(room).read_until(b'\n', &mut head)? == 0 {
+    loop {
+        let line_start = head.len();
+        let room = DOCUMENT_BYTES_MAX.saturating_sub(line_start as u64);
+        let length = input.by_ref().take(room).read_until(b'\n', &mut head)?;
+        if length == 0 || !head.iter().skip(line_start).all(u8::is_ascii_whitespace) {
             break;
         }
     }
     if may_begin_document(head.trim_ascii()) {
         input.by_ref().take(DOCUMENT_BYTES_MAX).read_to_end(&mut head)?;
-        match serde_json::from_slice(&head) {
-            Ok(Value::Array(items)) => {
-                return Ok(Box::new(items.into_iter().map(|item| Ok(item.to_string().into()))));
+        if let Ok(elements) = serde_json::from_slice::<Vec<&RawValue>>(&head) {
+            // The elements stay in one buffer, however small they are. JSON never contains the byte 0.
+            let mut joined = Vec::new();
+            for element in elements {
+                joined.extend(element.get().bytes().chain([0]));
             }
-            Ok(_) => return Ok(Box::new(std::iter::once(Ok(head.trim_ascii().to_vec())))),
-            Err(_) => {}
+            return Ok(Box::new(Cursor::new(joined).split(0)));
+        }
+        if serde_json::from_slice::<IgnoredAny>(&head).is_ok() {
+            return Ok(Box::new(std::iter::once(Ok(head.trim_ascii().to_vec()))));
         }
     }
 

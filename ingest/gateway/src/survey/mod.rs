@@ -3,11 +3,12 @@
 //! Memory does not grow with a log's length. A log that breaks off is named, and the other logs go on.
 
 mod diagnosis;
+mod hosts;
 mod input;
 
 use std::collections::BTreeMap;
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
@@ -19,8 +20,10 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Code, Digest, Kid, Refusal};
 
 use self::diagnosis::Sample;
+use self::hosts::{Hosts, without_rotation};
 use self::input::{Records, records};
-use crate::jails::{JAILS_MAX, untrusted_jail};
+use crate::geo::GEO_LABELS;
+use crate::jails::{JAILS_MAX, untrusted_jail, watches_sshd};
 use crate::mapping::{Mapped, Mapping};
 use crate::texts::{cleaned, label};
 
@@ -48,8 +51,10 @@ struct Log<'a> {
 pub struct Sighting {
     /// The event, without its payload.
     pub event: Event,
-    /// The device that the record names, or else the path of its log without the suffixes of a rotation.
+    /// The name of the host, or else the path of its log without the suffixes of a rotation.
     pub host: Rc<str>,
+    /// Whether another log has the same attempt. The jail `sshd` finds its failures in sshd's own log.
+    pub is_echo: bool,
 }
 
 /// The records that give no event for one reason.
@@ -95,6 +100,11 @@ pub struct Survey<'a> {
     pub first: Option<Event>,
     /// The number of events that still show their person's name, by field.
     pub named: BTreeMap<String, u64>,
+    /// The number of events with a country.
+    pub with_country: u64,
+    /// The number of events with a network.
+    pub with_network: u64,
+    hosts: Hosts,
     /// The logs with unread records. The log that lags most is the last.
     logs: Vec<Log<'a>>,
     /// The mapping of each log.
@@ -113,6 +123,9 @@ impl<'a> Survey<'a> {
                 return self.unmatched.push(Unmatched { path, cause, is_damaged: true });
             }
         };
+        if !mapping.reads_device() {
+            self.hosts.note_unnamed(&path);
+        }
         self.logs.push(Log {
             host: without_rotation(&path).into(),
             reads_device: mapping.reads_device(),
@@ -138,12 +151,19 @@ impl<'a> Survey<'a> {
         self.logs.is_empty() && self.window.is_empty()
     }
 
-    /// Returns the warnings about paths of `person` that no record has had.
+    /// Returns whether a source has an MMDB file.
     #[must_use]
-    pub fn person_warnings(&self) -> Vec<String> {
+    pub fn has_geo(&self) -> bool {
+        self.mappings.iter().any(|mapping| mapping.has_geo())
+    }
+
+    /// Returns the warnings about paths of `person` that no record has had, and about the names of hosts.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
         let mut warnings =
             Vec::from_iter(self.mappings.iter().filter_map(|mapping| mapping.person_warning()));
         warnings.dedup();
+        warnings.extend(self.hosts.warning());
         warnings
     }
 
@@ -167,7 +187,8 @@ impl<'a> Survey<'a> {
     /// Reads one record, or returns the oldest waiting event once the window is full or all logs have ended.
     pub fn step(&mut self, now_ms: u64) -> Option<Sighting> {
         if self.logs.is_empty() || self.window.len() >= WINDOW_MAX {
-            return self.window.pop_first().map(|(_, sighting)| sighting);
+            let (_, sighting) = self.window.pop_first()?;
+            return Some(Sighting { host: self.hosts.resolve(sighting.host), ..sighting });
         }
 
         let mut log = self.logs.pop()?;
@@ -237,17 +258,33 @@ impl<'a> Survey<'a> {
             *count = count.saturating_add(1);
         }
         self.count_jail(&event);
+        self.count_geo(&event);
         self.first.get_or_insert_with(|| event.clone());
 
         // No policy reads the payload.
         event.payload = Vec::new().into();
         event.content_sha256 = sha256(&[]).as_bytes().to_vec();
         let names_host = log.reads_device && !event.device_id.is_empty();
-        let host = if names_host { event.device_id.as_str().into() } else { Rc::clone(&log.host) };
+        let host = if names_host {
+            self.hosts.note_device(&log.path, &event.device_id)
+        } else {
+            Rc::clone(&log.host)
+        };
+        let is_echo = watches_sshd(label(&event, "jail"))
+            && self.mappings.iter().any(|mapping| mapping.preset() == Some("sshd"));
 
         log.time_ms = Some(event.created_at_ms);
         self.events = self.events.saturating_add(1);
-        self.window.insert((event.created_at_ms, self.events), Sighting { event, host });
+        self.window.insert((event.created_at_ms, self.events), Sighting { event, host, is_echo });
+    }
+
+    fn count_geo(&mut self, event: &Event) {
+        let [country, network, _] = GEO_LABELS;
+        for (name, count) in [(country, &mut self.with_country), (network, &mut self.with_network)] {
+            if !label(event, name).is_empty() {
+                *count = count.saturating_add(1);
+            }
+        }
     }
 
     fn count_jail(&mut self, event: &Event) {
@@ -257,29 +294,6 @@ impl<'a> Survey<'a> {
             let bans = self.untrusted_bans.entry(jail.to_owned()).or_default();
             *bans = bans.saturating_add(untrusted_jail(event).is_some().into());
         }
-    }
-}
-
-/// Returns the name that a log had before its rotation: `auth.log` for `auth.log.2.gz` and for `auth.log-20260301`.
-fn without_rotation(path: &Path) -> String {
-    let path = path.to_string_lossy();
-    let compressions = [".gz", ".xz", ".zst", ".bz2"];
-    let name = compressions.iter().find_map(|suffix| path.strip_suffix(suffix)).unwrap_or(&path);
-
-    // The number in `web-1` or in `10.0.0.7` tells hosts apart, so only a log's usual ending or a date marks a rotation.
-    let stem = name.trim_end_matches(|next: char| next.is_ascii_digit() || ".-_".contains(next));
-    let has_ending = [".log", ".json"].iter().any(|ending| stem.ends_with(ending));
-    match name.rsplit_once(['.', '-', '_']) {
-        _ if has_ending => stem.to_owned(),
-        Some((start, date)) if date.len() >= 8 && date.bytes().all(|byte| byte.is_ascii_digit()) => {
-            start.to_owned()
-        }
-        Some((start, number))
-            if number.parse::<u8>().is_ok() && name.ends_with(&format!(".{number}")) && start == stem =>
-        {
-            start.to_owned()
-        }
-        _ => name.to_owned(),
     }
 }
 
@@ -308,23 +322,4 @@ fn checked(mapped: Mapped) -> Result<Mapped, Refusal> {
         }
     }
     Ok(mapped)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rotated_logs_belong_to_one_host_and_numbered_hosts_stay_apart() {
-        for (path, host) in [
-            ("web-1/fail2ban.log.2.gz", "web-1/fail2ban.log"),
-            ("web-1.log-2026-03-01.xz", "web-1.log"),
-            ("web-1/secure-20260301", "web-1/secure"),
-            ("web-1/bans.3", "web-1/bans"),
-            ("bans/web-1", "bans/web-1"),
-            ("bans/10.0.0.7", "bans/10.0.0.7"),
-        ] {
-            assert_eq!(without_rotation(Path::new(path)), host);
-        }
-    }
 }

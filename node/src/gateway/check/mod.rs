@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::{Arg, Args};
+use cybermesh_answers::policy_text;
 use cybermesh_gateway::{CONFIG_REMEDY, Settings, Sighting};
 use cybermesh_model::chain::Chain;
 use cybermesh_model::policy::Policy;
@@ -82,6 +83,7 @@ pub(super) fn run(arguments: &Check) -> Result<Answer, Failure> {
     let mut survey = logs::open(arguments, &settings)?;
 
     let policy_names = Vec::from_iter(policies.iter().map(|policy| policy.id.name.to_string()));
+    let unknown_groups = unknown_groups(&arguments.groups, &policies);
     let chain = Chain::without_genesis();
     let mut fleet = Fleet::new(&chain, policies, key(arguments, &settings)?).map_err(replay_failure)?;
 
@@ -89,11 +91,11 @@ pub(super) fn run(arguments: &Check) -> Result<Answer, Failure> {
     let mut period_ms = None;
     let mut steps = 0_u64;
     while !survey.is_finished() {
-        if let Some(Sighting { event, host }) = survey.step(started_ms) {
+        if let Some(Sighting { event, host, is_echo }) = survey.step(started_ms) {
             let time_ms = event.created_at_ms;
             let (first_ms, last_ms) = period_ms.unwrap_or((time_ms, time_ms));
             period_ms = Some((first_ms.min(time_ms), last_ms.max(time_ms)));
-            fleet.event(event, &host).map_err(replay_failure)?;
+            fleet.event(event, &host, is_echo).map_err(replay_failure)?;
         }
         steps += 1;
         if steps.is_multiple_of(PROGRESS_STEPS) {
@@ -104,7 +106,8 @@ pub(super) fn run(arguments: &Check) -> Result<Answer, Failure> {
         }
     }
 
-    let report = Report { arguments, settings: &settings, survey: &survey, fleet: &fleet, period_ms };
+    let report =
+        Report { arguments, settings: &settings, survey: &survey, fleet: &fleet, period_ms, unknown_groups };
     Ok(report.answer(&policy_names))
 }
 
@@ -121,6 +124,12 @@ fn policies(arguments: &Check) -> Result<Vec<Policy>, Failure> {
         }
     }
     Ok(policies)
+}
+
+/// Returns the groups that no policy names, which are most likely typing errors.
+fn unknown_groups<'a>(groups: &'a [String], policies: &[Policy]) -> Vec<&'a String> {
+    let texts = String::from_iter(policies.iter().map(policy_text::print));
+    groups.iter().filter(|group| !texts.contains(group.as_str())).collect()
 }
 
 /// Returns the key that sends the events. It is in the group of each preset.

@@ -11,6 +11,7 @@ use cybermesh_service::Exit;
 use cybermesh_service::time::utc_from_ms;
 use cybermesh_terminal::Answer;
 use cybermesh_terminal::answer::severity_name;
+use serde_json::json;
 
 use super::{Check, INPUT_REMEDY};
 
@@ -27,6 +28,8 @@ pub(super) struct Report<'a> {
     pub(super) fleet: &'a Fleet<'a>,
     /// The times of the oldest and the newest event.
     pub(super) period_ms: Option<(u64, u64)>,
+    /// The values of `--group` that no policy names.
+    pub(super) unknown_groups: Vec<&'a String>,
 }
 
 impl Report<'_> {
@@ -57,6 +60,12 @@ impl Report<'_> {
         for (outcome, reasons) in [("filtered", &survey.filtered), ("refused", &survey.refused)] {
             let records: u64 = reasons.values().map(|skipped| skipped.records).sum();
             answer = answer.field_as(outcome, records.to_string(), records);
+        }
+
+        if survey.has_geo() {
+            let (countries, networks) = (survey.with_country, survey.with_network);
+            let text = format!("{} with a country, {networks} with a network", plural(countries, "event"));
+            answer = answer.field_as("geo", text, json!({ "countries": countries, "networks": networks }));
         }
 
         let together = &self.fleet.together;
@@ -105,7 +114,10 @@ impl Report<'_> {
 
     fn warnings(&self) -> Vec<String> {
         let Self { settings, survey, .. } = self;
-        let mut warnings = [settings.risks(), survey.person_warnings()].concat();
+        let mut warnings = [settings.risks(), survey.warnings()].concat();
+        for group in &self.unknown_groups {
+            warnings.push(format!("no policy names the group {group}; check its spelling"));
+        }
         for jail in settings.trusted_jails.iter().filter(|jail| !survey.untrusted_bans.contains_key(*jail)) {
             warnings.push(format!("the logs have no record of the trusted jail {jail}; check its spelling"));
         }

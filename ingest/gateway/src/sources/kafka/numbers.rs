@@ -66,7 +66,7 @@ impl Numbering {
     }
 
     fn unused(offset: u64, origin: &Origin, next_seq: u64) -> Self {
-        let checkpoint = Checkpoint { origin: origin.clone(), next_seq };
+        let checkpoint = Checkpoint { origin: origin.clone(), next_seq, had_geo: false };
         Self { offset, checkpoint, mapping: origin.mapping.clone(), untouched_seq: next_seq }
     }
 
@@ -77,7 +77,7 @@ impl Numbering {
     /// Returns the window in which the owner begins.
     pub(super) fn window(&self, stream: u32) -> Window {
         let mut cursor = Cursor::new(Location(0, self.offset), self.checkpoint.origin.clone());
-        cursor.checkpoint.next_seq = self.checkpoint.next_seq;
+        cursor.checkpoint = self.checkpoint.clone();
         let mut window = Window::new(cursor, stream);
         window.untouched_seq = self.untouched_seq;
         window
@@ -101,7 +101,7 @@ impl Numbering {
         } else {
             return None;
         };
-        Some(Checkpoint { origin, next_seq })
+        Some(Checkpoint { origin, next_seq, had_geo: self.checkpoint.had_geo })
     }
 }
 

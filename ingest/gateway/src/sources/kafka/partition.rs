@@ -66,10 +66,12 @@ pub(super) async fn follow(
     let mapping = format!("{stream}-{}", delivery.mapping.fingerprint());
     let origin = Origin { producer: delivery.chain.producer(), mapping };
     let committed = committed.as_ref();
-    let numbering = match committed.and_then(|committed| Numbering::resume(committed, &log, &origin)) {
+    let mut numbering = match committed.and_then(|committed| Numbering::resume(committed, &log, &origin)) {
         Some(numbering) => numbering,
         None => Numbering::begin(committed, &log, &origin, begin, delivery.chain.highest_seq().await),
     };
+
+    numbering.checkpoint.had_geo |= delivery.mapping.has_geo();
 
     let mut window = numbering.window(stream);
     let mut feed = KafkaFeed { tp, numbering, mailbox };

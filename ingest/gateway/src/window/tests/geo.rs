@@ -16,10 +16,9 @@ pub(crate) fn mapping_in(country: Option<&str>) -> Mapping {
 
 #[test]
 fn record_keeps_its_number_under_a_new_file_and_is_done_if_that_is_taken() {
-    for before in [None, Some("DE")] {
+    for (before, after) in [(None, Some("FR")), (Some("DE"), Some("FR")), (Some("DE"), None)] {
         let first = Process { mapping: mapping_in(before), ..Process::start(records(1..=2)) };
-        let mut second =
-            Process { mapping: mapping_in(Some("FR")), ..first.send_and_restart(records(1..=3)) };
+        let mut second = Process { mapping: mapping_in(after), ..first.send_and_restart(records(1..=3)) };
 
         assert_eq!(second.send(256), [1, 2]);
         assert!(second.window.on_fates((Location(1, 0), 0), vec![Fate::NumberTaken, DECIDED]));

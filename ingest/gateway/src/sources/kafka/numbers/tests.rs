@@ -188,7 +188,7 @@ fn begin_applies_only_to_a_stream_that_the_chain_has_never_seen() {
 
 #[test]
 fn owner_leaves_its_window_only_through_a_checkpoint_beyond_it() {
-    let metadata = Checkpoint { origin: origin("m/a"), next_seq: 10 }.to_string();
+    let metadata = Checkpoint { origin: origin("m/a"), next_seq: 10, had_geo: false }.to_string();
     let committed = Committed { offset: 5, metadata };
     for (mapping, fingerprint, highest_seq, has_lost_numbers, expected) in [
         ("m", "a", 521, false, None),
@@ -205,14 +205,14 @@ fn owner_leaves_its_window_only_through_a_checkpoint_beyond_it() {
 }
 
 #[test]
-fn next_owner_with_a_new_mmdb_file_does_not_count_a_record_twice() {
-    let metadata = Checkpoint { origin: origin("m/a"), next_seq: 10 }.to_string();
+fn next_owner_without_the_mmdb_file_does_not_count_a_record_twice() {
+    let metadata = Checkpoint { origin: origin("m/a"), next_seq: 10, had_geo: true }.to_string();
     let numbering = Numbering::resume(&Committed { offset: 5, metadata }, &(0..=9), &origin("m")).unwrap();
     let mut window = numbering.window(0);
     let value = Some(br#"{"types": ["A.B.v1"]}"#.to_vec());
     window.push(vec![Item::new(Location(0, 6), Record { value, time_ms: 1, ..Record::default() })]);
 
-    let mapping = crate::window::tests::geo::mapping_in(Some("FR"));
+    let mapping = crate::window::tests::geo::mapping_in(None);
     let count = window.map_next(&mapping, 1);
     let (first, events) = window.number(count, &mapping, &Conditions::default()).unwrap();
     assert_eq!(events[0].seq, 10);
