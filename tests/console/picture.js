@@ -69,7 +69,9 @@ try {
     '192.168.0.0/16',
   ]);
   await eventually(() => assert.match(gateway.output, /gateway_following/));
-  const viewport = { width: 1180, height: 850 };
+  // Without an agent, the page would warn that no host enforces the rules.
+  start('agent', cluster.folder, ['agent', '--file', 'blocked.txt', '--format', 'plain']);
+  const viewport = { width: 1180, height: 910 };
   const tab = await openSession(await startConsole(cluster), '/block/1', { viewport });
   appendFileSync(join(cluster.folder, 'eve.json'), `${JSON.stringify(MALWARE_CALL)}\n`);
   for (let round = 0; round < ROUNDS; round += 1) {

@@ -71,15 +71,16 @@ export const tests = {
     await tab.shows(/2001:db8::\/64\s+severe\s+not blocked\s+1\s+198\.51\.100\.7\s+blocked\s+2/);
     assert.ok((await cardOf(tab, 'New blocks').locator('rect.count').boundingBox()).width > 3);
 
-    for (const [name, count] of [
-      ['Port scan', 2],
-      ['web-1', 2],
-      ['2001:db8::/64', 1],
+    // The link of a severe row also filters by severity.
+    for (const [name, count, withoutName] of [
+      ['Port scan', 2, '3 events match'],
+      ['web-1', 2, '3 events match'],
+      ['2001:db8::/64', 1, '1 event matches'],
     ]) {
       await tab.page.getByRole('link', { name }).click();
       await tab.shows(new RegExp(`^${count} events? match`, 'm'));
       await tab.page.locator('.filter', { hasText: name }).click();
-      await tab.shows('3 events match');
+      await tab.shows(withoutName);
       await tab.visit('/');
     }
     await cardOf(tab, 'Events').locator('rect.count').first().click();
