@@ -7,6 +7,7 @@ use cybermesh_proto::Refusal;
 use cybermesh_proto::message::pb::event::v1::Event;
 
 use crate::geo::{is_geo_label, remove_geo_labels};
+use crate::jails::untrusted_jail;
 use crate::mapping::{Mapped, Mapping, invalid};
 use crate::rules::Field;
 
@@ -30,14 +31,30 @@ struct PersonalRecord {
     mapping: Mapping,
 }
 
+impl Mapping {
+    /// Maps a record of the running source: counts it, and warns if its time is implausible. A filtered record gives
+    /// no event.
+    pub fn events(&self, record: &Record) -> Result<Vec<Fields>, Refusal> {
+        let mapped = self.map(record, None).inspect_err(|_| self.tally().count(None))?;
+        let Mapped::Events(events, name) = mapped else {
+            self.tally().count(Some(0));
+            return Ok(Vec::new());
+        };
+        self.tally().count(Some(events.len()));
+        if let Some(first) = events.first() {
+            self.tally().check_clock(first.created_at_ms, record.time_ms);
+            if let Some(jail) = untrusted_jail(first) {
+                self.tally().name_untrusted(jail);
+            }
+        }
+
+        Ok(Fields::of_record(self, record, events, name))
+    }
+}
+
 impl Fields {
     /// Wraps the events of one record. `name` is the record's person.
-    pub(crate) fn of_record(
-        mapping: &Mapping,
-        record: &Record,
-        events: Vec<Event>,
-        name: Option<String>,
-    ) -> Vec<Self> {
+    fn of_record(mapping: &Mapping, record: &Record, events: Vec<Event>, name: Option<String>) -> Vec<Self> {
         let personal = name
             .map(|name| Arc::new(PersonalRecord { name, record: record.clone(), mapping: mapping.clone() }));
         let is_secret = mapping.reader().is_some();

@@ -32,9 +32,7 @@ use tz::TimeZone;
 
 use crate::document::{Document, Parser};
 use crate::envelope;
-use crate::fields::Fields;
 use crate::geo::Geo;
-use crate::jails::untrusted_jail;
 use crate::person::PersonPaths;
 use crate::rules::{Field, Rules};
 use crate::tally::Tally;
@@ -147,25 +145,6 @@ impl Mapping {
     #[must_use]
     pub fn tally(&self) -> &Arc<Tally> {
         &self.tally
-    }
-
-    /// Maps a record of the running source: counts it, and warns if its time is implausible. A filtered record gives
-    /// no event.
-    pub fn events(&self, record: &Record) -> Result<Vec<Fields>, Refusal> {
-        let mapped = self.map(record, None).inspect_err(|_| self.tally.count(None))?;
-        let Mapped::Events(events, name) = mapped else {
-            self.tally.count(Some(0));
-            return Ok(Vec::new());
-        };
-        self.tally.count(Some(events.len()));
-        if let Some(first) = events.first() {
-            self.tally.check_clock(first.created_at_ms, record.time_ms);
-            if let Some(jail) = untrusted_jail(first) {
-                self.tally.name_untrusted(jail);
-            }
-        }
-
-        Ok(Fields::of_record(self, record, events, name))
     }
 
     /// Maps a record without counting it, with this pseudonym or an example. Producer, stream and sequence number are

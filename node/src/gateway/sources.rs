@@ -26,7 +26,7 @@ pub(super) struct SourceArgs {
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
     wazuh: Vec<String>,
     /// Read Falco's JSON output.
-    #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
+    #[arg(long, value_name = "FILE", groups = ["source_options", "presets"], hide_short_help = true)]
     falco: Vec<String>,
     /// Read the failed logins in auth.log, or in the `journal`.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]

@@ -24,7 +24,15 @@ pub(super) async fn with_finding(
     subject: &pb::Subject,
     scope: Option<&str>,
 ) -> Answer {
+    // In these cases the answer already has its cause: an approval, a kill switch, or a scope without policies.
+    if !subject.pending_rules.is_empty() || !subject.other_rules.is_empty() || scope == Some(ALL_TENANTS) {
+        return answer;
+    }
     let Some(item) = explained_finding(client, subject, scope).await else { return answer };
+    // An event after the proven height may have made a rule since.
+    if subject.as_of.as_ref().is_none_or(|as_of| item.height > as_of.height) {
+        return answer;
+    }
     // An event from before the end of the last rule has had its effect, and a missing block is not its failure.
     if ms(item.time) <= last_end_ms(subject) {
         return answer;

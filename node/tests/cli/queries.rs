@@ -91,7 +91,7 @@ async fn an_event_is_sent_explained_and_proven_offline() {
     assert!(rules["as_of"]["height"].as_u64().unwrap() >= sent["height"].as_u64().unwrap(), "{rules}");
     assert_eq!(cli(here, "rule list --scope acme").json()["rules"], rules["rules"]);
     assert_eq!(cli(here, "rule list --search").arg("no such text").json()["rules"][0], Value::Null);
-    let titles = ["rule.title", "pending_rules.rule.title"];
+    let titles = ["rule.title", "rule.target", "pending_rules.rule.title", "pending_rules.rule.target"];
     for (proven, unproven) in [(&rules, &[][..]), (&rule, &titles[..]), (&other, &titles[..])] {
         assert_eq!(proven["as_of"]["all_tenants"], true, "{proven}");
         assert_eq!(proven["as_of"]["unproven"], Value::from(unproven), "{proven}");

@@ -116,7 +116,9 @@ fn name_becomes_a_pseudonym_and_changes_no_other_field() {
         assert_eq!(event.title, format!("Failed SSH login as {pseudonym}"));
         assert_eq!(
             labels(&event),
-            format!("detector=sshd failure=connection home=false service=ssh target=web user={pseudonym}")
+            format!(
+                "account=invalid detector=sshd failure=connection home=false service=ssh target=web user={pseudonym}"
+            )
         );
         assert_eq!((event.entity_value.as_str(), process.decrypt(&event)), ("203.0.113.7", Ok(login(name))));
     }

@@ -19,7 +19,6 @@
 
 mod actions;
 mod admission;
-mod approvals;
 mod files;
 mod offline;
 mod pages;

@@ -297,15 +297,17 @@ fn findings_of_two_producers_of_one_tenant_make_a_rule(dev: &Dev) -> [String; 2]
     let subject = format!("{SUBJECT} --scope acme");
     let first = report(dev, "edge-1", "acme");
     let after_one = explanation(dev, &subject);
-    assert_snapshot!(after_one, @"
+    assert_snapshot!(after_one, @r#"
     ip 203.0.113.7 is not blocked
       because  no operator and no policy blocks the subject now
       score  [SCORE]
       producers  1
       score of  tenant acme
+      finding  Anomaly.Detected.v1 at [TIME] (event [ID])
+      its effect  no clause makes a rule for it; clause critical of policy */anomalies would need "anomalies" in producer.groups
       proven  height [N], [TIME] ([AGE] ago)
       complete for  tenant acme
-    ");
+    "#);
 
     // The command reports a reused sequence number immediately, despite a long timeout and one unreachable
     // node.

@@ -173,8 +173,8 @@ fn tenth_refuted_rule_casts_doubt_on_the_key(dev: &Dev, detector: &mut Producer)
       policy  clause  counted  within  last rule ended
       */anomalies  critical  0 of 1  –
 
-      id  pending rule  because  proposed by  open until  reason
-      [ID]  deny ip 198.51.100.11, for tenant acme, priority 100, lasting [DURATION]  propose_if holds  policy */anomalies  [TIME]  policy */anomalies revision 10, clause critical: 1 event, offence 1
+      id  attack  pending rule  because  proposed by  open until  reason
+      [ID]  –  deny ip 198.51.100.11, for tenant acme, priority 100, lasting [DURATION]  propose_if holds  policy */anomalies  [TIME]  policy */anomalies revision 10, clause critical: 1 event, offence 1
     ");
 }
 

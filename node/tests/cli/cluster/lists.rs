@@ -79,7 +79,7 @@ fn doubtful_file_changes_nothing(dev: &Dev) {
     for (arguments, file) in [
         ("a", "#nothing"),
         ("a", "<html> 192.0.2.1"),
-        ("a --yes", r#"{"cidr":"192.0.2.0/24"}"#),
+        ("a --yes", r#"{"range":"192.0.2.0/24"}"#),
         ("a", "192.0.2.9"),
         ("a", "192.0.2.9 44.0.0.0/11"),
         ("a --allow", "192.0.2.1"),
@@ -109,10 +109,10 @@ fn doubtful_file_changes_nothing(dev: &Dev) {
       because  the file looks like a web page
       next  check the file; if it is right, repeat the command with --yes
     --- exit code 2
-    $ a --yes, with {"cidr":"192.0.2.0/24"}
+    $ a --yes, with {"range":"192.0.2.0/24"}
     --- stderr
-    error: list.txt is a web page or has an unknown format: line 1 `{"cidr":"192.0.2.0/24"}`
-      do  use a plain list, with one address, prefix or name on each line
+    error: list.txt is a web page or has an unknown format: line 1 `{"range":"192.0.2.0/24"}`
+      do  use a list with one address, prefix, name or JSON object on each line
     --- exit code 2
     $ a, with 192.0.2.9
     list a of tenant acme was not changed
@@ -308,8 +308,8 @@ fn address_finds_the_rules_of_its_64(dev: &Dev) {
       policy  clause  counted  within  last rule ended
       acme/sharing  ask  0 of 1  –
 
-      id  pending rule  because  proposed by  open until  reason
-      [ID]  deny cidr 2001:db8:7::/64, for tenant acme, priority 100, lasting [DURATION]  proposed by its policy  policy acme/sharing  [TIME]  policy acme/sharing revision 1, clause ask: 1 event, offence 1
+      id  attack  pending rule  because  proposed by  open until  reason
+      [ID]  –  deny cidr 2001:db8:7::/64, for tenant acme, priority 100, lasting [DURATION]  proposed by its policy  policy acme/sharing  [TIME]  policy acme/sharing revision 1, clause ask: 1 event, offence 1
     ");
     approve(dev, "2001:db8:7::9", "approved: deny cidr 2001:db8:7::/64");
     act(dev, "rule lift 2001:db8:7::9 --reason ours", "lifted: deny cidr 2001:db8:7::/64");

@@ -126,8 +126,8 @@ fn rule_of_a_policy_names_its_cause_and_can_be_lifted(dev: &Dev) {
       acme/ssh  guessing  1 of 2  1h  –
       acme/trial  any  0 of 1  –
 
-      id  pending rule  because  proposed by  open until  reason
-      [ID]  deny ip 203.0.113.7, for tenant acme, priority 100, lasting [DURATION]  shadow  policy acme/trial  [TIME]  policy acme/trial revision 2, clause any: 1 event, offence 1
+      id  attack  pending rule  because  proposed by  open until  reason
+      [ID]  –  deny ip 203.0.113.7, for tenant acme, priority 100, lasting [DURATION]  shadow  policy acme/trial  [TIME]  policy acme/trial revision 2, clause any: 1 event, offence 1
     ");
     let second = send_finding(dev, 2, "203.0.113.7", "ssh");
     let explained = dev.cli("rule explain 203.0.113.7").ok();
@@ -148,8 +148,8 @@ fn rule_of_a_policy_names_its_cause_and_can_be_lifted(dev: &Dev) {
       event  title  sensor  severity  decided at
       [ID]  Login.Fail.v1  key edge-1  unknown  [TIME]
 
-      id  pending rule  because  proposed by  open until  reason
-      [ID]  deny ip 203.0.113.7, for tenant acme, priority 100, lasting [DURATION]  shadow  policy acme/trial  [TIME]  policy acme/trial revision 2, clause any: 1 event, offence 1
+      id  attack  pending rule  because  proposed by  open until  reason
+      [ID]  –  deny ip 203.0.113.7, for tenant acme, priority 100, lasting [DURATION]  shadow  policy acme/trial  [TIME]  policy acme/trial revision 2, clause any: 1 event, offence 1
     ");
     let short_id = &second["event_id"].as_str().unwrap()[..16];
     assert!(
@@ -318,8 +318,8 @@ fn rule_for_all_needs_the_key_of_another_owner(dev: &Dev) {
       proven  height [N], [TIME] ([AGE] ago)
       complete for  every tenant
 
-      id  pending rule  because  proposed by  open until  reason
-      [ID]  deny ip 198.51.100.7, for all tenants, priority 500, lasting 60 min  needs a second operator  operator  [TIME]  worm
+      id  attack  pending rule  because  proposed by  open until  reason
+      [ID]  –  deny ip 198.51.100.7, for all tenants, priority 500, lasting 60 min  needs a second operator  operator  [TIME]  worm
     ");
 
     for key in ["operator.key", "spare.key"] {

@@ -7,7 +7,7 @@ use std::io;
 use rustix::net::netlink::NETFILTER;
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType};
 
-use super::kernel::{FAMILY_INET, FLAG_REQUEST, HEADER_BYTES, SUBSYSTEM_NFTABLES};
+use super::netlink::{FAMILY_INET, FLAG_REQUEST, HEADER_BYTES, SUBSYSTEM_NFTABLES};
 
 /// The names of the table's counters: for the packets from a blocked address, and for those to one.
 pub(super) const COUNTERS: [&str; 2] = ["source", "destination"];

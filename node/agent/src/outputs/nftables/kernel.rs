@@ -15,6 +15,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::counters::{self, Count};
+use super::netlink::{FAMILY_INET, FLAG_REQUEST, HEADER_BYTES, SUBSYSTEM_NFTABLES};
 
 /// `nft` has 60 s. It loads 100,000 elements in about one.
 const NFT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -23,14 +24,9 @@ const DATAGRAM_BYTES_MAX: usize = 64 << 10;
 /// One look reads at most 4,096 datagrams. More count as a change.
 const DATAGRAMS_MAX: usize = 4096;
 
-// The numbers are those of `linux/netfilter/nfnetlink.h` and `nf_tables.h`.
-pub(super) const SUBSYSTEM_NFTABLES: u16 = 10;
+// The numbers are those of `linux/netfilter/nf_tables.h`.
 const NEW_GENERATION: u16 = SUBSYSTEM_NFTABLES << 8 | 15;
 const GET_GENERATION: u16 = SUBSYSTEM_NFTABLES << 8 | 16;
-pub(super) const FLAG_REQUEST: u16 = 1;
-pub(super) const FAMILY_INET: u8 = 1;
-/// The size of the headers of netlink and of netfilter.
-pub(super) const HEADER_BYTES: u8 = 20;
 
 /// The receiver of scripts.
 pub(in crate::outputs) trait Kernel {

@@ -6,6 +6,7 @@
 
 mod counters;
 mod kernel;
+mod netlink;
 mod script;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -3,6 +3,8 @@
 //! A plan needs only the rows of its subject, the policies and the pending rules. Facts that need all rules or all agents
 //! are hints: they have a time limit, and the preview says when one is missing.
 
+mod approvals;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -22,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::approvals::{Attack, Waiting};
+use self::approvals::{Attack, Waiting};
 
 /// The confirmation replaces this reason.
 pub(crate) const NO_REASON: &str = "not given";

@@ -17,7 +17,7 @@ use cybermesh_service::Failure;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use crate::plan::{NO_REASON, Plan, subject_of};
+use super::{NO_REASON, Plan, subject_of};
 
 /// One preview has at most 50 rules, which a person can still read, and which one page of the console lists.
 const RULES_MAX: usize = 50;
