@@ -209,7 +209,7 @@ groups:
   # Each node also evaluates these alerts itself, and shows them in /v1/health and `cybermesh node doctor`.
   - name: cybermesh-checks
     rules:
-      # `make bless` writes the rest of this file from node/api/src/health/alerts/mod.rs.
+      # `make bless` writes the rest of this file from node/validator/api/src/health/alerts/mod.rs.
       - alert: NothingDecided
         expr: max(cybermesh_engine_certified_height) - max(cybermesh_engine_certified_height offset 1m) == 0 or absent(cybermesh_engine_certified_height)
         for: 30s

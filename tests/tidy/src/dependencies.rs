@@ -8,8 +8,7 @@ use crate::tree::assert_no_findings;
 const ORDER: [&str; 8] = ["proto", "consensus", "executor", "mempool", "state", "ingest", "node", "tests"];
 
 /// The crates of a validator.
-const VALIDATOR: &[&str] =
-    &["consensus", "mempool", "state", "node/net", "node/engine", "node/join", "node/api", "node/server"];
+const VALIDATOR: &[&str] = &["consensus", "mempool", "state", "node/validator"];
 /// The crates that use keys, sockets, disks or clocks.
 const IMPURE: &[&str] = &[
     "proto/keys",
@@ -19,10 +18,10 @@ const IMPURE: &[&str] = &[
     "proto/metrics",
     "state",
     "ingest",
-    "node/net",
-    "node/engine",
-    "node/api",
-    "node/server",
+    "node/validator/net",
+    "node/validator/engine",
+    "node/validator/api",
+    "node/validator/server",
 ];
 
 /// The imports that the order would allow, but the design does not: no folder on the left uses one on the right.
@@ -30,12 +29,18 @@ const APART: &[(&[&str], &[&str])] = &[
     (&["ingest", "node/agent", "node/auditor", "node/console", "node/terminal"], VALIDATOR),
     (VALIDATOR, &["ingest", "executor/policy"]),
     // The simulator must control every source of nondeterminism.
-    (&["proto/model", "proto/verify", "consensus", "mempool", "node/join", "tests/sim"], IMPURE),
+    (&["proto/model", "proto/verify", "consensus", "mempool", "node/validator/join", "tests/sim"], IMPURE),
     // Only the engine joins ordering and execution.
-    (&["executor", "mempool", "state", "node/net"], &["consensus", "proto/service", "proto/client"]),
-    (&["consensus", "node/net"], &["proto/model", "executor", "mempool", "state", "node/engine"]),
+    (
+        &["executor", "mempool", "state", "node/validator/net"],
+        &["consensus", "proto/service", "proto/client"],
+    ),
+    (
+        &["consensus", "node/validator/net"],
+        &["proto/model", "executor", "mempool", "state", "node/validator/engine"],
+    ),
     // The engine reaches peers through a trait.
-    (&["node/engine"], &["node/net", "proto/service", "proto/client"]),
+    (&["node/validator/engine"], &["node/validator/net", "proto/service", "proto/client"]),
 ];
 
 fn is_in(folder: &str, ancestor: &str) -> bool {

@@ -8,7 +8,7 @@ use crate::manifest::members;
 use crate::tree::{assert_no_findings, root};
 
 /// Crates whose result every replica must reproduce. These crates get the whole list of forbidden names.
-const DETERMINISTIC: &[&str] = &["proto", "consensus", "mempool", "executor", "node/join"];
+const DETERMINISTIC: &[&str] = &["proto", "consensus", "mempool", "executor", "node/validator/join"];
 /// The folders that get the list without its deterministic part. Clippy uses the nearest file upwards, so
 /// `proto/keys`, which does I/O, needs a copy of its own below `proto`.
 const COMMON: &[&str] =

@@ -200,7 +200,7 @@ fn routes() -> Vec<String> {
             routes.extend(verbs.map(|verb| format!("{} {path}", verb.to_uppercase())));
         }
     }
-    for call in include_str!("../../../api/src/http/mod.rs").split(".route(").skip(1) {
+    for call in include_str!("../../../validator/api/src/http/mod.rs").split(".route(").skip(1) {
         let mut parts = call.splitn(3, '"').skip(1);
         let (path, handler) = (parts.next().unwrap(), parts.next().unwrap());
         assert!(handler.trim_start_matches([',', ' ', '\n']).starts_with("get("), "{path} is no GET route");

@@ -10,7 +10,7 @@ use crate::health::sample::{
 
 /// The generated alerts follow this line, at the end of the file.
 const GENERATED: &str =
-    "      # `make bless` writes the rest of this file from node/api/src/health/alerts/mod.rs.\n";
+    "      # `make bless` writes the rest of this file from node/validator/api/src/health/alerts/mod.rs.\n";
 
 /// Returns a condition in PromQL, and whether each node has a result of its own.
 fn expression(condition: Condition) -> (String, bool) {
@@ -63,7 +63,7 @@ fn rule(alert: &Alert) -> String {
 
 #[test]
 fn rules_of_prometheus_are_current() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/prometheus/rules.yml");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../deploy/prometheus/rules.yml");
     let found = std::fs::read_to_string(path).unwrap();
     let (written, _) = found.split_once(GENERATED).unwrap();
     let expected = format!("{written}{GENERATED}{}", ALERTS.iter().map(rule).collect::<String>());

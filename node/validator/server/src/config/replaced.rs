@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     fn every_replacement_is_a_setting_and_is_documented() {
-        let document = include_str!("../../../../docs/reference/node.md");
+        let document = include_str!("../../../../../docs/reference/node.md");
         let exists = |name| KEYS.iter().any(|key| key.name == name);
         for (variable, replacement) in REPLACED {
             assert!(document.contains(&format!("| `{variable}` | {replacement} |")), "{variable}");

@@ -20,12 +20,12 @@ A metric with labels may appear only after its first use. [Reading the metrics](
 
 /// A metric belongs to the first section whose folder has its declaration.
 const SECTIONS: [(&str, &str); 11] = [
-    ("node/server/src/telemetry", "Node: outcomes and delays"),
-    ("node/server/src/health", "Node: rules, policies and agents"),
-    ("node/engine", "Node: consensus, mempool and disk"),
-    ("node/server", "Node: joining and stores"),
-    ("node/net", "Node: peers"),
-    ("node/api", "Node: API and audit log"),
+    ("node/validator/server/src/telemetry", "Node: outcomes and delays"),
+    ("node/validator/server/src/health", "Node: rules, policies and agents"),
+    ("node/validator/engine", "Node: consensus, mempool and disk"),
+    ("node/validator/server", "Node: joining and stores"),
+    ("node/validator/net", "Node: peers"),
+    ("node/validator/api", "Node: API and audit log"),
     ("ingest/bridge", "Bridge"),
     ("ingest/gateway", "Gateway"),
     ("ingest/forward", "Forwarder"),
@@ -36,9 +36,9 @@ const SECTIONS: [(&str, &str); 11] = [
 /// The file, type and label of each metric that is registered without a table.
 const SINGLES: [(&str, &str, &str); 4] = [
     ("ingest/forward/src/metrics.rs", "gauge", "`sink`"),
-    ("node/api/src/transport/address_filter.rs", "counter", "`listener`"),
-    ("node/server/src/run/memory.rs", "gauge", "`what`"),
-    ("node/server/src/run/scrub.rs", "gauge", ""),
+    ("node/validator/api/src/transport/address_filter.rs", "counter", "`listener`"),
+    ("node/validator/server/src/run/memory.rs", "gauge", "`what`"),
+    ("node/validator/server/src/run/scrub.rs", "gauge", ""),
 ];
 
 /// Returns the Rust files below a path.
@@ -100,7 +100,7 @@ fn single(file: &Path, source: &str) -> Option<[String; 4]> {
 
 #[test]
 fn generated_page_of_metrics_is_current() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
     let mut sections = SECTIONS.map(|(folder, heading)| (root.join(folder), heading, Vec::new()));
 
     let folders = ["consensus", "executor", "ingest", "mempool", "node", "proto", "state"];
