@@ -14,12 +14,12 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 /// Returns an expression that lists the name and text of each script and style sheet of the console.
 fn console_files() -> Result<String, Box<dyn Error>> {
-    println!("cargo:rerun-if-changed=..");
+    println!("cargo:rerun-if-changed=../web");
     let mut entries = Vec::new();
-    for file in fs::read_dir("..")? {
+    for file in fs::read_dir("../web")? {
         let name = file?.file_name().to_string_lossy().into_owned();
         if !name.starts_with('.') && (name.ends_with(".js") || name.ends_with(".css")) {
-            let path = format!(r#"concat!(env!("CARGO_MANIFEST_DIR"), "/../", {name:?})"#);
+            let path = format!(r#"concat!(env!("CARGO_MANIFEST_DIR"), "/../web/", {name:?})"#);
             entries.push(format!("({name:?}, include_str!({path}))"));
         }
     }

@@ -69,7 +69,7 @@ export const tests = {
 
   async 'the pages have at most 200 KB, compressed and without the module'(t) {
     const { cluster } = await shared();
-    const names = readdirSync(new URL('node/console', ROOT)).filter((name) => /\.(js|css)$/.test(name));
+    const names = readdirSync(new URL('node/console/web', ROOT)).filter((name) => /\.(js|css)$/.test(name));
     const files = await Promise.all(
       ['/', ...names.map((name) => `/console/${name}`)].map((path) => served(cluster, path)),
     );

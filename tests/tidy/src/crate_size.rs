@@ -13,7 +13,7 @@ use crate::tree::{File, assert_no_findings, files};
 const CRATE_LINES_MAX: usize = 12_000;
 
 /// The parts in other languages, which have the same limit as a crate.
-const OTHER_PARTS: [&str; 3] = ["node/console", "deploy/kits/go", "deploy/kits/python"];
+const OTHER_PARTS: [&str; 3] = ["node/console/web", "deploy/kits/go", "deploy/kits/python"];
 
 fn is_product(file: &File) -> bool {
     let Some((stem, ending)) = file.path.rsplit_once('.') else { return false };
@@ -22,7 +22,7 @@ fn is_product(file: &File) -> bool {
         || stem.ends_with("_tests");
     let is_generated = file.text.lines().next().is_some_and(|line| line.contains("@generated"));
     let is_script = ["js", "css", "html", "go", "py"].contains(&ending)
-        && ["node/console/", "deploy/kits/"].iter().any(|folder| stem.starts_with(folder));
+        && ["node/console/web/", "deploy/kits/"].iter().any(|folder| stem.starts_with(folder));
     (ending == "rs" || is_script) && !is_test && !is_generated
 }
 

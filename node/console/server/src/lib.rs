@@ -1,4 +1,4 @@
-//! Serves the console: the pages of `node/console/`, and the WebAssembly module that verifies proofs in the browser.
+//! Serves the console: the pages of `node/console/web/`, and the WebAssembly module that verifies proofs in the browser.
 //!
 //! A node uses only [`page`]. A [`Console`] runs on the analyst's machine. It also forwards the pages' reads to a node,
 //! and signs their actions with an operator's key (ADR 0074).
