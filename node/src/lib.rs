@@ -5,36 +5,19 @@
 //!
 //! This crate parses and prints; the libraries do the work. No product crate depends on this crate.
 //!
-//! | folder | content | imports |
+//! | directory | content | imports |
 //! |---|---|---|
-//! | `program` | the first words, the help and the reference | the groups |
-//! | `agent` to `status` | one group of commands for each first word | `shared` |
-//! | `shared` | the options and texts of several groups | only libraries |
+//! | `program` | the first words, the help and the reference | all below |
+//! | `commands` | one group of commands for each first word | all below |
+//! | `shared` | the options and texts of several groups | all below |
+//! | `login` | a user's login at an OpenID Connect issuer | only libraries |
+//! | `terminal` | tables, failures and progress | only libraries |
 
-mod agent;
-mod audit;
-mod auth;
-mod authz;
-mod bench;
-mod bridge;
-mod cluster;
-mod console;
-mod dev;
-mod dlq;
-pub mod event;
-mod forward;
-mod gateway;
-mod gov;
-mod key;
+mod commands;
 mod login;
-mod node;
-mod policy;
 mod program;
-mod proof;
-mod rule;
 mod shared;
-mod start;
-mod status;
+mod terminal;
 
 use std::io::Write as _;
 use std::process::ExitCode;

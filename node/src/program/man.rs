@@ -4,11 +4,11 @@ use std::path::Path;
 
 use clap::{Arg, Command};
 use cybermesh_service::Failure;
-use cybermesh_terminal::Answer;
 
 use super::catalog::{
     COMMON_OPTIONS, CommonOptions, EXIT_CODES, commands, examples, meaning, sentence, spelled,
 };
+use crate::terminal::Answer;
 
 const HEAD: &str = "# Commands\n\n\
     This page lists every command of `cybermesh`, with the same text as `cybermesh COMMAND --help`. \

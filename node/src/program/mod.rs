@@ -23,8 +23,9 @@ use std::sync::atomic::Ordering;
 
 use clap::{ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use cybermesh_service::{Failure, files};
-use cybermesh_terminal::answer::{OWES_NOTE, print_failure};
-use cybermesh_terminal::{Answer, Format, progress};
+
+use crate::terminal::answer::{OWES_NOTE, print_failure};
+use crate::terminal::{Answer, Format, progress};
 
 /// The answer to `--version`.
 static VERSION: LazyLock<String> =
@@ -67,71 +68,71 @@ struct ManualArgs {
 #[derive(Subcommand)]
 enum Group {
     /// Run a development cluster on this machine until Ctrl-C.
-    Dev(Box<crate::dev::Arguments>),
+    Dev(Box<crate::commands::dev::Arguments>),
     /// Show whether the cluster can block, and what needs attention.
     ///
     /// The exit code is 3 if the cluster as a whole cannot block. One missing node or one silent agent is only a warning.
-    Status(Box<crate::status::Arguments>),
+    Status(Box<crate::commands::status::Arguments>),
     /// See attacks and act on them in a browser on this machine, until Ctrl-C.
     ///
     /// The command serves its own pages, and forwards their reads with your certificate or token to the first node
     /// that answers. With an operator's key, it signs each action that you confirm. Actions need the nodes' gRPC
     /// addresses from endpoints.json.
-    Console(Box<crate::console::Arguments>),
+    Console(Box<crate::commands::console::Arguments>),
     /// Log in at your identity provider, for all commands.
     ///
     /// The issuer and the client come from `login` in endpoints.json. A login admits you to the nodes; only a
     /// registered key acts.
-    Login(Box<crate::login::Arguments>),
+    Login(Box<crate::commands::login::Arguments>),
     /// Block (`deny`) and unblock (`lift`) an address or other subject; list and explain rules.
-    Rule(Box<crate::rule::Arguments>),
+    Rule(Box<crate::commands::rule::Arguments>),
     /// List, rank and judge what detectors have reported; sign and send events.
-    Event(Box<crate::event::Arguments>),
+    Event(Box<crate::commands::event::Arguments>),
     /// Save the proof of a decision, verify proofs offline, and show the proven state.
-    Proof(Box<crate::proof::Arguments>),
+    Proof(Box<crate::commands::proof::Arguments>),
     /// Write, test and add the policies that say what gets blocked.
-    Policy(Box<crate::policy::Arguments>),
+    Policy(Box<crate::commands::policy::Arguments>),
     /// Turn the log of a detector (sensor) into signed events; list the detectors.
     ///
     /// Without a verb, the command reads log files, Kafka, Redis, HTTP or a socket until Ctrl-C. A new detector first
     /// needs a folder with a key, which `cybermesh auth register --signs` makes. To send the earlier records of a log,
     /// give its source `begin = "oldest"` in --config before the first start.
-    Gateway(Box<crate::gateway::Arguments>),
+    Gateway(Box<crate::commands::gateway::Arguments>),
     /// Enforce rules on this host, or manage tickets and agents.
     ///
     /// Without a verb, the command runs the agent until Ctrl-C, like the small program `cybermesh-agent`.
     /// On a host without an enrolled agent, the default of --home is the agent of `cybermesh dev`.
-    Agent(Box<crate::agent::Arguments>),
+    Agent(Box<crate::commands::agent::Arguments>),
     /// Deliver verified records to Redis, PostgreSQL, EventBridge, Kafka and HTTP endpoints.
-    Forward(Box<crate::forward::Arguments>),
+    Forward(Box<crate::commands::forward::Arguments>),
     /// Submit the events on Kafka to the cluster, and write its records to Kafka.
     ///
     /// The credential needs the role `bridge`. Run two or more bridges: they share the work through consumer groups.
-    Bridge(Box<crate::bridge::Arguments>),
+    Bridge(Box<crate::commands::bridge::Arguments>),
     /// List, show, retry and purge dead letters.
-    Dlq(Box<crate::dlq::Arguments>),
+    Dlq(Box<crate::commands::dlq::Arguments>),
     /// Add a detector (sensor) or another client; list, renew and revoke credentials.
-    Auth(Box<crate::auth::Arguments>),
+    Auth(Box<crate::commands::auth::Arguments>),
     /// Manage roles and grants, and check the rights of a principal.
-    Authz(Box<crate::authz::Arguments>),
+    Authz(Box<crate::commands::authz::Arguments>),
     /// Create, register and revoke the keys that sign events or read encrypted payloads.
-    Key(Box<crate::key::Arguments>),
+    Key(Box<crate::commands::key::Arguments>),
     /// Add or replace validators and administrators, set parameters, and sign motions.
-    Gov(Box<crate::gov::Arguments>),
+    Gov(Box<crate::commands::gov::Arguments>),
     /// Follow the history; list, export and verify the audit logs.
-    Audit(Box<crate::audit::Arguments>),
+    Audit(Box<crate::commands::audit::Arguments>),
     /// Set up a cluster or the home of a new node; recover from the loss of a quorum.
-    Cluster(Box<crate::cluster::Arguments>),
+    Cluster(Box<crate::commands::cluster::Arguments>),
     /// Run a node.
-    Start(Box<crate::start::Arguments>),
+    Start(Box<crate::commands::start::Arguments>),
     /// Diagnose, configure, back up and restore a node.
-    Node(Box<crate::node::Arguments>),
+    Node(Box<crate::commands::node::Arguments>),
     /// Measure the throughput and latency of the cluster.
     ///
     /// With --broker, the events go to `ai.anomalies.v1`, and each counts as certified when its record arrives on
     /// `control.events.v1`. The events are real, so your policies may block their subjects, which lie in the unused
     /// network 240.0.0.0/5.
-    Bench(Box<crate::bench::Arguments>),
+    Bench(Box<crate::commands::bench::Arguments>),
 }
 
 /// Runs the command of this process, prints its result and returns the exit code.
@@ -180,28 +181,28 @@ fn keeps_the_terminal(matches: &ArgMatches) -> bool {
 
 fn dispatch(group: Group, format: Format) -> Result<Answer, Failure> {
     match group {
-        Group::Dev(arguments) => crate::dev::run(*arguments, format),
-        Group::Status(arguments) => crate::status::run(*arguments, format),
-        Group::Console(arguments) => crate::console::run(*arguments, format),
-        Group::Login(arguments) => crate::login::run(&arguments),
-        Group::Rule(arguments) => crate::rule::run(*arguments, format),
-        Group::Event(arguments) => crate::event::run(*arguments, format),
-        Group::Proof(arguments) => crate::proof::run(*arguments, format),
-        Group::Policy(arguments) => crate::policy::run(*arguments, format),
-        Group::Gateway(arguments) => crate::gateway::run(*arguments, format),
-        Group::Agent(arguments) => crate::agent::run(*arguments, format),
-        Group::Forward(arguments) => crate::forward::run(*arguments, format),
-        Group::Bridge(arguments) => crate::bridge::run(*arguments, format),
-        Group::Dlq(arguments) => crate::dlq::run(*arguments, format),
-        Group::Auth(arguments) => crate::auth::run(*arguments, format),
-        Group::Authz(arguments) => crate::authz::run(*arguments, format),
-        Group::Key(arguments) => crate::key::run(*arguments, format),
-        Group::Gov(arguments) => crate::gov::run(*arguments, format),
-        Group::Audit(arguments) => crate::audit::run(*arguments),
-        Group::Cluster(arguments) => crate::cluster::run(*arguments, format),
-        Group::Start(arguments) => crate::start::run(*arguments, format),
-        Group::Node(arguments) => crate::node::run(*arguments, format),
-        Group::Bench(arguments) => crate::bench::run(*arguments, format),
+        Group::Dev(arguments) => crate::commands::dev::run(*arguments, format),
+        Group::Status(arguments) => crate::commands::status::run(*arguments, format),
+        Group::Console(arguments) => crate::commands::console::run(*arguments, format),
+        Group::Login(arguments) => crate::commands::login::run(&arguments),
+        Group::Rule(arguments) => crate::commands::rule::run(*arguments, format),
+        Group::Event(arguments) => crate::commands::event::run(*arguments, format),
+        Group::Proof(arguments) => crate::commands::proof::run(*arguments, format),
+        Group::Policy(arguments) => crate::commands::policy::run(*arguments, format),
+        Group::Gateway(arguments) => crate::commands::gateway::run(*arguments, format),
+        Group::Agent(arguments) => crate::commands::agent::run(*arguments, format),
+        Group::Forward(arguments) => crate::commands::forward::run(*arguments, format),
+        Group::Bridge(arguments) => crate::commands::bridge::run(*arguments, format),
+        Group::Dlq(arguments) => crate::commands::dlq::run(*arguments, format),
+        Group::Auth(arguments) => crate::commands::auth::run(*arguments, format),
+        Group::Authz(arguments) => crate::commands::authz::run(*arguments, format),
+        Group::Key(arguments) => crate::commands::key::run(*arguments, format),
+        Group::Gov(arguments) => crate::commands::gov::run(*arguments, format),
+        Group::Audit(arguments) => crate::commands::audit::run(*arguments),
+        Group::Cluster(arguments) => crate::commands::cluster::run(*arguments, format),
+        Group::Start(arguments) => crate::commands::start::run(*arguments, format),
+        Group::Node(arguments) => crate::commands::node::run(*arguments, format),
+        Group::Bench(arguments) => crate::commands::bench::run(*arguments, format),
     }
 }
 

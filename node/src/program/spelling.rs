@@ -7,9 +7,9 @@ use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, Error, ValueEnum as _};
-use cybermesh_terminal::Format;
 
 use super::catalog::{begins_with, spelled};
+use crate::terminal::Format;
 
 /// Lists the words that are no commands, each with its replacement. The first match counts.
 pub(super) fn replaced() -> impl Iterator<Item = (&'static str, &'static str)> {

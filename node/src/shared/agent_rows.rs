@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use cybermesh_answers::{optional, pb};
-use cybermesh_terminal::Answer;
+
+use crate::terminal::Answer;
 
 /// Adds an event's title, labels and reader, its migrated content, and the content of an agent's event.
 pub(crate) fn with_content(answer: Answer, event: &pb::Event, details: &pb::EventDetails) -> Answer {

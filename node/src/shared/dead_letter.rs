@@ -3,7 +3,8 @@
 use cybermesh_kafka::dlq_entry::{DlqEntry, Original};
 use cybermesh_proto::Code;
 use cybermesh_service::time::utc_from_ms;
-use cybermesh_terminal::{Answer, printable};
+
+use crate::terminal::{Answer, printable};
 
 /// Adds the fields of a dead letter to `answer`.
 pub(crate) fn describe(answer: Answer, entry: &DlqEntry) -> Answer {

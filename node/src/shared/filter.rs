@@ -8,11 +8,11 @@ use cybermesh_client::prefix::Prefix;
 use cybermesh_proto::Code;
 use cybermesh_service::Failure;
 use cybermesh_service::time::parse_time;
-use cybermesh_terminal::Answer;
-use cybermesh_terminal::answer::SEVERITIES;
 
 use super::person::{PERSON, PersonsArg};
 use super::rule_rows::{parse_one_tenant, parse_subject};
+use crate::terminal::Answer;
+use crate::terminal::answer::SEVERITIES;
 
 /// A node returns at most 1,000 rows at once.
 pub(crate) const PAGE_MAX: u32 = 1000;

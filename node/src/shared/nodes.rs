@@ -10,15 +10,16 @@ use cybermesh_answers::{ms, optional, pb};
 use cybermesh_client::{Channels, Cluster, Endpoint, Endpoints, LoginSettings};
 use cybermesh_kafka::Connection;
 use cybermesh_local::pointer;
-use cybermesh_login::Login;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::{ChainId, Digest};
 use cybermesh_server::home::CLIENT_TOKEN;
 use cybermesh_service::time::{format_duration, now_ms, utc_from_ms};
 use cybermesh_service::tls::{KeyExchange, PQC_REMEDY, TlsSettings};
 use cybermesh_service::{Failure, files};
-use cybermesh_terminal::Answer;
-use cybermesh_terminal::answer::note_dev;
+
+use crate::login::Login;
+use crate::terminal::Answer;
+use crate::terminal::answer::note_dev;
 
 /// Options that select nodes. The defaults come from `endpoints.json` in $CYBERMESH_HOME, in the working
 /// directory, or of the running `cybermesh dev`.
@@ -101,7 +102,7 @@ impl NodeArgs {
             })?,
             (None, Some(settings)) if uses_folder => {
                 let login = login_of(settings, chain, &folder)?;
-                self.channels(tls, true)?.with_tokens(cybermesh_login::KEEP_MS, move || login.token())
+                self.channels(tls, true)?.with_tokens(crate::login::KEEP_MS, move || login.token())
             }
             (None, _) => self.channels(tls, false)?,
         };

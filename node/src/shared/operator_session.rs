@@ -7,11 +7,11 @@ use cybermesh_client::{Cluster, ProvenItem};
 use cybermesh_keys::KeySet;
 use cybermesh_server::home::OPERATOR_KEY;
 use cybermesh_service::Failure;
-use cybermesh_terminal::{Answer, progress};
 
 use super::nodes::NodeArgs;
 use super::outcome;
 use super::passphrase::PassphraseFile;
+use crate::terminal::{Answer, progress};
 
 #[derive(clap::Args)]
 pub(crate) struct KeyArgs {

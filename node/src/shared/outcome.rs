@@ -12,8 +12,9 @@ use cybermesh_proto::limits::ITEM_BYTES_MAX;
 use cybermesh_proto::{ItemId, Outcome, Refusal};
 use cybermesh_service::time::utc_from_ms;
 use cybermesh_service::{Exit, Failure, files};
-use cybermesh_terminal::{Answer, progress};
 use cybermesh_verify::{Assurance, VerifiedReceipt};
+
+use crate::terminal::{Answer, progress};
 
 /// Returns the bundle in a line of `event sign`, and all other input as it is.
 pub(crate) fn without_envelope(bytes: Vec<u8>) -> Vec<u8> {

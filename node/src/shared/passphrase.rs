@@ -6,7 +6,8 @@ use clap::Args;
 use cybermesh_keys::KeySet;
 use cybermesh_server::home::{KeyProtection, open_keys, passphrase_from};
 use cybermesh_service::{Failure, files};
-use cybermesh_terminal::progress;
+
+use crate::terminal::progress;
 
 /// Minimum passphrase length in characters. No key derivation makes a shorter passphrase safe.
 const PASSPHRASE_MIN: usize = 12;

@@ -3,10 +3,10 @@
 use cybermesh_answers::json::names::ruleaction;
 use cybermesh_answers::{ms, pb};
 use cybermesh_service::time::format_duration;
-use cybermesh_terminal::Answer;
-use cybermesh_terminal::answer::shown;
 
 use super::rule_rows::{creator, describe_rule};
+use crate::terminal::Answer;
+use crate::terminal::answer::shown;
 
 /// An approval names 32 hex digits of the id. A proposer finds two rules with the same 16 digits in about 2^32 tries.
 pub(crate) const ID_DIGITS: usize = 32;

@@ -4,10 +4,10 @@ use cybermesh_client::rights::ProvenRights;
 use cybermesh_proto::message::pb::control::v1::SetRights;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_service::Failure;
-use cybermesh_terminal::Answer;
 
 use super::motion::Signing;
 use super::nodes::as_of;
+use crate::terminal::Answer;
 
 impl Signing {
     /// Approves the changes, if there are any.

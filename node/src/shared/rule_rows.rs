@@ -9,9 +9,9 @@ use cybermesh_model::subject::Subject;
 use cybermesh_proto::scope::{is_scope, is_tenant};
 use cybermesh_service::Failure;
 use cybermesh_service::time::format_duration;
-use cybermesh_terminal::answer::shown;
 
 use super::person::{PERSON, PersonsArg};
+use crate::terminal::answer::shown;
 
 #[derive(Args)]
 pub(crate) struct Target {

@@ -5,10 +5,10 @@ use std::os::fd::AsFd as _;
 use std::path::Path;
 
 use cybermesh_service::Failure;
-use cybermesh_terminal::{Answer, progress};
 use cybermesh_verify::VerifiedHead;
 
 use super::nodes::as_of;
+use crate::terminal::{Answer, progress};
 
 /// Opens a file, or standard input for `-`.
 pub(crate) fn open(path: &Path) -> Result<File, Failure> {

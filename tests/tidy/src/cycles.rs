@@ -252,9 +252,8 @@ fn group_of_commands_imports_no_other_group() {
     let files = without_unit_tests("node/src");
     let mut findings = Vec::new();
     for (from, imports) in between_siblings(&files) {
-        if parent(from) == Some("node/src") && from != "node/src/program" {
-            let groups = imports.iter().filter(|(to, _)| **to != "node/src/shared");
-            findings.extend(groups.map(|(to, item)| format!("{from} -> {to} ({item})")));
+        if parent(from) == Some("node/src/commands") {
+            findings.extend(imports.iter().map(|(to, item)| format!("{from} -> {to} ({item})")));
         }
     }
     assert_no_findings(&findings, "Move the item into a library, or into node/src/shared.");

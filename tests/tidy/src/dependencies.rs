@@ -26,7 +26,7 @@ const IMPURE: &[&str] = &[
 
 /// The imports that the order would allow, but the design does not: no folder on the left uses one on the right.
 const APART: &[(&[&str], &[&str])] = &[
-    (&["ingest", "node/agent", "node/auditor", "node/console", "node/terminal"], VALIDATOR),
+    (&["ingest", "node/agent", "node/auditor", "node/console"], VALIDATOR),
     (VALIDATOR, &["ingest", "executor/policy"]),
     // The simulator must control every source of nondeterminism.
     (&["proto/model", "proto/verify", "consensus", "mempool", "node/validator/join", "tests/sim"], IMPURE),

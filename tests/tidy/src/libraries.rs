@@ -40,7 +40,6 @@ const RESTRICTIONS: &[Restriction] = &[
             "cybermesh-client",
             "cybermesh-agent",
             "cybermesh-auditor",
-            "cybermesh-login",
             "cybermesh-bridge",
             "cybermesh-console",
             "cybermesh-gateway",
@@ -57,7 +56,7 @@ const RESTRICTIONS: &[Restriction] = &[
     Restriction { library: "ciborium*", crates: &["cybermesh-proto"], tests_too: false },
     // The version of a parser must not become a rule of consensus (ADR 0049).
     Restriction { library: "cel", crates: &["cybermesh-policy", "cybermesh-mapping"], tests_too: false },
-    Restriction { library: "oauth2", crates: &["cybermesh-login"], tests_too: false },
+    Restriction { library: "oauth2", crates: &["cybermesh"], tests_too: false },
     Restriction { library: "rs_merkle", crates: &["cybermesh-proto"], tests_too: false },
     Restriction { library: "ed25519-*", crates: &["cybermesh-keys", "cybermesh-verify"], tests_too: false },
     // This library is unmaintained and serves only as a test oracle.

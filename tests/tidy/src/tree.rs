@@ -96,7 +96,7 @@ fn products_in_the_clone_are_not_linted() {
     {
         assert!(is_ignored(path), "{path}");
     }
-    for path in ["node/src/cluster", "node/tests/cli/cluster", "deploy/a.py"] {
+    for path in ["node/src/commands/cluster", "node/tests/cli/cluster", "deploy/a.py"] {
         assert!(!is_ignored(path), "{path}");
     }
 }

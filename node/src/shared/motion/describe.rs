@@ -14,9 +14,9 @@ use cybermesh_proto::message::pb::control::v1::{
 use cybermesh_proto::reader::Period;
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_service::time::{format_duration, utc_from_ms};
-use cybermesh_terminal::Answer;
 
 use crate::shared::grant::describe;
+use crate::terminal::Answer;
 
 /// Begins an answer with `status` and the change, and adds everything that the signers approve.
 pub(crate) fn review(status: &str, motion: &SignedGovernance) -> Answer {

@@ -13,11 +13,11 @@ use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::{ChainId, Code};
 use cybermesh_service::time::{duration_ms, now_ms};
 use cybermesh_service::{Exit, Failure, files};
-use cybermesh_terminal::{Answer, progress};
 use describe::review;
 
 use super::nodes::NodeArgs;
 use super::passphrase::PassphraseFile;
+use crate::terminal::{Answer, progress};
 
 /// The progress of a command that may have submitted its motion.
 pub(crate) const WAITING: &str = "waiting for the outcome; Ctrl-C does not withdraw the motion";

@@ -1,0 +1,193 @@
+//! `cybermesh agent list|remove`: the proven rows of agents and tickets.
+
+use clap::Args;
+use cybermesh_agent::{AFTER_REMOVAL, END_BLOCKS};
+use cybermesh_answers::json::names::reachability;
+use cybermesh_answers::{Error, State, ms, pb, plural};
+use cybermesh_client::prefix::Prefix;
+use cybermesh_client::{Cluster, lookup};
+use cybermesh_model::rows::TicketRow;
+use cybermesh_proto::Digest;
+use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_proto::message::pb::control::v1::{RemoveAgent, WithdrawTicket};
+use cybermesh_proto::scope::is_agent_path;
+use cybermesh_service::Failure;
+use cybermesh_service::time::{format_duration, utc_from_ms};
+
+use crate::shared::agent_rows::{joined, with_attributes, with_enforcement};
+use crate::shared::motion::Signing;
+use crate::shared::nodes::{NodeArgs, as_of, with_proof};
+use crate::shared::rule_rows::parse_scope;
+use crate::terminal::Answer;
+use crate::terminal::answer::shown;
+
+#[derive(Args)]
+pub(super) struct List {
+    /// Show only this agent, such as acme/edge/fra-7, in detail.
+    #[arg(value_parser = parse_path, conflicts_with_all = ["scope", "tickets"])]
+    path: Option<String>,
+    /// List the tickets instead of the agents.
+    #[arg(long)]
+    tickets: bool,
+    /// List only this scope, instead of all that you may read.
+    #[arg(long, value_parser = parse_scope)]
+    scope: Option<String>,
+    #[command(flatten)]
+    nodes: NodeArgs,
+}
+
+#[derive(Args)]
+pub(super) struct Remove {
+    /// The agent's path, such as acme/edge/fra-7.
+    #[arg(value_parser = parse_path, required_unless_present = "ticket")]
+    path: Option<String>,
+    /// Withdraw the ticket with this file or id instead.
+    ///
+    /// No further agent can then enrol with it. `agent list --tickets` shows the ids.
+    #[arg(long, conflicts_with = "path")]
+    ticket: Option<String>,
+    /// Also remove all agents that have enrolled with the ticket.
+    #[arg(long, conflicts_with = "path")]
+    with_agents: bool,
+    #[command(flatten)]
+    signing: Signing,
+}
+
+fn parse_path(text: &str) -> Result<String, &'static str> {
+    if is_agent_path(text) {
+        Ok(text.to_owned())
+    } else {
+        Err("write the whole path, as `cybermesh agent list` shows it")
+    }
+}
+
+pub(super) async fn list(List { path, tickets, scope, nodes }: &List) -> Result<Answer, Failure> {
+    let cluster = nodes.find()?;
+    match path {
+        Some(path) => show(&cluster, path).await,
+        None if *tickets => cluster.read(|state| list_tickets(state, scope.as_deref())).await,
+        None => list_agents(&cluster, scope.as_deref()).await,
+    }
+}
+
+async fn list_agents(cluster: &Cluster, scope: Option<&str>) -> Result<Answer, Failure> {
+    let tenant = scope.unwrap_or_default().to_owned();
+    let list = cluster.ask(pb::ListAgentsRequest { tenant, ..Default::default() }).await?;
+
+    let mut headline = plural(list.agents.len(), "agent");
+    for state in [pb::Reachability::Stale, pb::Reachability::Unreachable] {
+        let count = list.agents.iter().filter(|agent| agent.reachability() == state).count();
+        if count > 0 {
+            headline.push_str(&format!("; {count} {}", reachability::of(state.into())));
+        }
+    }
+
+    let now = list.as_of.as_ref().and_then(|as_of| as_of.time);
+    let columns = [
+        "agent",
+        "reachability",
+        "last heard",
+        "enforced height",
+        "outputs",
+        "failed",
+        "dropped packets",
+        "paused until",
+    ];
+    let answer = Answer::new(headline).entries("agents", &columns, &list.agents, |agent| {
+        let last = agent.last.as_ref();
+        vec![
+            agent.path.clone(),
+            reachability::of(agent.reachability).into(),
+            last.map_or("never".into(), |last| {
+                format!("{} ago", format_duration(ms(now).saturating_sub(ms(last.at))))
+            }),
+            shown(last.map(|last| last.height)),
+            shown(last.map(|last| joined(&last.outputs))),
+            shown(last.map(|last| last.failed)),
+            shown(last.and_then(|last| last.dropped_packets)),
+            shown(last.and_then(|last| last.paused_until).filter(|until| Some(*until) > now)),
+        ]
+    });
+    let has_counts = list
+        .agents
+        .iter()
+        .any(|agent| agent.last.as_ref().is_some_and(|last| last.dropped_packets.is_some()));
+    let note = has_counts.then_some("each agent reports its own dropped packets; nothing verifies them");
+    Ok(with_proof(answer, list.as_of.as_ref(), scope).optional("note", note).of(&list))
+}
+
+fn list_tickets(state: &mut State<'_>, scope: Option<&str>) -> Result<Answer, Error> {
+    let scope = scope.filter(|scope| *scope != ALL_TENANTS);
+    let tickets = lookup::tickets(state, scope)?;
+
+    let lines = tickets.iter().map(|ticket| ticket_line(ticket, state.now_ms)).collect();
+    let answer = with_proof(Answer::new(plural(tickets.len(), "ticket")), state.as_of(&[]).as_ref(), scope);
+    Ok(answer.table("tickets", &["scope", "state", "used", "enrols until", "peers", "id"], lines))
+}
+
+fn ticket_line(ticket: &TicketRow, now_ms: u64) -> Vec<String> {
+    let state = if ticket.withdrawn {
+        "withdrawn"
+    } else if ticket.expires_ms <= now_ms {
+        "expired"
+    } else if ticket.used >= ticket.count {
+        "used up"
+    } else {
+        "open"
+    };
+    vec![
+        ticket.scope.to_string(),
+        state.into(),
+        format!("{} of {}", ticket.used, ticket.count),
+        utc_from_ms(ticket.expires_ms),
+        if ticket.peers { "yes" } else { "no" }.into(),
+        ticket.kid.to_string(),
+    ]
+}
+
+async fn show(cluster: &Cluster, path: &str) -> Result<Answer, Failure> {
+    let (decision, agent) = cluster.query(async |mut client| client.existing_agent(path).await).await?;
+    let agent = pb::Agent::from(&agent);
+    let last = agent.last.as_ref();
+    let answer = Answer::new(format!("agent {path} is {}", reachability::of(agent.reachability)))
+        .field("key", &agent.key)
+        .field("ticket id", &agent.ticket)
+        .optional("enrolled", agent.enrolled_at)
+        .optional("last heard", last.and_then(|last| last.at))
+        .optional("acknowledgement", last.map(|last| &last.id));
+    Ok(with_enforcement(with_attributes(answer, &agent.attributes), last)
+        .field("proven", as_of(&decision))
+        .of(&agent))
+}
+
+/// Returns the id of the ticket with this file, or with this start of its id.
+async fn ticket_id(cluster: &Cluster, text: &str) -> Result<Digest, Failure> {
+    if Prefix::parse(text).is_none() {
+        return Ok(super::ticket::id_in_file(text)?.0);
+    }
+
+    let prefix = Prefix::parse_long(text).map_err(|remedy| Failure::usage("the id is too short", remedy))?;
+    if let Some(id) = prefix.whole() {
+        return Ok(id);
+    }
+    let tickets = cluster.read(|state| lookup::tickets(state, None)).await?;
+    prefix.pick("ticket", tickets.iter().map(|ticket| ticket.kid.0))
+}
+
+pub(super) async fn remove(arguments: &Remove) -> Result<Answer, Failure> {
+    let Remove { path, ticket, with_agents, signing } = arguments;
+    let cluster = signing.nodes.find()?;
+    let mut client = cluster.client().await?;
+    let action = if let Some(path) = path {
+        let (_, agent) = client.existing_agent(path).await?;
+        Action::RemoveAgent(RemoveAgent { path: path.clone(), kid: agent.peer.kid.0.as_bytes().to_vec() })
+    } else {
+        let kid = ticket_id(&cluster, ticket.as_deref().unwrap_or_default()).await?.as_bytes().to_vec();
+        Action::WithdrawTicket(WithdrawTicket { kid, with_agents: *with_agents })
+    };
+
+    let answer = signing.approve(&cluster, &mut client, action).await?;
+    let removes_agents = path.is_some() || *with_agents;
+    Ok(answer.optional("warning", removes_agents.then(|| format!("{AFTER_REMOVAL}; {END_BLOCKS}"))))
+}

@@ -1,0 +1,91 @@
+//! `cybermesh audit follow`: runs one round of the auditor. A timer repeats it, so each failed round fails its unit.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use cybermesh_auditor::{Options, Policy, follow, read_memory};
+use cybermesh_service::Failure;
+use cybermesh_service::process::block_on;
+use cybermesh_service::time::now_ms;
+
+use crate::shared::nodes::{NodeArgs, as_of};
+use crate::terminal::{Answer, progress};
+
+/// Even an idle chain decides blocks, so a newest decision that is an hour old means a frozen chain.
+const AGE_MS_MAX: u64 = 3_600_000;
+
+#[derive(Args)]
+pub(super) struct Follow {
+    /// The auditor's folder. The first run creates it.
+    dir: PathBuf,
+    /// From now on, also keep the records.
+    ///
+    /// A height waits until all its records are there.
+    #[arg(long)]
+    records: bool,
+    /// Accept only the records that this client may read.
+    #[arg(long)]
+    part: bool,
+    /// End the origin of a new log key with /NUMBER, so that witnesses can begin anew after a lost key or a gap.
+    #[arg(long, value_name = "NUMBER", hide_short_help = true)]
+    origin_suffix: Option<u16>,
+    /// Collect cosignatures from the witnesses in this file.
+    ///
+    /// The file is a C2SP tlog-policy.
+    #[arg(long, value_name = "POLICY")]
+    witnesses: Option<PathBuf>,
+    /// Begin at the newest height, if the first ones are pruned.
+    ///
+    /// The folder must be empty, and proves nothing older.
+    #[arg(long)]
+    late: bool,
+    /// Trust the epoch changes in this file of `proof verify --memory`.
+    #[arg(long, value_name = "FILE", hide_short_help = true)]
+    memory: Option<PathBuf>,
+    #[command(flatten)]
+    nodes: NodeArgs,
+}
+
+pub(super) fn run(arguments: &Follow) -> Result<Answer, Failure> {
+    let cluster = arguments.nodes.find()?;
+    let options = Options {
+        records: arguments.records,
+        part: arguments.part,
+        origin_suffix: arguments.origin_suffix,
+        late: arguments.late,
+        witnesses: arguments.witnesses.as_deref().map(Policy::read).transpose()?,
+        memory: arguments.memory.as_ref().map(|path| read_memory(path, cluster.chain)).transpose()?,
+    };
+
+    let show_progress = |height: u64, target: u64| progress::say(format!("height {height} of {target}"));
+    let mut report = block_on(follow(&arguments.dir, &cluster, &options, show_progress))?;
+    let top = report.top.as_ref();
+    let height = top.map_or(0, |top| top.height.get());
+    if top.is_some_and(|top| now_ms().abs_diff(top.time_us.ms()) > AGE_MS_MAX) {
+        let what = "stalled: the newest decision is more than an hour away from this clock";
+        report.alarm.get_or_insert(Failure::unhealthy(what, "check the cluster, and this machine's clock"));
+    }
+
+    let answer = match &report.alarm {
+        None => Answer::new(format!("one history from height {} to {height}", report.first)),
+        Some(alarm) => Answer::new(alarm.to_string())
+            .optional("code", alarm.refusal_code())
+            .field("do", alarm.next_step())
+            .with_exit(alarm.exit),
+    };
+    Ok(answer
+        .json_field("height", height)
+        .optional("newest", top.map(as_of))
+        .optional("records", report.records.map(|(kept, made)| describe_records(kept, made)))
+        .optional("cosigned by", (!report.cosigned.is_empty()).then(|| report.cosigned.join(", ")))
+        .field("origin", report.origin)
+        .field("verifier key", report.verifier_key)
+        .table("problems", &["problem"], report.problems.into_iter().map(|problem| vec![problem]).collect()))
+}
+
+fn describe_records(kept: u64, made: u64) -> String {
+    let rest = if kept < made { ", the rest is beyond this client's tenant, clearance or types" } else { "" };
+    format!(
+        "{kept} of {made} new ones checked and kept{rest}; only `proof verify --records` rereads older ones"
+    )
+}

@@ -1,0 +1,142 @@
+//! `cybermesh audit`: follows the history, and shows, exports and verifies the chain's audit log and the logs of the nodes.
+//!
+//! Every command names each log that it could not read in full, and then exits with an error code.
+
+mod export;
+mod follow;
+mod ocsf;
+mod sources;
+mod verify;
+
+use std::collections::BTreeMap;
+
+use clap::{Args, Subcommand};
+use cybermesh_answers::plural;
+use cybermesh_auditor::audit_log::{CHAIN, plain};
+use cybermesh_node_api::audit::Record;
+use cybermesh_service::Failure;
+use cybermesh_service::process::block_on;
+use serde_json::Value;
+
+use sources::{Selection, attach};
+
+use crate::terminal::Answer;
+use crate::terminal::table::Table;
+
+/// Show, export and verify the audit logs, and follow the chain's history.
+#[derive(Args)]
+pub(crate) struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Keep the chain's history in a folder, and notice if it is ever rewritten.
+    ///
+    /// The command checks that each decision continues the last, and compares all nodes with the folder. On a fork it
+    /// keeps the evidence, and exits with code 6. It may be interrupted at any time.
+    Follow(follow::Follow),
+    /// Show the newest logins, decisions and changes.
+    ///
+    /// With `--output json` or `csv`, each line also has its kind, address, tenant and reason.
+    #[command(alias = "query")]
+    List(List),
+    /// Write the logs as JSON, CSV or OCSF.
+    Export(export::Export),
+    /// Check that no line of a node's log was changed, removed or cut off.
+    ///
+    /// The command compares each log with all reports of its validator in the chain. The command names the first
+    /// wrong line or report, and counts the lines that no report protects yet.
+    Verify(verify::Verify),
+    /// Count the entries by log, principal and result.
+    Stats(Selection),
+}
+
+#[derive(Args)]
+struct List {
+    /// Number of lines, with the newest last.
+    #[arg(long, default_value_t = 20)]
+    limit: usize,
+    #[command(flatten)]
+    selection: Selection,
+}
+
+pub(crate) fn run(arguments: Arguments) -> Result<Answer, Failure> {
+    match &arguments.command {
+        Command::Follow(arguments) => follow::run(arguments),
+        Command::List(arguments) => list(arguments),
+        Command::Export(arguments) => export::run(arguments),
+        Command::Verify(arguments) => block_on(verify::run(arguments)),
+        Command::Stats(selection) => stats(selection),
+    }
+}
+
+fn list(arguments: &List) -> Result<Answer, Failure> {
+    let mut newest = BTreeMap::new();
+    let mut matches = 0_u64;
+    let notes = arguments.selection.read(|log, record| {
+        matches += 1;
+        newest.insert((record.at.clone(), matches), (log.to_owned(), record));
+        if newest.len() > arguments.limit {
+            newest.pop_first();
+        }
+        Ok(())
+    })?;
+
+    let headline = match matches {
+        0 => "no line matches".to_owned(),
+        _ => format!("the newest {} of {}", newest.len(), plural(matches, "line")),
+    };
+    let row = |(log, record): (String, Record)| -> Vec<Value> {
+        let Record { at, kind, from, principal, method, object, tenant, result, reason, count, .. } = record;
+        let cells =
+            [at, log, kind, principal, from, method, object, tenant, result, count.to_string(), reason];
+        cells.iter().map(|cell| Value::String(plain(cell))).collect()
+    };
+
+    let columns =
+        ["at", "log", "kind", "principal", "from", "method", "object", "tenant", "result", "count", "reason"];
+    let mut table = Table::new("lines", &columns, &[], newest.into_values().map(row).collect());
+    // A time fits, and one long object does not widen all lines.
+    table.width_max = 24;
+    Ok(attach(notes, Answer::new(headline).list(table)))
+}
+
+/// The numbers of accepted and of refused entries, by name.
+#[derive(Default)]
+struct Totals(BTreeMap<String, [u64; 2]>);
+
+impl Totals {
+    fn add(&mut self, name: &str, record: &Record) {
+        let [ok, refused] = self.0.entry(plain(name)).or_default();
+        let total = if record.is_ok() { ok } else { refused };
+        *total = total.saturating_add(record.count);
+    }
+
+    fn rows(self) -> Vec<Vec<String>> {
+        let totals = self.0.into_iter();
+        totals.map(|(name, [ok, refused])| vec![name, ok.to_string(), refused.to_string()]).collect()
+    }
+}
+
+fn stats(selection: &Selection) -> Result<Answer, Failure> {
+    let [mut logs, mut principals, mut results] = <[Totals; 3]>::default();
+    let mut lines = 0_u64;
+    let notes = selection.read(|log, record| {
+        lines += 1;
+        logs.add(log, &record);
+        if log != CHAIN {
+            principals.add(if record.principal.is_empty() { "(none)" } else { &record.principal }, &record);
+            results.add(&record.result, &record);
+        }
+        Ok(())
+    })?;
+
+    let answer = Answer::new(format!("totals of {}", plural(lines, "line")))
+        .field("note", "a line may count several requests; principals and results leave out the chain")
+        .table("logs", &["log", "ok", "refused"], logs.rows())
+        .table("principals", &["principal", "ok", "refused"], principals.rows())
+        .table("results", &["result", "ok", "refused"], results.rows());
+    Ok(attach(notes, answer))
+}

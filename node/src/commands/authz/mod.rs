@@ -1,0 +1,209 @@
+//! `cybermesh authz`: roles and grants.
+
+mod apply;
+mod check;
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use cybermesh_answers::plural;
+use cybermesh_client::rights::parse::{limited, parse_permission};
+use cybermesh_client::rights::{ProvenRights, Wanted, parents, role_row, set_principal};
+use cybermesh_model::rows::{RoleRow, Space, effective_permissions};
+use cybermesh_proto::access::{Grant, Permission, Permissions};
+use cybermesh_service::Failure;
+use cybermesh_service::process::block_on;
+
+use crate::shared::grant::{GrantArgs, parse_key_name, parse_name, parse_tenant};
+use crate::shared::motion::Signing;
+use crate::shared::nodes::NodeArgs;
+use crate::shared::rights::list_answer;
+use crate::terminal::{Answer, Format};
+
+/// Decide what clients may do, with roles and grants.
+#[derive(Args)]
+pub(crate) struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Create and list roles.
+    #[command(subcommand)]
+    Role(RoleCommand),
+    /// Give a principal a role within limits.
+    ///
+    /// The grant replaces the principal's grant with the same role, tenant and device. Users and groups need no
+    /// `auth register`.
+    Grant(AddGrant),
+    /// Take a role from a principal.
+    Revoke(RemoveGrant),
+    /// Set roles and grants from a YAML file, in one transaction.
+    ///
+    /// Each role and principal of the file gets exactly the file's permissions or grants. Other roles and principals,
+    /// API keys and suspensions stay as they are. Without --key, the command shows the changes and writes a motion.
+    Apply {
+        /// YAML file with `roles` and `grants`; `-` is standard input.
+        file: PathBuf,
+        #[command(flatten)]
+        signing: Signing,
+    },
+    /// Name the grant that allows a request, or the missing grant.
+    ///
+    /// The command assumes a valid credential that is newer than any revocation. The exit code is 4 if nodes deny
+    /// the request.
+    Check(check::Check),
+}
+
+#[derive(Subcommand)]
+enum RoleCommand {
+    /// Create a role from permissions and other roles.
+    Create(Box<CreateRole>),
+    /// List the roles with their permissions.
+    List(Box<NodeArgs>),
+}
+
+#[derive(Args)]
+struct CreateRole {
+    /// Name of the role.
+    #[arg(value_parser = parse_name)]
+    name: String,
+    /// Any of chain,events,rules,submit,node,audit,records.
+    ///
+    /// Nearly every command needs `chain`.
+    #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = parse_permission)]
+    permissions: Vec<Permission>,
+    /// Roles whose present and future permissions it also has.
+    #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = parse_name)]
+    inherits: Vec<String>,
+    /// Change the role if it exists, for all its principals.
+    #[arg(long)]
+    replace: bool,
+    #[command(flatten)]
+    signing: Signing,
+}
+
+/// A principal and one of its roles.
+#[derive(Args)]
+struct Holder {
+    /// The principal, such as group:corp/soc; NAME means key:NAME.
+    #[arg(value_parser = parse_key_name)]
+    principal: String,
+    /// The role, as `authz role list` shows it.
+    #[arg(value_parser = parse_name, required_unless_present = "role_option")]
+    role: Option<String>,
+    /// The role, as an option.
+    #[arg(long = "role", value_name = "ROLE", value_parser = parse_name)]
+    #[arg(conflicts_with = "role", hide_short_help = true)]
+    role_option: Option<String>,
+}
+
+#[derive(Args)]
+struct AddGrant {
+    #[command(flatten)]
+    holder: Holder,
+    #[command(flatten)]
+    grant: GrantArgs,
+    #[command(flatten)]
+    signing: Signing,
+}
+
+#[derive(Args)]
+struct RemoveGrant {
+    #[command(flatten)]
+    holder: Holder,
+    /// End only the grants that name this tenant, or `*`.
+    #[arg(long, value_parser = parse_tenant)]
+    tenant: Option<String>,
+    /// End only the grants that name this device.
+    #[arg(long)]
+    device: Option<String>,
+    #[command(flatten)]
+    signing: Signing,
+}
+
+pub(crate) fn run(arguments: Arguments, _format: Format) -> Result<Answer, Failure> {
+    match arguments.command {
+        Command::Role(RoleCommand::Create(arguments)) => block_on(create_role(&arguments)),
+        Command::Role(RoleCommand::List(nodes)) => block_on(list_roles(&nodes)),
+        Command::Grant(arguments) => block_on(add_grant(arguments)),
+        Command::Revoke(arguments) => block_on(remove_grant(arguments)),
+        Command::Apply { file, signing } => block_on(apply::run(&file, &signing)),
+        Command::Check(check) => block_on(check.run()),
+    }
+}
+
+async fn create_role(arguments: &CreateRole) -> Result<Answer, Failure> {
+    let CreateRole { name, permissions, inherits, replace, signing } = arguments;
+    let mut rights = ProvenRights::open(signing.nodes.find()?).await?;
+    let is_empty = permissions.is_empty() && inherits.is_empty();
+    if rights.role(name).await?.is_some() && (!replace || is_empty) {
+        let remedy = "choose another name, or pass --replace with --permissions or --inherits";
+        return Err(Failure::usage(format!("the role {name} exists"), remedy));
+    }
+
+    let roles = [(name.clone(), role_row(name, permissions, inherits)?)].into();
+    let changes = Wanted { roles, ..Wanted::default() }.changes(&mut rights).await?;
+    signing.set(&mut rights, changes).await
+}
+
+async fn list_roles(nodes: &NodeArgs) -> Result<Answer, Failure> {
+    let mut rights = ProvenRights::open(nodes.find()?).await?;
+    let mut roles = rights.list::<RoleRow>(Space::Roles).await?;
+    // A node could leave a role out of the list, and thereby hide the permissions of its heirs.
+    rights.add_roles(&mut roles, Vec::new()).await?;
+
+    let effective = effective_permissions(&roles);
+    let line = |(name, role): (&String, &RoleRow)| {
+        let permissions = effective.get(name).copied().into_iter().flat_map(Permissions::iter);
+        let permissions: Vec<_> = permissions.map(Permission::name).collect();
+        vec![name.clone(), permissions.join(", "), parents(role).join(", ")]
+    };
+    let lines = roles.iter().map(line).collect();
+    let columns = ["role", "permissions", "inherits"];
+    Ok(list_answer(&rights, plural(roles.len(), "role")).table("roles", &columns, lines))
+}
+
+async fn add_grant(AddGrant { holder, grant, signing }: AddGrant) -> Result<Answer, Failure> {
+    let mut rights = ProvenRights::open(signing.nodes.find()?).await?;
+    let new = grant.read(holder.role(), &mut rights).await?;
+    let mut row = rights.principal_to_change(&holder.principal).await?;
+
+    let mut grants = row.grants.to_vec();
+    grants.retain(|old| old.role != new.role || old.tenant != new.tenant || old.device != new.device);
+    grants.push(new);
+    row.grants = limited(&holder.principal, "grants", grants)?;
+    signing.set(&mut rights, set_principal(&holder.principal, &row)).await
+}
+
+async fn remove_grant(arguments: RemoveGrant) -> Result<Answer, Failure> {
+    let RemoveGrant { holder, signing, .. } = &arguments;
+    let mut rights = ProvenRights::open(signing.nodes.find()?).await?;
+    let mut row = rights.principal(&holder.principal).await?.unwrap_or_default();
+
+    let kept: Vec<_> = row.grants.iter().filter(|grant| !arguments.names(grant)).cloned().collect();
+    if kept.len() == row.grants.len() {
+        let what = format!("{} has no such grant of the role {}", holder.principal, holder.role());
+        let remedy = "see `cybermesh auth list`; `cybermesh auth suspend` excludes one member of a group";
+        return Err(Failure::not_found(what).with_remedy(remedy));
+    }
+
+    row.grants = limited(&holder.principal, "grants", kept)?;
+    signing.set(&mut rights, set_principal(&holder.principal, &row)).await
+}
+
+impl Holder {
+    fn role(&self) -> &str {
+        self.role.as_deref().or(self.role_option.as_deref()).unwrap_or_default()
+    }
+}
+
+impl RemoveGrant {
+    fn names(&self, grant: &Grant) -> bool {
+        let device = grant.device.as_ref().map(|device| device.as_str());
+        grant.role.as_str() == self.holder.role()
+            && self.tenant.as_deref().is_none_or(|tenant| tenant == grant.tenant.as_str())
+            && (self.device.is_none() || self.device.as_deref() == device)
+    }
+}

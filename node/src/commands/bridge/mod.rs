@@ -1,0 +1,71 @@
+//! `cybermesh bridge`: connects the cluster with Kafka.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use clap::Args;
+use cybermesh_bridge::Settings;
+use cybermesh_client::Cluster;
+use cybermesh_kafka::Connection;
+use cybermesh_service::Failure;
+
+use crate::shared::nodes::{BrokerArgs, NodeArgs};
+use crate::terminal::answer::LogArgs;
+use crate::terminal::{Answer, Format};
+
+/// Connect the cluster with Kafka.
+#[derive(Args)]
+#[command(mut_arg("node", |node| node.help("Read from this node of endpoints.json first. The default is a random node")))]
+pub(crate) struct Arguments {
+    /// Name of both consumer groups.
+    ///
+    /// The names of the groups begin with it. Bridges with one name share the work, and trust each other.
+    #[arg(long, env = "CYBERMESH_BRIDGE_GROUP", value_name = "NAME", default_value = "cybermesh")]
+    group: String,
+    /// Serve /metrics at this address, without access control.
+    #[arg(long, value_name = "IP:PORT")]
+    metrics: Option<SocketAddr>,
+    /// Skip one range of heights that no node keeps. Kafka never gets their records.
+    #[arg(long, value_name = "SINK", num_args = 0..=1, default_missing_value = "control", value_parser = ["control"], hide_short_help = true)]
+    accept_gap: Option<String>,
+    /// Accept the broker of `cybermesh dev`, which loses records.
+    #[arg(long, hide = true)]
+    embedded: bool,
+    /// Stop at the end of standard input.
+    #[arg(long, hide = true)]
+    until_stdin_closes: bool,
+    #[command(flatten)]
+    log: LogArgs,
+    #[command(flatten)]
+    nodes: NodeArgs,
+    #[command(flatten)]
+    brokers: BrokerArgs,
+}
+
+pub(crate) fn run(arguments: Arguments, _format: Format) -> Result<Answer, Failure> {
+    arguments.log.start()?;
+    let connection = arguments.brokers.find(&all_nodes(&arguments.nodes)?)?;
+    let settings = Settings {
+        connection: Connection { embedded: arguments.embedded, ..connection },
+        group: arguments.group.clone(),
+        metrics: arguments.metrics,
+        accept_gap: Arc::new(arguments.accept_gap.is_some().into()),
+        ends_with_parent: arguments.until_stdin_closes,
+    };
+
+    cybermesh_bridge::serve(&settings, || all_nodes(&arguments.nodes))?;
+    Ok(Answer::new("stopped"))
+}
+
+/// Returns every listed node, beginning with that of `--node`.
+fn all_nodes(arguments: &NodeArgs) -> Result<Cluster, Failure> {
+    let cluster = arguments.find()?;
+    let (nodes, _) = arguments.listed(&cluster)?;
+    let own = cluster.nodes.first().filter(|_| arguments.is_single()).map(|node| node.name.clone());
+
+    if let Some(own) = own.as_ref().filter(|own| nodes.iter().all(|node| node.name != **own)) {
+        let remedy = "a bridge uses all nodes: set CYBERMESH_HOME to a client's folder, and give --node a name from it";
+        return Err(Failure::usage(format!("no endpoints.json lists a node with the name {own}"), remedy));
+    }
+    Ok(Cluster { nodes, ..cluster }.beginning_at(own.as_deref()))
+}

@@ -1,0 +1,167 @@
+//! `cybermesh event`: lists, shows, signs, sends and judges events.
+
+mod case;
+mod decrypt;
+mod found;
+mod list;
+mod send;
+mod show;
+mod sign_lines;
+mod top;
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use cybermesh_client::{DRAFT_BYTES_MAX, DenyClauses, Draft, LingerMs};
+use cybermesh_keys::KeySet;
+use cybermesh_proto::reader::Reader;
+use cybermesh_service::process::block_on;
+use cybermesh_service::{Failure, files};
+use sign_lines::{LineSigner, warn_without_confidence};
+
+use crate::shared::nodes::NodeArgs;
+use crate::shared::passphrase::PassphraseFile;
+use crate::terminal::{Answer, Format};
+
+/// List, show and judge events, and sign and send your own.
+#[derive(Args)]
+pub(crate) struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// List what happened, from whom and when, newest first.
+    ///
+    /// The command proves each listed event. That no event is missing is only the node's word. For an export, add
+    /// --all and --output csv or --output jsonl.
+    List(Box<list::List>),
+    /// List the subjects, titles, targets, types or producers with the most events.
+    ///
+    /// Subjects include victims. For the worst attackers, add --kind ip, and --severity 1 to omit requests and verdicts.
+    /// `cybermesh rule history SUBJECT` then tells the story of a subject.
+    Top(Box<top::Top>),
+    /// Show an event with its outcome and its weight in a score, or check its file.
+    Show(show::Show),
+    /// Sign lines of JSON, and write lines for the topic ai.anomalies.v1.
+    ///
+    /// Example: `echo '{"type":"Anomaly.Detected.v1","entity_kind":"ip","entity_value":"203.0.113.7","severity_id":5,"confidence":0.9}'
+    /// | cybermesh event sign | kcat -b 127.0.0.1:9092 -P -k detector -t ai.anomalies.v1`
+    ///
+    /// Key, network, tenant and numbers come from the folder in CYBERMESH_HOME. The weight of a finding depends on severity_id (1
+    /// to 6) and `confidence` (0 to 1). Your own fields go in `payload`, which takes any JSON. Policies read `labels`, such as
+    /// `{"service": "ssh"}`, and `title` is one line for people. docs/reference/events.md has all fields. The command names each bad line, signs the others, and then exits with 2.
+    Sign(Sign),
+    /// Send a signed bundle, and wait for the outcome of each event.
+    ///
+    /// The command tries the nodes in turn until a node returns the proven outcome. An event is applied only
+    /// once.
+    Send(send::Send),
+    /// Confirm or refute a finding, with an operator key of the finding's tenant.
+    Judge(send::Judge),
+}
+
+#[derive(Args)]
+struct Sign {
+    /// The events as JSON; `-` is standard input.
+    #[arg(default_value = "-")]
+    event: PathBuf,
+    /// The producer's key file.
+    ///
+    /// The default comes from endpoints.json.
+    #[arg(long)]
+    key: Option<PathBuf>,
+    /// Write one binary bundle to this file.
+    ///
+    /// `-` is standard output. Its up to 256 events name their own network, tenant and seq.
+    #[arg(long)]
+    out: Option<PathBuf>,
+    /// Overwrite the output file if it exists.
+    #[arg(long, requires = "out")]
+    force: bool,
+    /// Encrypt each payload for this reader of the tenant.
+    ///
+    /// Only this option needs a node, which proves the reader's keys.
+    #[arg(long, value_name = "READER")]
+    encrypt_for: Option<String>,
+    /// Write at most one bundle in this many milliseconds, unless it is full or critical.
+    ///
+    /// The first line after a pause leaves at once, and so do the last lines of the input. Pass 0 if your program
+    /// waits for the bundle of each line. A signal ends the command without the lines that linger.
+    #[arg(long, value_name = "MS", default_value_t, conflicts_with = "out")]
+    linger_ms: LingerMs,
+    #[command(flatten)]
+    passphrase: PassphraseFile,
+    #[command(flatten)]
+    nodes: NodeArgs,
+}
+
+pub(crate) fn run(arguments: Arguments, format: Format) -> Result<Answer, Failure> {
+    match &arguments.command {
+        Command::List(arguments) => block_on(list::run(arguments, format)),
+        Command::Top(arguments) => block_on(top::run(arguments)),
+        Command::Show(arguments) => show::run(arguments),
+        Command::Sign(sign) => sign_event(sign),
+        Command::Send(arguments) => send::send_event(arguments),
+        Command::Judge(arguments) => block_on(send::judge(arguments)),
+    }
+}
+
+/// Returns the proven keys of the reader in `--encrypt-for`.
+fn reader(sign: &Sign, tenant: &str) -> Result<Option<Reader>, Failure> {
+    let Some(name) = &sign.encrypt_for else { return Ok(None) };
+    block_on(sign.nodes.find()?.query(async |mut client| client.present_reader(tenant, name).await)).map(Some)
+}
+
+fn sign_event(sign: &Sign) -> Result<Answer, Failure> {
+    if let (Some(key), Some(out)) = (&sign.key, &sign.out) {
+        return sign_file(sign, &sign.passphrase.open(key)?, out);
+    }
+
+    let (folder, Some(endpoints)) = sign.nodes.endpoints()? else {
+        let remedy = "start `cybermesh dev`, or set CYBERMESH_HOME to the folder of endpoints.json";
+        return Err(Failure::usage("no client's folder is configured", remedy));
+    };
+    let (file, passphrase) = match (&sign.key, &endpoints.producer) {
+        (Some(file), _) => (file.clone(), sign.passphrase.clone()),
+        (None, Some(own)) => (folder.join(&own.key), sign.passphrase.or_of_cluster(&folder)),
+        (None, None) => {
+            let remedy = "pass --key, or use a folder from `cybermesh auth register --signs`";
+            return Err(Failure::usage("endpoints.json names no producer", remedy));
+        }
+    };
+    let keys = passphrase.open(&file)?;
+    if let Some(out) = &sign.out {
+        return sign_file(sign, &keys, out);
+    }
+
+    let signer = LineSigner::new(&keys, &file, &folder, endpoints)?;
+    signer.run(&sign.event, sign.linger_ms, |tenant| reader(sign, tenant)).map(|()| Answer::empty())
+}
+
+fn sign_file(sign: &Sign, keys: &KeySet, out: &Path) -> Result<Answer, Failure> {
+    let drafts = Draft::parse_all(&files::read(&sign.event, DRAFT_BYTES_MAX)?)?;
+    let reader = reader(sign, drafts.first().map_or("", Draft::tenant))?;
+    let bundle = Draft::sign_for(reader.as_ref(), drafts, keys, &DenyClauses::default())?;
+    let record = bundle.received();
+    warn_without_confidence(bundle.events().iter().map(|signed| signed.event()));
+
+    if out == Path::new("-") {
+        files::create(out, record)?;
+        return Ok(Answer::empty());
+    }
+    if !out.is_file() {
+        files::create(out, record)?;
+    } else if sign.force {
+        files::replace(out, record)?;
+    } else {
+        let what = format!("{} already exists", out.display());
+        return Err(Failure::usage(what, "pass --force to overwrite the file, or choose another name"));
+    }
+
+    let tenant = &bundle.first().event().tenant;
+    let answer = show::describe(bundle.events(), |name| format!("signed: {name} of {tenant}"));
+    let answer = answer.field("file", out.display().to_string());
+    Ok(answer.field_as("bytes", record.len().to_string(), record.len()))
+}

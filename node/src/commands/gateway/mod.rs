@@ -1,0 +1,189 @@
+//! `cybermesh gateway`: turns the logs and unsigned records of detectors into signed events. See
+//! `docs/reference/gateway.md`.
+
+mod check;
+mod erase;
+mod list;
+mod quota;
+mod sources;
+mod unheard;
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use cybermesh_client::{Backoff, Cluster, KeySigner, tenant_of_key};
+use cybermesh_gateway::{Start, read_config};
+use cybermesh_keys::{KeyRole, KeySet, Signer as _};
+use cybermesh_local::SENSOR_KEY;
+use cybermesh_service::process::block_on;
+use cybermesh_service::{Exit, Failure};
+
+use crate::shared::nodes::{BrokerArgs, NodeArgs};
+use crate::shared::passphrase::PassphraseFile;
+use sources::SourceArgs;
+
+use crate::terminal::answer::LogArgs;
+use crate::terminal::{Answer, Format};
+
+/// Turn the logs of detectors into signed events.
+#[derive(Args)]
+#[command(subcommand_negates_reqs = true, args_conflicts_with_subcommands = true)]
+#[command(after_help = "A first start begins at the log's end. `gateway check` shows the earlier records.")]
+pub(crate) struct Arguments {
+    #[command(subcommand)]
+    command: Option<Command>,
+    #[command(flatten)]
+    sources: SourceArgs,
+    /// The sensor's key; `auth register --signs` makes a new one.
+    ///
+    /// For a new sensor, administrators run `cybermesh auth register NAME --role producer --tenant TENANT --signs
+    /// --group sshd --key admin-1.key --key admin-2.key`, with one group for each preset. Copy the new folder NAME to
+    /// the sensor's host, and set CYBERMESH_HOME to it. The gateway then needs no --key.
+    ///
+    /// No other program may use the key. The default is producers/sensor.key beside endpoints.json, or else the key
+    /// that endpoints.json names.
+    #[arg(long, value_name = "FILE")]
+    key: Option<PathBuf>,
+    /// Begin the missing counter file of a socket with this number, instead of asking a node for the highest used one.
+    #[arg(long, value_name = "SEQ", value_parser = clap::value_parser!(u64).range(1..), hide_short_help = true)]
+    first_seq: Option<u64>,
+    /// Serve /metrics at this address, without access control.
+    #[arg(long, value_name = "IP:PORT", hide_short_help = true)]
+    metrics: Option<SocketAddr>,
+    #[command(flatten)]
+    log: LogArgs,
+    #[command(flatten)]
+    passphrase: PassphraseFile,
+    #[command(flatten)]
+    brokers: BrokerArgs,
+    #[command(flatten)]
+    nodes: NodeArgs,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Show whom the policies would block in your logs, without a cluster.
+    ///
+    /// Each preset's option takes several files: those of several hosts, also rotated and compressed ones. The command
+    /// merges them by time, and signs and sends nothing.
+    Check(Box<check::Check>),
+    /// Show whether your detectors are alive and any good, or their quotas.
+    ///
+    /// A producer is a registered key that signs events: that of a detector, a gateway or an operator. It is silent
+    /// if it has sent nothing since --since. The verdicts come from `event judge`, and the newest 200 are counted.
+    /// Conduct is the share of the last week's rules that were not refuted, once 10 were. Below two thirds, the producer
+    /// is doubted, and the ready policies only propose for it. The quota is the producer's fullest one.
+    ///
+    /// A second table has each source of a gateway: healthy, behind, stale or unreachable.
+    List(Box<list::List>),
+    /// Forget a source that is shut down for good, so that it raises no alert.
+    ///
+    /// Pass the gateway's key, or another key of the same owner. A source that still runs returns with its next report.
+    Forget(Box<list::Forget>),
+    /// Destroy a person's secret for ever, and record the erasure without the name.
+    ///
+    /// The person's name and payloads become unreadable, and all receipts stay valid. Addresses, decrypted copies and
+    /// backups of the store remain. Rules and policies about the pseudonym no longer match the person.
+    Erase(Box<erase::Erase>),
+}
+
+pub(crate) fn run(arguments: Arguments, format: Format) -> Result<Answer, Failure> {
+    match &arguments.command {
+        Some(Command::Check(arguments)) => check::run(arguments),
+        Some(Command::List(arguments)) => block_on(list::list(arguments, format)),
+        Some(Command::Forget(arguments)) => block_on(list::forget(arguments)),
+        Some(Command::Erase(arguments)) => erase::run(arguments),
+        None => serve(&arguments),
+    }
+}
+
+fn serve(arguments: &Arguments) -> Result<Answer, Failure> {
+    arguments.sources.refuse_repeats()?;
+    let config = arguments.sources.config.as_deref();
+    let of_file = config.map(read_config).transpose()?;
+    if let Some(settings) = &of_file {
+        settings.pqc.install()?;
+    }
+
+    arguments.log.start()?;
+    let cluster = arguments.nodes.find()?;
+    let has_topics = of_file.as_ref().is_some_and(|settings| !settings.sources.is_empty());
+    let connection = has_topics.then(|| arguments.brokers.find(&cluster)).transpose()?;
+
+    let sensor_key = cluster.folder.join(SENSOR_KEY);
+    let (_, listed) = arguments.nodes.endpoints()?;
+    let key_file = match (&arguments.key, listed.and_then(|listed| listed.producer)) {
+        (Some(file), _) => file.clone(),
+        (None, Some(own)) if !sensor_key.exists() => cluster.folder.join(own.key),
+        (None, _) => sensor_key,
+    };
+
+    // An encrypted key file is opened once, because each opening asks for the passphrase.
+    let opened = Cell::new(None);
+    let settings = match of_file {
+        Some(settings) => settings,
+        None => {
+            let keys = open_key(arguments, &cluster, &key_file)?;
+            let (network, tenant) = block_on(registration(&cluster, &keys, &key_file))?;
+            opened.set(Some(keys));
+            arguments.sources.settings(&network, &tenant)?
+        }
+    };
+
+    // The state of a source names its log, and `eve.json` is another log in another working directory.
+    let here = std::env::current_dir().unwrap_or_default();
+    let folder = config.and_then(Path::parent).unwrap_or(&here);
+    let open_key = &|file: &Path| {
+        let keys = opened.take().map_or_else(|| open_key(arguments, &cluster, file), Ok)?;
+        let has_key =
+            |key: &Option<PathBuf>| file == key.as_ref().map_or(key_file.clone(), |key| folder.join(key));
+        let signed = settings.presets.iter().filter(|(_, key)| has_key(key));
+        let presets = signed.map(|(preset, _)| preset.clone()).collect();
+        let nodes = arguments.nodes.clone();
+        let kid = keys.key_list().kid();
+        // Silent nodes must not delay the start.
+        std::thread::spawn(move || block_on(unheard::warn(&nodes, kid, presets)));
+        Ok(KeySigner { keys, cluster: cluster.clone(), readers: Vec::new() })
+    };
+
+    let Arguments { first_seq, metrics, .. } = *arguments;
+    let start = Start { folder, key_file: &key_file, open_key, first_seq, metrics };
+    cybermesh_gateway::serve(&settings, connection, &start)?;
+    Ok(Answer::new("stopped"))
+}
+
+fn open_key(arguments: &Arguments, cluster: &Cluster, file: &Path) -> Result<KeySet, Failure> {
+    let remedy = "name the key file of a registered producer with --key, or with `key` in the source";
+    if !file.exists() {
+        return Err(Failure::usage(format!("there is no key file at {}", file.display()), remedy));
+    }
+
+    let keys = if file.starts_with(&cluster.folder) && arguments.key.is_none() {
+        arguments.passphrase.or_of_cluster(&cluster.folder).open(file)?
+    } else {
+        arguments.passphrase.open(file)?
+    };
+    if keys.role() != KeyRole::Producer {
+        let what = format!("{} contains {} keys", file.display(), keys.role().as_str());
+        return Err(Failure::usage(what, remedy));
+    }
+    Ok(keys)
+}
+
+/// Returns the chain's network and the key's tenant, and waits while the nodes are away.
+async fn registration(cluster: &Cluster, keys: &KeySet, file: &Path) -> Result<(String, String), Failure> {
+    let mut backoff = Backoff::default();
+    loop {
+        let asked = cluster.query(async |mut client| {
+            let network = client.light_client().genesis().genesis().network.to_string();
+            Ok((network, tenant_of_key(&mut client, keys, file).await?))
+        });
+        match asked.await {
+            Err(failure) if failure.exit == Exit::Unhealthy => eprintln!("waiting for the nodes: {failure}"),
+            answer => return answer,
+        }
+        backoff.wait().await;
+    }
+}

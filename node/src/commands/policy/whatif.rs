@@ -1,0 +1,232 @@
+//! `cybermesh policy whatif`: replays verified heights with the present policies and with the policy of a file.
+
+use std::path::PathBuf;
+use std::time::Instant;
+
+use clap::Args;
+use cybermesh_answers::{Error, State, plural};
+use cybermesh_client::{Cluster, Detail, HeightSource, ReadHeights as _, SourceError, require_audit};
+use cybermesh_model::chain::Chain;
+use cybermesh_model::rows::{Space, keys};
+use cybermesh_policy::whatif::{History, Limits, Present, Tally, WhatIf, WhatIfError};
+use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::wire::Text;
+use cybermesh_proto::{Code, Digest, Height, Kid, Refusal};
+use cybermesh_service::Failure;
+use cybermesh_service::time::{format_duration, parse_time};
+use serde_json::json;
+
+use crate::shared::nodes::{NodeArgs, as_of};
+use crate::shared::person::PersonsArg;
+use crate::shared::policy_file::translated_policy;
+use crate::terminal::{Answer, Format, progress};
+
+/// Both runs together keep at most 2 million rows, which suffice for about a million subjects.
+const ENTRIES_MAX: usize = 2_000_000;
+/// The JSON has the first 100,000 changes of rules of each run, which take about 50 MB.
+const RULES_MAX: usize = 100_000;
+const COLUMNS: [&str; 6] = ["subject", "scope", "blocks", "blocked for", "pending", "false positives"];
+
+#[derive(Args)]
+pub(super) struct Arguments {
+    /// The policy file, a preset such as sshd, or `-` for stdin.
+    file: PathBuf,
+    /// Replay from this age or time on.
+    ///
+    /// Write an age such as 2h, or a time such as 2026-11-21T12:00:00Z.
+    #[arg(long, value_name = "TIME", default_value = "7d", value_parser = parse_time)]
+    since: u64,
+    /// Replay from this height on, instead of from a time.
+    #[arg(long, value_name = "HEIGHT", conflicts_with = "since")]
+    from_height: Option<u64>,
+    /// List at most this many differing subjects.
+    #[arg(long, default_value_t = 20)]
+    limit: usize,
+    #[command(flatten)]
+    persons: PersonsArg,
+    #[command(flatten)]
+    nodes: NodeArgs,
+}
+
+pub(super) async fn run(arguments: &Arguments, format: Format) -> Result<Answer, Failure> {
+    let policy = translated_policy(&arguments.file, &arguments.persons)?;
+    let cluster = arguments.nodes.find()?;
+    let mut client = cluster.client().await?;
+    require_audit(&mut client).await.map_err(|error| {
+        let remedy = "use a credential with the role auditor for `*`: only whole blocks prove that no event is missing";
+        Failure::from(error).with_remedy(remedy)
+    })?;
+    client.read(|state| state.tenants(Space::Policies, Some(policy.id.tenant.as_str()))).await?;
+
+    let chain = Chain::new(client.light_client().genesis());
+    let (last, present) = cluster.read(present).await?;
+    let headline = format!("the present policies → with {} {}", policy.id, policy.version);
+    let limits = Limits { entries: ENTRIES_MAX, rules: if format == Format::Json { RULES_MAX } else { 0 } };
+    let mut whatif = WhatIf::new(&chain, &cybermesh_keys::Fast, &present, policy, limits).map_err(failure)?;
+
+    let (from, since_ms) = match arguments.from_height {
+        Some(height) => (height.max(1), 0),
+        None => (after_early_heights(&cluster, arguments.since, last.height.get()).await?, arguments.since),
+    };
+    let started = Instant::now();
+    let answer = replay(&mut whatif, &cluster, Height::new(from), since_ms, &last).await?;
+
+    let rate = (whatif.events as f64 / started.elapsed().as_secs_f64()) as u64;
+    let migrated = format!("{} with labels that an operator signed", whatif.migrated);
+    let answer = answer
+        .with_headline(headline)
+        .field_as("to", as_of(&last), last.height.get())
+        .field_as("events", whatif.events.to_string(), whatif.events)
+        .field_as("migrated", migrated, whatif.migrated)
+        .field_as("events/s", rate.to_string(), rate)
+        .field("note", "both runs start from empty scores, and use today's parameters");
+    Ok(report(answer, &whatif, arguments.limit))
+}
+
+/// Reads the parameters and the keys at the height of the policies.
+fn present(state: &mut State<'_>) -> Result<(Decision, Present), Error> {
+    let proven = state.all_policies(None)?;
+    if !proven.as_of.all_tenants {
+        let note = "the node withholds the policies of a tenant, so the comparison would be wrong";
+        return Err(Refusal::new(Code::ApiNotFound, note).into());
+    }
+
+    let mut present = Present { parameters: state.parameters()?, ..Present::default() };
+    let mut registry = keys::whole(keys::single(Space::Keys));
+    while let Some((key, row)) = state.next(&mut registry)? {
+        present.keys.extend(Digest::from_slice(keys::name_of(&key)).map(Kid).zip(Some(row)));
+    }
+    present.policies.extend(proven.rows.into_iter().filter_map(|(name, row)| Some((Text::new(&name)?, row))));
+    Ok((state.decision.clone(), present))
+}
+
+/// Returns the height after the newest one that is proven to be older than `since_ms`. Pruned heights prove nothing.
+async fn after_early_heights(cluster: &Cluster, since_ms: u64, last: u64) -> Result<u64, Failure> {
+    let mut found = 1;
+    let mut low = 1;
+    let mut high = last;
+
+    while low <= high {
+        let middle = low.midpoint(high);
+        match cluster.query(async |mut client| Ok(client.block(middle, 0, 0).await?.decision)).await {
+            Ok(decision) if decision.time_us.ms() >= since_ms => high = middle - 1,
+            Ok(_) => {
+                low = middle + 1;
+                found = low;
+            }
+            Err(failure) if failure.refusal_code() == Some(Code::ApiPruned) => low = middle + 1,
+            Err(failure) => return Err(failure),
+        }
+    }
+    Ok(found)
+}
+
+/// Replays the heights from `next` to `last` that are not older than `since_ms`. The answer says where it began.
+async fn replay(
+    whatif: &mut WhatIf<'_>,
+    cluster: &Cluster,
+    mut next: Height,
+    since_ms: u64,
+    last: &Decision,
+) -> Result<Answer, Failure> {
+    let mut source = HeightSource::new("whatif", &cluster.beginning_at(None), Detail::Items);
+    let mut answer = None;
+    let mut is_cut = false;
+
+    while next <= last.height {
+        let heights = match source.read(next).await {
+            Err(SourceError::Pruned { oldest }) if answer.is_none() => {
+                next = oldest;
+                is_cut = true;
+                continue;
+            }
+            Err(error) => return Err(Failure::unhealthy(error.to_string(), "run the command again")),
+            Ok(heights) => heights,
+        };
+
+        for height in heights.into_iter().take_while(|height| height.decision.height <= last.height) {
+            let decision = &height.decision;
+            let time_ms = height.decision.time_us.ms();
+            next = decision.height.next();
+            if time_ms < since_ms {
+                is_cut = false;
+                continue;
+            }
+
+            answer.get_or_insert_with(|| {
+                let warning =
+                    if is_cut { "; warning: the nodes have pruned the earlier heights" } else { "" };
+                let from = format!("{}{warning}", as_of(decision));
+                Answer::empty().field_as("from", from, decision.height.get()).json_field("pruned", is_cut)
+            });
+            let items = height.contents.map(|contents| contents.items).unwrap_or_default();
+            whatif.block(decision, &items).map_err(failure)?;
+        }
+        progress::say(format!("height {next} of {}: {}", last.height, plural(whatif.events, "event")));
+    }
+
+    let what = format!("the period has no height; the newest is {}", as_of(last));
+    answer.ok_or_else(|| Failure::not_found(what).with_remedy("choose an earlier beginning"))
+}
+
+fn failure(error: WhatIfError) -> Failure {
+    let remedy = match error {
+        WhatIfError::Candidate(_) => "change the file, or the policies that `cybermesh policy list` shows",
+        WhatIfError::TooLarge(_) => "choose a shorter period with --since",
+        WhatIfError::Event(refusal) => return Failure::refused("cannot replay the period", refusal),
+        WhatIfError::Executor(_) => "use the same version of cybermesh as the nodes",
+    };
+    Failure::usage(error.to_string(), remedy)
+}
+
+fn report(answer: Answer, whatif: &WhatIf<'_>, limit: usize) -> Answer {
+    let differences = whatif.differences();
+    let mut rows = Vec::new();
+    let mut blocks = [0; 2];
+    let mut pending = [0; 2];
+    let mut hits = 0;
+
+    for ([scope, kind, value], History { runs: [present, candidate], false_positives }) in &differences {
+        let added = candidate.blocks_beyond(present);
+        blocks[0] += added;
+        blocks[1] += present.blocks_beyond(candidate);
+        pending[0] += candidate.pending.saturating_sub(present.pending);
+        pending[1] += present.pending.saturating_sub(candidate.pending);
+        hits += if false_positives.is_empty() { 0 } else { added };
+
+        if rows.len() < limit {
+            let both = |text: fn(&Tally) -> String| format!("{} → {}", text(present), text(candidate));
+            rows.push(vec![
+                format!("{kind} {value}"),
+                scope.clone(),
+                both(|tally| tally.blocks.to_string()),
+                both(|tally| if tally.blocks == 0 { "–".into() } else { format_duration(tally.blocked_ms) }),
+                both(|tally| tally.pending.to_string()),
+                false_positives.len().to_string(),
+            ]);
+        }
+    }
+
+    let [present, candidate] = &whatif.runs;
+    let denied = [candidate.denied_alone, present.denied_alone];
+    let change =
+        |[added, removed]: [u64; 2], noun| format!("+{}, −{}", plural(added, noun), plural(removed, noun));
+    let numbers = |[added, removed]: [u64; 2]| json!({ "added": added, "removed": removed });
+    let [present, candidate] = [present, candidate].map(|run| {
+        let rules = Vec::from_iter(run.rules.iter().cloned().map(cybermesh_api::pb::Rule::from));
+        json!({ "rules": rules, "complete": rules.len() == run.changes })
+    });
+
+    let differing = format!("{}, {} listed", plural(differences.len(), "subject"), rows.len());
+    let verb = if hits == 1 { "hits a judged false positive" } else { "hit judged false positives" };
+    answer
+        .field_as("denied", change(denied, "event"), numbers(denied))
+        .field_as("proposed", change(pending, "rule"), numbers(pending))
+        .field_as("differing", differing, differences.len())
+        .table("subjects", &COLUMNS, rows)
+        .json_field("blocks", numbers(blocks))
+        .json_field("false_positive_blocks", hits)
+        .json_field("present", present)
+        .json_field("candidate", candidate)
+        .with_summary(format!("{}; {} {verb}", change(blocks, "block"), plural(hits, "new block")))
+}

@@ -1,0 +1,102 @@
+//! `cybermesh rule lift`: ends a rule, and with `--false-positive` also refutes the events behind it.
+
+use std::time::Duration;
+
+use clap::Args;
+use cybermesh_client::operator::{Session, hint, list_advice, scope_label, step_result, survives_lift};
+use cybermesh_model::rows::RuleRow;
+use cybermesh_model::subject::Subject;
+use cybermesh_service::{Exit, Failure};
+
+use super::request::{Scoped, send};
+use crate::shared::rule_rows::{Target, describe_rule};
+use crate::terminal::Answer;
+
+#[derive(Args)]
+pub(super) struct Lift {
+    #[command(flatten)]
+    target: Target,
+    /// Human-readable reason, up to 256 bytes.
+    #[arg(long, required_unless_present_any = ["false_positive", "allow"])]
+    reason: Option<String>,
+    /// The rule to lift among several: deny, allow or quarantine.
+    #[arg(long, value_parser = ["deny", "allow", "quarantine"], hide_possible_values = true)]
+    action: Option<String>,
+    /// Also judge the events behind the block as false positives.
+    ///
+    /// These are the events that the subject's rules and score cite. That takes the offence back, and counts against
+    /// the detector. All its denies and quarantines end, also pending ones.
+    #[arg(long, conflicts_with = "action")]
+    false_positive: bool,
+    /// Also allow the subject for this time, such as 24h.
+    ///
+    /// The same mistake then cannot block it again. An IPv6 address that is blocked by its /64 is allowed with that
+    /// /64.
+    #[arg(long, value_name = "TIME", requires = "false_positive", value_parser = cybermesh_service::time::duration_ms)]
+    #[arg(conflicts_with = "action")]
+    allow: Option<u64>,
+    #[command(flatten)]
+    operator: Scoped,
+}
+
+pub(super) async fn run(arguments: &Lift) -> Result<Answer, Failure> {
+    let Lift { target, reason, action, allow, operator, .. } = arguments;
+    let subject = target.read()?;
+    let mut session = operator.connect().await?;
+    let scope = session.scope.clone();
+    let reason = reason.as_deref().unwrap_or("false positive");
+    let named = target.persons.subject(subject, Some(&scope), allow.map(Duration::from_millis))?;
+    if arguments.false_positive {
+        return false_positive(&mut session, &named, reason, *allow).await;
+    }
+
+    let (subject, action) = session.find_target(&named, action.as_deref()).await?;
+    let stays = |rule: &RuleRow| survives_lift(rule, action, &subject, &scope);
+    let remaining = hint(session.strongest(&named, stays)).await.flatten();
+
+    let event = session.lift(action, &subject, reason)?;
+    let done = format!("rule lifted: {} {subject}, for {}", action.name(), scope_label(&scope));
+    let answer = send(&mut session, event, &subject, done).await?;
+    let Some(rule) = remaining else { return Ok(answer) };
+    Ok(answer.field("still in force", describe_rule(&(&rule).into())).optional("advice", list_advice(&rule)))
+}
+
+async fn false_positive(
+    session: &mut Session,
+    named: &Subject,
+    reason: &str,
+    allow_ms: Option<u64>,
+) -> Result<Answer, Failure> {
+    let (subject, steps) = session.false_positive(named, reason, allow_ms).await?;
+
+    let mut answer = Answer::new(format!("false positive: {subject}, for {}", scope_label(&session.scope)));
+    let mut rows = Vec::new();
+    let mut last = None;
+    for (step, event) in steps {
+        let may_be_pending = allow_ms.is_some() && rows.is_empty() && session.far_reach(&subject).is_some();
+        if let Some(before) = &last
+            && session.is_needless_lift(&event, before).await
+        {
+            rows.push(vec![step, "none was left".into()]);
+            continue;
+        }
+
+        let proven = session.decide(event).await?;
+        let outcome = proven.verified.outcome;
+        let result = match step_result(outcome) {
+            None => {
+                answer = answer.with_headline(format!("a step ended with {outcome}")).with_exit(Exit::Error);
+                format!("{} {}", outcome.meaning(), outcome.remedy())
+            }
+            _ if may_be_pending && session.proposed_by(&proven, &subject).await?.is_some() => {
+                "pending; it needs a second operator".into()
+            }
+            Some(words) => words.into(),
+        };
+        rows.push(vec![step, result]);
+        last = Some(proven);
+    }
+
+    let now = if let Some(last) = last { session.summary_after(&last, named).await } else { None };
+    Ok(answer.optional("now", now).table("steps", &["step", "result"], rows))
+}
