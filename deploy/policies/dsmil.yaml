@@ -11,7 +11,7 @@ policy:
       condition: event.type.startsWith("Dsmil.")
       require: >-
         (event.labels.from_layer == "3" && event.layer >= 3) || (event.labels.from_layer == "4" && event.layer >= 4)
-      action: deny
+      action: reject
       message: Data may not flow to a lower layer
   tests:
     - name: data flows upwards
@@ -19,7 +19,7 @@ policy:
       expect: nothing
     - name: data does not flow downwards
       event: {type: Dsmil.Posted.v1, entity_kind: device, entity_value: "23", layer: 3, labels: {from_layer: "4"}}
-      expect: deny
+      expect: reject
     - name: data of an unknown layer is denied
       event: {type: Dsmil.Posted.v1, entity_kind: device, entity_value: "15", layer: 7}
-      expect: deny
+      expect: reject

@@ -10,20 +10,20 @@ policy:
     - name: processor
       condition: event.labels.pii == "true"
       require: '"data_processor" in producer.groups'
-      action: deny
+      action: reject
       message: Personal data needs a key in the group data_processor
     - name: lawful-basis
       condition: event.labels.pii == "true"
       require: >-
         event.labels.lawful_basis in
         ["consent", "contract", "legal_obligation", "vital_interests", "public_task", "legitimate_interests"]
-      action: deny
+      action: reject
       message: Personal data needs the label lawful_basis, such as legitimate_interests
     # Titles, labels and subjects are never encrypted, so they must contain pseudonyms only.
     - name: encrypted
       condition: event.labels.pii == "true"
       require: event.encrypted
-      action: deny
+      action: reject
       message: Personal data needs an encrypted payload
   tests:
     - name: a key outside the group is denied
@@ -33,15 +33,15 @@ policy:
         entity_value: u-17
         labels: {pii: "true", lawful_basis: contract}
         encrypted: true
-      expect: deny
+      expect: reject
     - name: a missing basis is denied
       groups: [data_processor]
       event: {type: Login.Fail.v1, entity_kind: user, entity_value: u-17, labels: {pii: "true"}, encrypted: true}
-      expect: deny
+      expect: reject
     - name: unencrypted data is denied
       groups: [data_processor]
       event: {type: Login.Fail.v1, entity_kind: user, entity_value: u-17, labels: {pii: "true", lawful_basis: contract}}
-      expect: deny
+      expect: reject
     - name: encrypted data passes
       groups: [data_processor]
       event:

@@ -10,12 +10,12 @@ policy:
     - name: covered-entity
       condition: event.labels.phi == "true"
       require: '"covered_entity" in producer.groups || "business_associate" in producer.groups'
-      action: deny
+      action: reject
       message: Health data needs a key in the group covered_entity or business_associate
     - name: protected
       condition: event.labels.phi == "true"
       require: event.encrypted && event.clearance >= 2
-      action: deny
+      action: reject
       message: Health data needs an encrypted payload and a clearance of at least 2
     # The label `record` is a pseudonym, because labels are never encrypted.
     - name: snooping
@@ -28,11 +28,11 @@ policy:
   tests:
     - name: a key outside the groups is denied
       event: {type: Record.Read.v1, entity_kind: user, entity_value: u-17, labels: {phi: "true"}, encrypted: true, clearance: 2}
-      expect: deny
+      expect: reject
     - name: an unencrypted payload is denied
       groups: [covered_entity]
       event: {type: Record.Read.v1, entity_kind: user, entity_value: u-17, labels: {phi: "true"}, clearance: 2}
-      expect: deny
+      expect: reject
     - name: protected data passes
       groups: [business_associate]
       event: {type: Record.Read.v1, entity_kind: user, entity_value: u-17, labels: {phi: "true"}, encrypted: true, clearance: 2}

@@ -32,8 +32,8 @@ const POLICY: &str = r#"policy:
   version: 1.0.0
   tenant: acme
   rules:
-    - {name: old, condition: event.schema_version < 2, action: deny}
-    - {name: pii, condition: event.labels.service == "crm", action: deny}
+    - {name: old, condition: event.schema_version < 2, action: reject}
+    - {name: pii, condition: event.labels.service == "crm", action: reject}
     - {name: ssh, condition: event.labels.service == "ssh", action: block, for: 1h}
 "#;
 

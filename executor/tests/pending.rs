@@ -340,7 +340,7 @@ fn quarantined_operator_lifts_automatic_rules_except_those_about_keys() {
 
 #[test]
 fn rejected_request_of_an_operator_cannot_be_redriven_but_a_denied_finding_can() {
-    let mut site = Site::with(&on_failure("action: deny"));
+    let mut site = Site::with(&on_failure("action: reject"));
     let request = RuleRequest { ttl_ms: HOUR, reason: "test".into(), ..Default::default() };
     let command = with_rule_request(site.event("cy", EVE), "Rule.Deny.v1", &request);
     let events = [Event { created_at_ms: site.now + HOUR, ..command }, site.event("det", EVE)];

@@ -243,7 +243,7 @@ fn policy_of_all_tenants_counts_and_blocks_for_each_tenant_separately() {
 
 #[test]
 fn policy_of_a_tenant_does_not_see_another_tenant() {
-    let mut site = Site::with(&on_failure("action: deny"));
+    let mut site = Site::with(&on_failure("action: reject"));
     let events = ["det", "globex"].map(|name| site.event(name, EVE));
     assert_eq!(site.send(&events), [Code::PolicyDenied, Code::EventApplied]);
 }
@@ -272,9 +272,9 @@ fn offence_whose_rule_ended_with_another_policy_is_taken_back() {
 
 #[test]
 fn denied_event_has_a_dead_letter_with_the_message_and_no_other_effect() {
-    let mut site = Site::with(&on_failure("action: deny, message: Ask the owner"));
+    let mut site = Site::with(&on_failure("action: reject, message: Ask the owner"));
     site.enable("*/first", &at_once("block"));
-    site.enable("acme/unreached", &on_failure("action: deny"));
+    site.enable("acme/unreached", &on_failure("action: reject"));
     let event = site.event("det", EVE);
     assert_eq!(site.send(&[event.clone(), event.clone()]), [Code::PolicyDenied, Code::EventSeqUsed]);
     let rows: Vec<_> = site.last.outbound.iter().filter(|row| row.topic == Topic::Dlq as u16).collect();
@@ -294,7 +294,7 @@ fn denied_event_has_a_dead_letter_with_the_message_and_no_other_effect() {
 #[test]
 fn deny_on_type_or_schema_version_filters_findings_and_evidence() {
     let mut site = Site::with(
-        r#"rules: [{name: filter, action: deny,
+        r#"rules: [{name: filter, action: reject,
             condition: 'event.type.startsWith("Evidence.Raw.") || event.schema_version > 1'}]"#,
     );
     let events =
@@ -307,7 +307,7 @@ fn deny_on_type_or_schema_version_filters_findings_and_evidence() {
 #[test]
 fn require_lets_through_the_producers_of_a_group() {
     let mut site = Site::with(
-        r#"rules: [{name: pii, condition: 'event.labels.pii == "true"', action: deny,
+        r#"rules: [{name: pii, condition: 'event.labels.pii == "true"', action: reject,
             require: '"processor" in producer.groups'}]"#,
     );
     site.govern(set_groups(&account("det-2"), &["a", "b", "processor", "z"]));
@@ -341,7 +341,7 @@ fn shadow_policy_only_proposes_and_counts() {
     let fields = r#"never_block: [{user: friend}, {user: scored}], rules: [
         {name: a, condition: 'event.severity_id == 1', action: block, for: 1h},
         {name: b, condition: 'event.severity_id == 1', action: quarantine, for: 1h},
-        {name: c, condition: 'event.severity_id == 1', action: deny},
+        {name: c, condition: 'event.severity_id == 1', action: reject},
         {name: d, condition: 'event.severity_id == 1', action: ignore}]"#;
     site.put("acme/ssh", fields, Mode::Shadow);
     site.fail("friend", 1);
@@ -458,7 +458,7 @@ fn policy_that_denies_everything_does_not_see_operators_and_analysts() {
     let mut site = Site::new();
     let finding = site.event("det", EVE);
     site.apply(std::slice::from_ref(&finding));
-    site.enable("*/closed", "rules: [{name: all, condition: 'true', action: deny}]");
+    site.enable("*/closed", "rules: [{name: all, condition: 'true', action: reject}]");
     let verdict = with_verdict(site.event("analyst", EVE), "Verdict.Refute.v1", id(&finding));
     let events = [site.event("det", EVE), verdict];
     assert_eq!(site.send(&events), [Code::PolicyDenied, Code::EventApplied]);

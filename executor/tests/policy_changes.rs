@@ -58,7 +58,7 @@ fn change_that_names_another_revision_is_stale() {
 #[test]
 fn policy_acts_from_the_next_item_of_its_block() {
     let mut site = Site::new();
-    let change = site.change(&policy("acme/ssh", &on_failure("action: deny")), Mode::Enabled);
+    let change = site.change(&policy("acme/ssh", &on_failure("action: reject")), Mode::Enabled);
     let [before, after] = [(); 2].map(|()| sign(&site.event("det", EVE)));
     let items = vec![before, site.transaction(Action::SetPolicy(change)), after];
     assert_eq!(site.block(items), [Code::EventApplied, Code::GovernanceApplied, Code::PolicyDenied]);
@@ -170,11 +170,11 @@ fn only_one_enabled_policy_of_a_tenant_sets_the_weight() {
 }
 
 #[test]
-fn executor_refuses_a_deny_an_ignore_or_a_quota_that_reads_the_score_or_the_conduct() {
+fn executor_refuses_a_reject_an_ignore_or_a_quota_that_reads_the_score_or_the_conduct() {
     let mut site = Site::new();
     for field in [NumberField::Score, NumberField::Producers, NumberField::Conduct] {
         let condition = Condition(vec![Node::Number((field, Order::AtLeast, 1))]);
-        let mut deny = policy("acme/ssh", &on_failure("action: deny"));
+        let mut deny = policy("acme/ssh", &on_failure("action: reject"));
         deny.clauses[0].condition = condition.clone();
         let mut ignore = policy("acme/ssh", &on_failure("action: ignore"));
         ignore.clauses[0].require = Some(condition.clone());

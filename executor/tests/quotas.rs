@@ -67,7 +67,7 @@ fn applied_finding_pays_its_share_of_the_signatures_and_a_dead_letter_or_evidenc
 
 #[test]
 fn only_an_event_that_uses_its_sequence_number_is_charged() {
-    let mut site = Site::with(&format!("{SEVEN}, {}", on_failure("action: deny")));
+    let mut site = Site::with(&format!("{SEVEN}, {}", on_failure("action: reject")));
     site.set("chunks_max", 1);
     let denied = site.event("det", EVE);
     let ahead = Event { seq: 1 << 20, created_at_ms: site.now + HOUR, ..site.event("det", EVE) };

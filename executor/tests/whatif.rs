@@ -38,7 +38,7 @@ const LIVE: &str = r#"
     - {name: smtp, condition: 'event.labels.service == "smtp"', count: 2, within: 5m, action: propose, for: 10m}
     - {name: score, condition: 'subject.score >= 7000 && subject.producers >= 2', action: quarantine, for: 2m}
     - {name: noise, condition: 'event.labels.service == "noise"', action: ignore}
-    - {name: pii, condition: 'event.labels.service == "pii"', require: '"cleared" in producer.groups', action: deny}
+    - {name: pii, condition: 'event.labels.service == "pii"', require: '"cleared" in producer.groups', action: reject}
 "#;
 
 /// Returns the policy `acme/test` with these further lines.
@@ -364,7 +364,7 @@ fn subject_with_a_false_positive_comes_first_unless_the_verdict_was_changed() {
 
 #[test]
 fn denied_and_then_redriven_event_counts_once_if_the_candidate_lets_it_pass() {
-    let mut past = Past::new(&with_rule(r#"require: '"cleared" in producer.groups', action: deny"#));
+    let mut past = Past::new(&with_rule(r#"require: '"cleared" in producer.groups', action: reject"#));
     let finding = past.event("det-1", ATTACKER);
     assert_eq!(past.send("det-1", &finding), Code::PolicyDenied);
     past.clear("det-1");
@@ -382,7 +382,7 @@ fn denied_and_then_redriven_event_counts_once_if_the_candidate_lets_it_pass() {
 
 #[test]
 fn migrated_event_is_replayed_with_its_new_labels_and_is_counted() {
-    let old = "\n  rules:\n    - {name: old, condition: event.schema_version < 2, action: deny}\n";
+    let old = "\n  rules:\n    - {name: old, condition: event.schema_version < 2, action: reject}\n";
     let mut past = Past::new(&policy(old));
     let finding = past.event("det-1", ATTACKER);
     assert_eq!(past.send("det-1", &finding), Code::PolicyDenied);

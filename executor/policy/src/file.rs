@@ -86,11 +86,25 @@ fn clause(yaml: &Yaml<'_>) -> Result<Clause> {
         name: name(yaml.required("name")?)?,
         condition: test.map(condition).transpose()?.unwrap_or_default(),
         require: yaml.optional("require", condition)?,
-        action: yaml.required("action")?.choice("action", &Action::ALL, Action::name)?,
+        action: action(yaml)?,
         trigger: if counts { Some(trigger(yaml)?) } else { None },
         message: yaml.text_or("message", "")?,
         partners,
     })
+}
+
+/// Reads a clause's action. The word `deny` is ambiguous: the action `block` makes a rule of that name, and an author who
+/// means that would instead lose the events. Only beside `require` does it clearly refuse the event.
+fn action(clause: &Yaml<'_>) -> Result<Action> {
+    let word = clause.required("action")?;
+    if word.text()? != "deny" {
+        return word.choice("action", &Action::ALL, Action::name);
+    }
+    if clause.get("require").is_some() && clause.get("for").is_none() {
+        return Ok(Action::Reject);
+    }
+    Err(word
+        .error("`deny` is ambiguous; write `block` to block the subject, or `reject` to reject the event"))
 }
 
 fn partners(yaml: &Yaml<'_>, field: &str) -> Result<Vec<Partner>> {

@@ -21,7 +21,7 @@ pub(crate) const EVENTS_MAX: u64 = 100_000;
 /// The time of a test's first event: 1 January 2026.
 const START_MS: u64 = 1_767_225_600_000;
 /// The outcomes. A test has the first one that any of its events causes.
-const OUTCOMES: [&str; 7] = ["deny", "quarantine", "block", "propose", "ignore", "count", "nothing"];
+const OUTCOMES: [&str; 7] = ["reject", "quarantine", "block", "propose", "ignore", "count", "nothing"];
 
 /// One entry of `tests`.
 #[derive(Clone, Debug)]
@@ -135,7 +135,7 @@ impl Trial {
         for seq in 1..=self.repeat {
             match rehearsal.event(self.numbered(seq))? {
                 Code::EventApplied => {}
-                Code::PolicyDenied => seen.push(Action::Deny.name()),
+                Code::PolicyDenied => seen.push(Action::Reject.name()),
                 code => return Err(format!("the executor rejects its event as `{code}`").into()),
             }
         }

@@ -74,7 +74,7 @@ fn test_reports_the_strongest_outcome_of_its_events() {
     for action in ["block", "quarantine", "propose"] {
         assert_eq!(outcome(&format!("condition: true, action: {action}, for: 1h"), "", public), action);
     }
-    for action in ["deny", "ignore"] {
+    for action in ["reject", "ignore"] {
         assert_eq!(outcome(&format!("condition: event.tlp == 5, action: {action}"), "", public), action);
     }
     assert_eq!(outcome(twice, "repeat: 2, every: 60s,", public), "block");
@@ -82,8 +82,21 @@ fn test_reports_the_strongest_outcome_of_its_events() {
     assert_eq!(outcome(twice, "repeat: 2,", "203.0.113.$n"), "count");
     assert_eq!(outcome(twice, "repeat: 2, standing: 0,", public), "count");
     assert_eq!(outcome(twice, "repeat: 2,", "8.8.8.8"), "count", "the default policy spares resolvers");
-    let by_name = "condition: producer.name == 'ids', action: deny";
-    assert_eq!((outcome(by_name, "producer: ids,", public), outcome(by_name, "", public)), ("deny", "count"));
+    let by_name = "condition: producer.name == 'ids', action: reject";
+    assert_eq!(
+        (outcome(by_name, "producer: ids,", public), outcome(by_name, "", public)),
+        ("reject", "count")
+    );
+}
+
+#[test]
+fn deny_beside_require_compiles_to_the_same_policy_as_reject() {
+    let compile = |action: &str| {
+        let rule =
+            format!("rules: [{{name: a, condition: true, require: event.encrypted, action: {action}}}]");
+        parse(&file(&rule)).unwrap().policy
+    };
+    assert_eq!(compile("deny"), compile("reject"));
 }
 
 #[test]
@@ -113,10 +126,16 @@ fn schema_has_the_fields_and_words_of_the_parser() {
     ] {
         let message = parse(&file(&fields.replace('@', "zzzzzz"))).unwrap_err().message;
         let known: BTreeSet<&str> = message.split_once("one of: ").unwrap().1.split(", ").collect();
-        let listed: BTreeSet<&str> = match schema["$defs"].pointer(&format!("/{pointer}")).unwrap() {
+        let mut listed: BTreeSet<&str> = match schema["$defs"].pointer(&format!("/{pointer}")).unwrap() {
             Value::Object(fields) => fields.keys().map(String::as_str).collect(),
             words => words.as_array().unwrap().iter().map(|word| word.as_str().unwrap()).collect(),
         };
+        if pointer.contains("action") {
+            assert!(
+                listed.remove("deny"),
+                "the parser accepts this word beside `require`, but never suggests it"
+            );
+        }
         assert_eq!(listed, known, "{pointer}");
     }
 }

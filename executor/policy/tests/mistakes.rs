@@ -43,9 +43,9 @@ fn wrong_field_or_form_names_its_place_and_a_remedy() {
         ("quotas: [{per: producer, bytes: ▶5MB/min}]", "5MiB/min"),
         ("quotas: [{per: producer, events: ▶100}]", "100/min"),
         ("quotas: [{per: tenant, events: 1/s}, ▶{per: tenant, events: 1/32d}]", "between 1s and 31d"),
-        ("tests: [{event: ▶{type: login, entity_kind: ip, entity_value: a}, expect: deny}]", "type"),
+        ("tests: [{event: ▶{type: login, entity_kind: ip, entity_value: a}, expect: reject}]", "type"),
         (
-            "tests: ▶[{repeat: 100001, event: {type: A.B.v1, entity_kind: a, entity_value: a}, expect: deny}]",
+            "tests: ▶[{repeat: 100001, event: {type: A.B.v1, entity_kind: a, entity_value: a}, expect: reject}]",
             "100,000",
         ),
         ("weight: ▶*a", "quotes"),
@@ -72,9 +72,11 @@ fn broken_bound_of_a_clause_points_at_its_field() {
         ("action: block, for: 1h, count: 2, within: 1m, distinct: ▶event.layer", "needs a string"),
         ("action: block, for: ▶60", "with a unit"),
         ("action: block, for: ▶99999999999999999d", "with a unit"),
-        ("action: deny, for: ▶1h", "only `block`"),
-        ("action: count, message: ▶hello", "only `deny`"),
-        ("action: deny}, {name: ▶a, condition: true, action: deny", "two clauses"),
+        ("action: reject, for: ▶1h", "only `block`"),
+        ("action: count, message: ▶hello", "only `reject`"),
+        ("action: ▶deny", "write `block` to block the subject, or `reject` to reject the event"),
+        ("require: true, action: ▶deny, for: 1h", "write `block` to block the subject"),
+        ("action: reject}, {name: ▶a, condition: true, action: reject", "two clauses"),
     ];
     assert_refused(
         cases.map(|(rest, words)| (file(&format!("rules: [{{name: a, condition: true, {rest}}}]")), words)),
@@ -112,7 +114,7 @@ fn unsupported_cel_says_what_to_write_instead() {
         (">-\n    event.title == 'a' &&\n    event.layer > 1 && ▶evnt.type == 'a'", "did you mean"),
         ("|\n    event.title == 'a' &&\n    event.layer > ▶> 1", "invalid CEL"),
     ];
-    let rule = |cel| file(&format!("rules:\n- name: a\n  action: deny\n  condition: {cel}"));
+    let rule = |cel| file(&format!("rules:\n- name: a\n  action: reject\n  condition: {cel}"));
     assert_refused(cases.map(|(cel, words)| (rule(cel), words)));
 }
 
@@ -151,10 +153,10 @@ fn hostile_condition_is_refused_without_exhausting_the_stack() {
 }
 
 #[test]
-fn deny_ignore_and_quota_cannot_read_the_score_or_the_conduct() {
+fn reject_ignore_and_quota_cannot_read_the_score_or_the_conduct() {
     for input in ["subject.score", "subject.producers", "producer.conduct"] {
         let cases = [
-            format!("rules: [{{name: a, condition: ▶{input} > 1, action: deny}}]"),
+            format!("rules: [{{name: a, condition: ▶{input} > 1, action: reject}}]"),
             format!("rules: [{{name: a, condition: ▶{input} > 1, action: ignore}}]"),
             format!("quotas: [{{per: tenant, events: 1/s, condition: ▶{input} > 1}}]"),
         ];

@@ -84,7 +84,7 @@ fn clause() -> impl Strategy<Value = Clause> {
             require,
             action,
             trigger: action.has_trigger().then_some(trigger),
-            message: if action == Action::Deny { message } else { String::new() },
+            message: if action == Action::Reject { message } else { String::new() },
             partners: Vec::new(),
         })
 }

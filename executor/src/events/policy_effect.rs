@@ -110,7 +110,7 @@ pub(crate) fn judge(
     let mut facts = producer.facts(input.signed, Some(input.subject));
 
     let filters = policies.matching(|clause| clause.action.is_filter() && clause.matches(&facts));
-    if let Some(denial) = filters.iter().find(|found| found.does(Action::Deny)) {
+    if let Some(denial) = filters.iter().find(|found| found.does(Action::Reject)) {
         record_match(ctx, denial);
         return Ok(Some(denial.running.denial(denial.clause)));
     }

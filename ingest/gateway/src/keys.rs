@@ -1,4 +1,4 @@
-//! The signing keys of the sources, each with the chain's `deny` rules and readers, and the [`Gateway`] that holds them.
+//! The signing keys of the sources, each with the chain's `reject` clauses and readers, and the [`Gateway`] that holds them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

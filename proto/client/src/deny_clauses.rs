@@ -1,4 +1,4 @@
-//! The chain's `deny` clauses as they apply to one key, so that a producer need not sign what a block would reject.
+//! The chain's `reject` clauses as they apply to one key, so that a producer need not sign what a block would reject.
 
 use cybermesh_model::condition::Facts;
 use cybermesh_model::in_force::InForce;
@@ -10,7 +10,7 @@ use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Code, Refusal};
 
-/// The clauses with the action `deny`, and the facts about a key that their conditions read. The default denies
+/// The clauses with the action `reject`, and the facts about a key that their conditions read. The default denies
 /// nothing.
 #[derive(Clone, Debug, Default)]
 pub struct DenyClauses {

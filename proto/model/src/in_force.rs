@@ -118,7 +118,7 @@ impl InForce {
     pub fn deny_clauses(&self) -> Vec<(Clause, String)> {
         let mut found = Vec::new();
         for running in self.policies.iter().filter(|running| running.is_enabled()) {
-            let clauses = running.policy().clauses.iter().filter(|clause| clause.action == Action::Deny);
+            let clauses = running.policy().clauses.iter().filter(|clause| clause.action == Action::Reject);
             found.extend(clauses.map(|clause| (clause.clone(), running.denial(clause))));
         }
         found

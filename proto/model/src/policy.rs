@@ -52,7 +52,7 @@ numbered! {
         /// Proposes a rule that denies the subject.
         Propose = 3 "propose",
         /// Rejects the event.
-        Deny = 4 "deny",
+        Reject = 4 "reject",
         /// Keeps the finding out of the score.
         Ignore = 5 "ignore",
         /// Only counts the match.
@@ -184,7 +184,7 @@ impl Action {
     /// Returns whether the action decides if an event reaches the score.
     #[must_use]
     pub const fn is_filter(self) -> bool {
-        matches!(self, Self::Deny | Self::Ignore)
+        matches!(self, Self::Reject | Self::Ignore)
     }
 
     /// Returns whether the action makes or proposes a rule.
@@ -215,7 +215,7 @@ fn check_stateless(condition: &Condition) -> Result<(), &'static str> {
     let reads_state = condition.reads(&[NumberField::Score, NumberField::Producers, NumberField::Conduct]);
     demand(
         !reads_state,
-        "the condition of a `deny`, an `ignore` or a quota cannot read the score or the conduct",
+        "the condition of a `reject`, an `ignore` or a quota cannot read the score or the conduct",
     )
 }
 
@@ -368,7 +368,7 @@ impl Clause {
         let check = if self.action.is_filter() { check_stateless } else { Condition::check };
         self.conditions().try_for_each(check)?;
         demand(text_is_clean(&self.message, 0, VALUE_BYTES_MAX), "a message has at most 256 visible bytes")?;
-        demand(self.message.is_empty() || self.action == Action::Deny, "only `deny` has a `message`")?;
+        demand(self.message.is_empty() || self.action == Action::Reject, "only `reject` has a `message`")?;
         if self.counts_offers() {
             self.check_offers()?;
         }

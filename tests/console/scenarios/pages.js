@@ -19,7 +19,7 @@ const POLICY = `policy:
   tenant: acme
   rules:
     - {name: guessing, condition: event.labels.service == "ssh", action: block, for: 1h}
-    - {name: pii, condition: event.labels.service == "crm", action: deny, message: No <b>personal</b> data}
+    - {name: pii, condition: event.labels.service == "crm", action: reject, message: No <b>personal</b> data}
 `;
 
 const COMPLETE = 'The list of rules is proven complete for all tenants.';

@@ -262,7 +262,7 @@ fn set_policy(tenant: &str) -> Action {
   version: 1.0.0
   tenant: {tenant}
   rules:
-    - {{name: pii, condition: event.labels.pii == "true", action: deny, message: No personal data}}
+    - {{name: pii, condition: event.labels.pii == "true", action: reject, message: No personal data}}
     - {{name: all, condition: event.labels.pii != "true", action: propose, for: 1h}}
   quotas:
     - {{per: tenant, events: 1000/min}}

@@ -28,7 +28,7 @@ const POLICY: &str = r#"policy:
   version: 1.0.0
   tenant: acme
   rules:
-    - {name: old, condition: 'event.type == "Door.Open.v1" && event.schema_version < 3', action: deny}
+    - {name: old, condition: 'event.type == "Door.Open.v1" && event.schema_version < 3', action: reject}
     - {name: vault, condition: event.labels.door == "vault-1", action: block, for: 1h}
   quotas:
     - {condition: event.type == "Door.Knock.v1", per: producer, events: 1/h}

@@ -38,7 +38,7 @@ fn contains(path: &Path, text: &str) -> bool {
 
 /// A redrive keeps the event's number, to which the ciphertext is bound.
 fn redriven_event_decrypts(dev: &Dev, sign: &str) {
-    let rule = "{name: all, condition: event.encrypted, action: deny, message: closed}";
+    let rule = "{name: all, condition: event.encrypted, action: reject, message: closed}";
     let policy = format!("policy: {{name: closed, version: 1.0.0, tenant: acme, rules: [{rule}]}}");
     std::fs::write(dev.path("closed.yaml"), policy).unwrap();
     dev.govern("policy add closed.yaml --tenant acme");

@@ -13,7 +13,7 @@ const POLICY: &str = r#"policy:
   version: 1.0.0
   tenant: acme
   rules:
-    - {name: pii, condition: event.labels.service == "crm", action: deny, message: No personal data}
+    - {name: pii, condition: event.labels.service == "crm", action: reject, message: No personal data}
 "#;
 const MAPPING: &str = "begin = 'oldest'\nlabels = { service = '${record.service}' }
 [source.event]\ntype = 'Scan.Detect.v1'\nentity_kind = 'ip'\nentity_value = '${record.ip}'

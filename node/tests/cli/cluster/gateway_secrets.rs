@@ -23,7 +23,8 @@ const MAPPING: &str =
     "[source.event]\ntype = 'Scan.Detect.v1'\nentity_kind = 'ip'\nentity_value = '${record.ip}'
     severity_id = 2\nconfidence_bp = 1000";
 /// A gateway that checked its events before their encryption would refuse them all.
-const POLICY: &str = "policy: {name: secret, version: '1', tenant: acme, rules: [{name: clear, action: deny,
+const POLICY: &str =
+    "policy: {name: secret, version: '1', tenant: acme, rules: [{name: clear, action: reject,
     condition: 'event.type == \"Scan.Detect.v1\" && subject.value != \"203.0.113.9\" && !event.encrypted'}]}";
 const TOPICS: [&str; 8] = [
     "ai.anomalies.v1",

@@ -15,7 +15,7 @@ const SSH: &str = r#"policy:
   max_blocks: 1
   rules:
     - {name: guessing, condition: event.labels.service == "ssh", count: 2, within: 1h, action: block, for: 1h}
-    - {name: pii, condition: event.labels.service == "crm", action: deny, message: No personal data}
+    - {name: pii, condition: event.labels.service == "crm", action: reject, message: No personal data}
 "#;
 
 const TRIAL: &str = r#"policy:

@@ -13,11 +13,11 @@ policy:
   version: 1.0.0
   tenant: acme
   rules:
-    - {name: carol, condition: 'event.labels.user == "person:Carol Jones"', action: deny, message: Not this user}
+    - {name: carol, condition: 'event.labels.user == "person:Carol Jones"', action: reject, message: Not this user}
   tests:
     - name: the name is denied
       event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {user: "person:Carol Jones"}}
-      expect: deny
+      expect: reject
 "#;
 
 fn pseudonym(store: &PersonStore, name: &str) -> String {

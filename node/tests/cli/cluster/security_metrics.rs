@@ -12,7 +12,7 @@ const WEB: &str = r#"policy:
   tenant: acme
   rules:
     - {name: probe, condition: event.labels.service == "web", action: block, for: 10m}
-    - {name: pii, condition: event.labels.service == "crm", action: deny, message: No personal data}
+    - {name: pii, condition: event.labels.service == "crm", action: reject, message: No personal data}
 "#;
 
 /// Waits until each series of the first node meets the condition, which gets the value and the expected number.

@@ -50,7 +50,7 @@ const NUMBERS: [(&str, &[i64]); 7] = [
     ("producer.standing", &[0, 5000, 10_000]),
 ];
 
-/// The tests of the state, which `deny`, `ignore` and quotas cannot have.
+/// The tests of the state, which `reject`, `ignore` and quotas cannot have.
 const STATE_TESTS: [&str; 6] = [
     "subject.score >= 8000",
     "subject.score > 2500",
@@ -177,7 +177,7 @@ fn listed_subjects(rng: &mut Rng) -> Value {
 
 /// Returns a clause. The clauses of a large policy use up the tenant's sum of `count`s.
 fn clause(rng: &mut Rng, name: &str, is_large: bool) -> Value {
-    let actions = ["block", "block", "block", "quarantine", "propose", "deny", "ignore", "count"];
+    let actions = ["block", "block", "block", "quarantine", "propose", "reject", "ignore", "count"];
     let action = if is_large { "block" } else { *rng.pick(&actions) };
     let mut clause = json!({"name": name, "action": action, "condition": condition(rng, 2)});
     if rng.once_in(3) {
@@ -191,13 +191,13 @@ fn clause(rng: &mut Rng, name: &str, is_large: bool) -> Value {
     }
     match action {
         // Most events must pass, or they would reach neither counters nor scores.
-        "deny" | "ignore" => {
+        "reject" | "ignore" => {
             clause["condition"] = json!(format!("event.labels.pii == 'true' && ({})", condition(rng, 2)));
         }
         "count" => {}
         _ => add_trigger(rng, &mut clause, is_large),
     }
-    if action == "deny" && rng.once_in(2) {
+    if action == "reject" && rng.once_in(2) {
         clause["message"] = json!("Personal data needs a cleared producer");
     }
     clause

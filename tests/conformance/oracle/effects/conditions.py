@@ -49,7 +49,7 @@ class Facts:
         }
 
     def set_state(self, score: int, producers: int, conduct: int) -> None:
-        """Adds the inputs that `deny`, `ignore` and quotas cannot read."""
+        """Adds the inputs that `reject`, `ignore` and quotas cannot read."""
         self.inputs["subject"] |= {"score": score, "producers": producers}
         self.inputs["producer.conduct"] = conduct
 

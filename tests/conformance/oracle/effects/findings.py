@@ -19,7 +19,7 @@ def apply_finding(state, event, key, name, facts, now: int):
     """Applies a finding or evidence, and returns the rejection, or None."""
     policies = state.policies.in_force(event.tenant)
     clauses = [(policy, clause) for policy in policies for clause in policy.clauses]
-    if denial := _first_match(clauses, "deny", facts):
+    if denial := _first_match(clauses, "reject", facts):
         policy, clause = denial
         state.activity_of(event.tenant, policy).add_match(policy, clause)
         state.denials.append(policy.describe(clause) + (f": {clause.message}" if clause.message else ""))

@@ -23,7 +23,7 @@ const POLICY: &str = "policy:
   version: 1.0.0
   tenant: acme
   rules:
-    - {name: old, condition: event.schema_version < 2, action: deny}
+    - {name: old, condition: event.schema_version < 2, action: reject}
 ";
 
 const TRANSFORMS: &str = r#"[[transform]]

@@ -23,11 +23,11 @@ enum Step {
     /// A gateway starts and sends `batches` batches of `records` events. The gateway crashes after `sent`
     /// events of the last batch.
     Run { batches: usize, records: usize, sent: usize },
-    /// The same, but the `deny` rules change after the first batch.
+    /// The same, but the `reject` clauses change after the first batch.
     RunIntoNewPolicy { batches: usize, records: usize, sent: usize },
     /// The configuration switches to the other mapping.
     Change,
-    /// The `deny` rules change while no gateway runs.
+    /// The `reject` clauses change while no gateway runs.
     ChangePolicy,
     /// Records expire up to this distance beyond the committed offset.
     Expire(u64),
@@ -47,7 +47,7 @@ fn source(which: &str) -> Source {
 
 /// Returns rules that deny each event whose subject ends in 7.
 fn deny_clauses() -> DenyClauses {
-    let file = "policy: {name: p, version: '1', tenant: t, rules: [{name: r, action: deny, condition: 'subject.value.endsWith(\"7\")'}]}";
+    let file = "policy: {name: p, version: '1', tenant: t, rules: [{name: r, action: reject, condition: 'subject.value.endsWith(\"7\")'}]}";
     let revision = Policies::default().next(cybermesh_policy::parse(file).unwrap().policy, Mode::Enabled);
     let terms = Terms {
         from: Height::ZERO,
