@@ -250,7 +250,17 @@ impl Window {
             match fate {
                 Fate::Decided { .. } => item.decided.push(slot.1),
                 // The same record has taken the number under an older MMDB file. A new number would count it twice.
-                Fate::NumberTaken if batch.relabelled.contains(slot) => item.decided.push(slot.1),
+                Fate::NumberTaken if batch.relabelled.contains(slot) => {
+                    // Another program with this key would look the same, and its operator must be able to find the record.
+                    tracing::warn!(
+                        event = "gateway_sent_before",
+                        stream = self.stream,
+                        position = slot.0.to_string(),
+                        note = "the record's number is used, most likely by the same record under another MMDB file, \
+                                so it is not sent again; check that no other program signs with this key"
+                    );
+                    item.decided.push(slot.1);
+                }
                 Fate::NumberTaken => {
                     self.cursor.release(*slot);
                     batch.is_final = false;
