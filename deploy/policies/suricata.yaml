@@ -1,13 +1,13 @@
 # yaml-language-server: $schema=policy.schema.json
 #
-# Blocks the outside address of an alert of the preset `suricata`, if that address is to blame and cannot be forged.
+# Blocks the outside address of an alert of the preset `suricata`, if that address is to blame and is proven.
 # The policy `defaults` of every chain spares private ranges and public resolvers. Add your own with `never_block`.
 # Only a key in the group `suricata` makes rules.
 policy:
   name: suricata
   version: 1.0.0
   tenant: "*"
-  max_blocks: 10000 # an attacker cannot forge these addresses
+  max_blocks: 10000 # only an address that has completed a TCP handshake is blocked
   # An operator decides about a wider prefix, and about the rules of a key if over a third of its rules were refuted.
   propose_if: producer.conduct < 6666 || (subject.kind == "cidr" && !subject.value.endsWith("/64"))
   rules:
@@ -46,6 +46,14 @@ policy:
       within: 10m
       action: block
       for: [1h, 4h, 1d]
+    # The address may be forged, so an operator decides. With deploy/suricata/cybermesh.rules, Suricata settles that.
+    - name: unconfirmed
+      condition: >-
+        "suricata" in producer.groups && subject.kind in ["ip", "cidr"]
+        && event.labels.detector == "suricata" && event.severity_id >= 4
+        && event.labels.handshake == "unconfirmed" && event.labels.role != "bystander"
+      action: propose
+      for: 1h
     # Without this clause, several detectors that see one forged packet or one shared server would block it through
     # the score.
     - name: unproven
@@ -120,6 +128,24 @@ policy:
         labels: {detector: suricata, handshake: "false", role: attacker}
       groups: [suricata]
       expect: ignore
+    - name: an attack without proof of a handshake adds nothing to the score
+      event:
+        type: Ids.Alert.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        severity_id: 3
+        labels: {detector: suricata, handshake: unconfirmed, role: attacker}
+      groups: [suricata]
+      expect: ignore
+    - name: such an attack of priority 1 is only proposed
+      event:
+        type: Ids.Alert.v1
+        entity_kind: ip
+        entity_value: 203.0.113.7
+        severity_id: 4
+        labels: {detector: suricata, handshake: unconfirmed, role: attacker}
+      groups: [suricata]
+      expect: propose
     - name: the receiver of an answer is ignored
       event:
         type: Ids.Alert.v1

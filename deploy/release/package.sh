@@ -59,7 +59,7 @@ for name in "$@"; do
             collect "$name" "$root/usr" man1 cybermesh{,@,-audit,-backup,-dlq,-list@}.service cybermesh-{audit,backup,dlq,list@}.timer
             install -D -m 644 -t "$root/usr/share/cybermesh/lists" deploy/lists/*.env
             # The book names these files by their paths in the sources.
-            for file in deploy/{prometheus/rules.yml,grafana/dashboards/*.json,forward/*,policies/*,aws/*}; do
+            for file in deploy/{prometheus/rules.yml,grafana/dashboards/*.json,forward/*,policies/*,suricata/*,aws/*}; do
                 install -D -m 644 "$file" "$root/usr/share/cybermesh/$file"
             done
             install deploy/kafka-rights.sh "$root/usr/share/cybermesh/deploy/"

@@ -38,6 +38,7 @@ const MALWARE_CALL = {
   dest_ip: '198.51.100.88',
   proto: 'TCP',
   app_proto: 'http',
+  http: { status: 200 },
   alert: { signature: 'Malware calls its server', severity: 1, category: 'A Network Trojan was detected' },
 };
 
@@ -53,6 +54,7 @@ function alerts(round) {
       dest_ip: `192.168.0.${target}`,
       proto: 'TCP',
       app_proto: 'http',
+      http: { status: 404 },
       alert: { signature, severity, category: 'Attempted Administrator Privilege Gain' },
     };
     return `${JSON.stringify(record)}\n`;

@@ -208,7 +208,7 @@ fn alert(attacker: Ipv4Addr) -> String {
     let time = utc_from_ms(now_ms());
     let server = SERVER.ip();
     format!(
-        r#"{{"timestamp":"{time}","host":"fw-1","event_type":"alert","src_ip":"{attacker}","dest_ip":"{server}","proto":"TCP","app_proto":"http","alert":{{"signature":"ET EXPLOIT Log4j attempt","category":"Attempted Administrator Privilege Gain","severity":1}}}}"#
+        r#"{{"timestamp":"{time}","host":"fw-1","event_type":"alert","src_ip":"{attacker}","dest_ip":"{server}","proto":"TCP","app_proto":"http","http":{{"status":404}},"alert":{{"signature":"ET EXPLOIT Log4j attempt","category":"Attempted Administrator Privilege Gain","severity":1}}}}"#
     )
 }
 

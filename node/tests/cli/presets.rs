@@ -57,7 +57,7 @@ fn alert(category: &str, priority: u8, changes: Value) -> Value {
         "src_ip": ATTACKER, "src_port": 50123, "dest_ip": HOME, "dest_port": 80, "proto": "TCP", "app_proto": "http",
         "alert": {"signature": "A test attack", "signature_id": 1, "category": category, "severity": priority},
         "flow": {"pkts_toserver": 3, "pkts_toclient": 1}, "pkt_src": "wire/pcap",
-        "http": {"hostname": INNOCENT, "xff": INNOCENT},
+        "http": {"hostname": INNOCENT, "xff": INNOCENT, "status": 404},
     });
     with(record, changes)
 }
@@ -133,6 +133,48 @@ fn suricata_blocks_on_no_packet_that_can_be_forged() {
     assert_eq!((&answer["events"], blocked(&answer)), (&json!(9), vec![]));
 }
 
+/// Checks alerts that Suricata 7.0.10 has written.
+fn run_recorded(log: &str) -> Value {
+    let answer = check(
+        "--suricata log --home-network 192.168.0.0/16",
+        &[("log", log)],
+    );
+    assert_eq!(answer["events"], log.lines().count(), "{answer}");
+    answer
+}
+
+/// The senders never saw a SYN-ACK. In this order, they have sent: a request in a SYN with Fast
+/// Open; the same with an ICMP error that counts as the server's bytes; a request in a FIN; a
+/// request of HTTP/2 with a status; two banners of SSH; and two packets in IPS mode.
+#[test]
+fn suricata_only_proposes_for_a_blind_sender_and_names_its_rule_file() {
+    let answer = run_recorded(include_str!("suricata/forged-stock.jsonl"));
+    assert_eq!(blocked(&answer), NONE);
+    assert_eq!(ruled(&answer, "propose").len(), 6);
+    assert_eq!(
+        answer["warning"],
+        "Suricata has not confirmed the TCP handshake in 6 of its alerts, which therefore block \
+         nothing; add deploy/suricata/cybermesh.rules to its `rule-files`"
+    );
+}
+
+#[test]
+fn suricata_with_the_rule_file_ignores_a_blind_sender() {
+    let answer = run_recorded(include_str!("suricata/forged-marked.jsonl"));
+    assert_eq!(answer["subjects"], json!([]));
+}
+
+/// The first two alerts have an answer of HTTP and of SSH. The others have only the rule file's
+/// mark, in IPS mode and in IDS mode.
+#[test]
+fn suricata_blocks_after_an_answer_or_a_marked_handshake() {
+    let answer = run_recorded(include_str!("suricata/honest.jsonl"));
+    assert_eq!(
+        blocked(&answer),
+        ["203.0.113.1", "203.0.113.4", "203.0.113.5", "203.0.113.6"]
+    );
+}
+
 #[test]
 fn suricata_proposes_a_malware_server_but_no_other_receiver() {
     let outbound = json!({"src_ip": HOME, "dest_ip": ATTACKER});
@@ -198,7 +240,7 @@ fn suricata_blocks_a_called_server_only_after_the_opt_in() {
 
 #[test]
 fn suricata_blocks_the_sender_of_megabytes_of_headers() {
-    let long = exploit(json!({"http": {"http_refer": "\u{1}".repeat(500_000)}}));
+    let long = exploit(json!({"http": {"http_refer": "\u{1}".repeat(500_000), "status": 400}}));
     let answer = run("suricata", &[long, exploit(json!({"event_type": "flow"}))]);
     assert_eq!(
         (&answer["filtered"], blocked(&answer)),

@@ -20,6 +20,7 @@ function alert(signature, severity, fields) {
     event_type: 'alert',
     proto: 'TCP',
     app_proto: 'http',
+    http: { status: 404 },
     dest_ip: '192.168.0.5',
   };
   return `${JSON.stringify({ ...common, alert: { signature, severity, category }, ...fields })}\n`;

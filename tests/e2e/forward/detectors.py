@@ -127,7 +127,8 @@ def forged_flood(setup: Setup) -> str:
         setup.logs / "ids.log", [setup.binary, "gateway", "--suricata", log, *options], env=cluster.env
     ) as gateway:
         gateway.wait_for_log("gateway_following")
-        first, last = (_alert(f"11.9.0.{host}", proto="TCP", app_proto="http") for host in (1, 2))
+        answered = {"proto": "TCP", "app_proto": "http", "http": {"status": 404}}
+        first, last = (_alert(f"11.9.0.{host}", **answered) for host in (1, 2))
         log.write_text(first + _alert("11.9.1.1", proto="UDP") * FORGED + last)
         gateway.until(
             "both blocks",

@@ -161,6 +161,7 @@ def header(span) -> str:
 def alert(address: str, severity: int = 3) -> str:
     """Returns a record of Suricata. The policy of the preset blocks the source of severity 1."""
     flow = {"src_ip": address, "dest_ip": "192.168.0.5", "proto": "TCP", "app_proto": "http"}
+    flow["http"] = {"status": 404}
     fields = {"timestamp": datetime.now(timezone.utc).isoformat(), "event_type": "alert"}
     return json.dumps(fields | flow | {"alert": {"signature": SECRET, "severity": severity}})
 

@@ -21,7 +21,7 @@ for name in "${packages[@]}"; do
 done
 
 : The book has its search, and each page that the binary names is at hand.
-ls /usr/share/doc/cybermesh/book/{index.html,searchindex*.js} /usr/share/cybermesh/deploy/{kafka-rights.sh,prometheus/rules.yml}
+ls /usr/share/doc/cybermesh/book/{index.html,searchindex*.js} /usr/share/cybermesh/deploy/{kafka-rights.sh,prometheus/rules.yml,suricata/cybermesh.rules}
 grep -aoE 'docs/(start|guides|concepts|operating|reference|spec)/[a-z-]+\.md' /usr/bin/cybermesh | sort -u | env -C /usr/share/doc/cybermesh xargs ls
 
 : systemd finds no fault, and rates each service as confined.

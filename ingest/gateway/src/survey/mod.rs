@@ -107,6 +107,8 @@ pub struct Survey<'a> {
     pub with_country: u64,
     /// The number of events with a network.
     pub with_network: u64,
+    /// The number of Suricata's alerts that neither prove nor refute their handshake.
+    unconfirmed: u64,
     hosts: Hosts,
     /// The logs with unread records. The log that lags most is the last.
     logs: Vec<Log<'a>>,
@@ -164,8 +166,8 @@ impl<'a> Survey<'a> {
         self.mappings.iter().any(|mapping| mapping.has_geo())
     }
 
-    /// Returns the warnings about paths of `person` that no record has had, and about the names of
-    /// hosts.
+    /// Returns the warnings about paths of `person` that no record has had, about the names of
+    /// hosts, and about a Suricata without the rule file.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings: Vec<_> = self
@@ -175,6 +177,13 @@ impl<'a> Survey<'a> {
             .collect();
         warnings.dedup();
         warnings.extend(self.hosts.warning());
+        if self.unconfirmed > 0 {
+            warnings.push(format!(
+                "Suricata has not confirmed the TCP handshake in {} of its alerts, which therefore block \
+                 nothing; add deploy/suricata/cybermesh.rules to its `rule-files`",
+                self.unconfirmed
+            ));
+        }
         warnings
     }
 
@@ -295,6 +304,9 @@ impl<'a> Survey<'a> {
         }
         self.count_jail(&event);
         self.count_geo(&event);
+        if log.mapping.preset() == Some("suricata") && label(&event, "handshake") == "unconfirmed" {
+            self.unconfirmed = self.unconfirmed.saturating_add(1);
+        }
         self.first.get_or_insert_with(|| event.clone());
 
         // No policy reads the payload.

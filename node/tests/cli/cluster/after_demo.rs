@@ -82,7 +82,7 @@ fn demo_tells_its_story(dev: &Dev) {
       $ cybermesh agent --nftables &
       203.0.113.66 → 192.168.0.5:80  connected
     2 ▸ Suricata logs an attack, and the gateway signs the alert
-      {"timestamp":"[TIME]","host":"fw-1","event_type":"alert","src_ip":"203.0.113.66","dest_ip":"192.168.0.5","proto":"TCP","app_proto":"http","alert":{"signature":"ET EXPLOIT Log4j attempt","category":"Attempted Administrator Privilege Gain","severity":1}}
+      {"timestamp":"[TIME]","host":"fw-1","event_type":"alert","src_ip":"203.0.113.66","dest_ip":"192.168.0.5","proto":"TCP","app_proto":"http","http":{"status":404},"alert":{"signature":"ET EXPLOIT Log4j attempt","category":"Attempted Administrator Privilege Gain","severity":1}}
     3 ▸ The validators apply their policy, and agree on a rule
       $ cybermesh policy show suricata
     4 ▸ The agent enforces the rule, and signs that it does

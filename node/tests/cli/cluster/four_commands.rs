@@ -44,7 +44,7 @@ fn alert_in_a_log_reaches_the_agent_and_is_explained() {
     let alert = |attacker: &str| {
         let record = json!({
             "timestamp": utc_from_ms(now_ms()), "host": "fw-1", "event_type": "alert", "proto": "TCP", "app_proto": "http",
-            "src_ip": attacker, "dest_ip": "192.168.0.5",
+            "src_ip": attacker, "dest_ip": "192.168.0.5", "http": {"status": 404},
             "alert": {"signature": "ET EXPLOIT Log4j attempt", "category": "Attempted Administrator Privilege Gain", "severity": 1},
         });
         format!("{record}\n")

@@ -52,6 +52,7 @@ fn attack(log: &mut File, attacker: &str) {
     let alert = serde_json::json!({
         "timestamp": cybermesh_service::time::utc_from_ms(cybermesh_service::time::now_ms()),
         "event_type": "alert", "src_ip": attacker, "dest_ip": "192.168.0.5", "proto": "TCP", "app_proto": "http",
+        "http": {"status": 404},
         "alert": {"signature": "ET EXPLOIT", "category": "Attempted Administrator Privilege Gain", "severity": 1},
     });
     log.write_all(format!("{alert}\n").as_bytes()).unwrap();
