@@ -6,12 +6,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use axum::body::{Body, to_bytes};
+use axum::body::Body;
 use axum::http::{Request, StatusCode, header};
 use cybermesh_client::{Backoff, ClientError};
 use cybermesh_proto::consensus::quorum;
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::{Code, Refusal};
+use cybermesh_service::body::read_body;
 use cybermesh_service::logs::shortened;
 use cybermesh_service::{Exit, Failure};
 use serde::Deserialize;
@@ -134,7 +135,7 @@ async fn post(
         .request(&node.name, &node.http, request)
         .await?
         .into_parts();
-    match to_bytes(Body::new(body), ANSWER_BYTES_MAX).await {
+    match read_body(body, ANSWER_BYTES_MAX).await {
         Ok(body) => Ok((head.status, body.into())),
         Err(error) => Err(ClientError::unreachable(&node.name, error.to_string())),
     }

@@ -5,12 +5,13 @@ use std::convert::Infallible;
 use std::future::{pending, poll_fn};
 use std::time::Duration;
 
-use axum::body::{Body, Bytes, to_bytes};
+use axum::body::{Body, Bytes};
 use axum::http::Request;
 use cybermesh_api::pb;
 use cybermesh_client::{Channels, Client};
 use cybermesh_harness as harness;
 use cybermesh_node_api::http;
+use cybermesh_service::body::read_body;
 use cybermesh_service::listen::ApiSettings;
 use futures::{StreamExt as _, stream};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -71,11 +72,7 @@ async fn attack(node: &Node, key: Option<&str>, connections: usize, method: &str
                 .await
                 .unwrap();
             let answer = channel.call(call.body(tonic::body::Body::new(body)).unwrap());
-            calls.spawn(async move {
-                to_bytes(Body::new(answer.await.ok()?), usize::MAX)
-                    .await
-                    .ok()
-            });
+            calls.spawn(async move { read_body(answer.await.ok()?, usize::MAX).await.ok() });
         }
     }
     timeout(TIMEOUT, honest.status()).await.unwrap().unwrap();

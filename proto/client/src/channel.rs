@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 
 use cybermesh_api::status;
 use cybermesh_proto::Code;
+use cybermesh_service::body::read_body;
 use futures::future::BoxFuture;
 use tonic::Status;
 use tonic::body::Body;
@@ -73,9 +74,7 @@ async fn send_within_rate(
 ) -> Result<Response<Body>, Status> {
     let (head, body) = request.into_parts();
     // The body is one message that this client has encoded, so the copy needs no limit.
-    let message = axum::body::to_bytes(axum::body::Body::new(body), usize::MAX)
-        .await
-        .map_err(to_status)?;
+    let message = read_body(body, usize::MAX).await.map_err(to_status)?;
 
     let mut backoff = Backoff::default();
     let mut attempts = 1;

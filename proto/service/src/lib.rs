@@ -4,6 +4,7 @@
 //! | modules | content |
 //! |---|---|
 //! | [`http`], [`listen`], [`limiter`] | the one HTTP server loop, its ports, and its limit on connections |
+//! | [`body`] | the one reader of HTTP bodies |
 //! | [`standalone`], [`metrics`] | that loop behind mutual TLS, and on the port for Prometheus |
 //! | [`problem`], [`host`] | problem documents, and the refusal of foreign web pages |
 //! | [`tls`], [`credentials`] | TLS between our components, and towards other systems |
@@ -20,6 +21,7 @@ compile_error!(
     "CyberMesh runs only on Linux. On another system, use its containers: `docker compose up`."
 );
 
+pub mod body;
 pub mod certificates;
 pub mod credentials;
 pub mod dead_file;

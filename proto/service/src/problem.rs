@@ -1,6 +1,6 @@
 //! Converts refusals to problem documents (RFC 9457).
 
-use axum::extract::rejection::{BytesRejection, PathRejection, QueryRejection};
+use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use cybermesh_api::status;
@@ -8,6 +8,8 @@ use cybermesh_api::status::ProblemDocument;
 use cybermesh_proto::{Code, Refusal};
 use serde_json::json;
 use tonic::Status;
+
+use crate::body::BodyError;
 
 /// A refusal that is returned as an HTTP error response.
 #[derive(Debug)]
@@ -113,15 +115,13 @@ impl From<QueryRejection> for Problem {
     }
 }
 
-impl From<BytesRejection> for Problem {
-    fn from(rejection: BytesRejection) -> Self {
-        let too_large = rejection.status() == StatusCode::PAYLOAD_TOO_LARGE;
-        let code = if too_large {
-            Code::WireTooLarge
-        } else {
-            Code::ApiArgument
+impl From<BodyError> for Problem {
+    fn from(error: BodyError) -> Self {
+        let code = match error {
+            BodyError::TooLarge(_) => Code::WireTooLarge,
+            BodyError::Incomplete(_) => Code::ApiArgument,
         };
-        Self::from(Refusal::new(code, rejection.body_text()))
+        Self::from(Refusal::new(code, error.to_string()))
     }
 }
 

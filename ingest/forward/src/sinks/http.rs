@@ -13,13 +13,14 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use cybermesh_service::body::read_body;
 use cybermesh_service::credentials::{Access, read_file};
 use cybermesh_service::logs::shortened;
 use cybermesh_service::process::blocking;
 use cybermesh_service::time::now_ms;
 use cybermesh_service::tls::KeyExchange;
 use cybermesh_service::traces::TRACEPARENT;
-use http_body_util::{BodyExt as _, Full, Limited};
+use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use hyper::{Method, Request, Uri};
@@ -540,9 +541,9 @@ impl Endpoint {
             .and_then(|value| retry_after(value, now_ms()));
         let pause = pause.unwrap_or_default();
 
-        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX);
-        let body = match timeout(BODY_TIMEOUT, body.collect()).await {
-            Ok(Ok(body)) => body.to_bytes(),
+        let body = read_body(response.into_body(), RESPONSE_BYTES_MAX);
+        let body = match timeout(BODY_TIMEOUT, body).await {
+            Ok(Ok(body)) => body,
             _ => Bytes::new(),
         };
 

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::{Body, to_bytes};
+use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
@@ -26,6 +26,7 @@ use cybermesh_proto::event::{Bundle, SignedEvent};
 use cybermesh_proto::event_type::is_covered;
 use cybermesh_proto::limits::{BUNDLE_BYTES_SAFE, EVENT_BYTES_MAX};
 use cybermesh_proto::{Code, Refusal};
+use cybermesh_service::body::read_body;
 use cybermesh_service::http::{self, Accepted, Limits, WhenFull};
 use cybermesh_service::listen::accept;
 use cybermesh_service::problem::Problem;
@@ -211,7 +212,7 @@ async fn bind(path: &Path, group_access: bool) -> std::io::Result<UnixListener> 
 }
 
 async fn sign(State(signer): State<Arc<Mutex<StreamSigner>>>, body: Body) -> Response {
-    let Ok(read) = timeout(READ_TIMEOUT, to_bytes(body, DRAFT_BYTES_MAX)).await else {
+    let Ok(read) = timeout(READ_TIMEOUT, read_body(body, DRAFT_BYTES_MAX)).await else {
         let what = "the body did not arrive in time";
         return error(StatusCode::REQUEST_TIMEOUT, Code::ApiArgument, what, None);
     };

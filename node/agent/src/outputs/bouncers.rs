@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use axum::body::to_bytes;
 use axum::extract::{Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::any;
 use axum::{Extension, Router};
 use cybermesh_model::subject::Net;
+use cybermesh_service::body::read_body;
 use cybermesh_service::credentials::{Secret, read_text};
 use cybermesh_service::limiter::LoggedIn;
 use cybermesh_service::process::lock;
@@ -269,7 +269,7 @@ async fn answer(
     logged_in.store(true, Ordering::Relaxed);
     let client = Client::of(text("user-agent"));
     // A client that is still sending would see a closed connection instead of the answer.
-    drop(to_bytes(body, BODY_BYTES_MAX).await);
+    drop(read_body(body, BODY_BYTES_MAX).await);
 
     let query = Query::<BTreeMap<String, String>>::try_from_uri(&request.uri)
         .unwrap_or_default()
@@ -385,7 +385,7 @@ mod tests {
         }
         let mut complete = Vec::new();
         for body in bodies {
-            let bytes = to_bytes(body, usize::MAX).await.unwrap_or_default();
+            let bytes = read_body(body, usize::MAX).await.unwrap_or_default();
             complete.push(serde_json::from_slice::<serde_json::Value>(&bytes).is_ok());
         }
         assert_eq!(complete, [true, true, false, false, true, true]);

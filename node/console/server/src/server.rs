@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use axum::Router;
-use axum::body::Bytes;
-use axum::extract::{DefaultBodyLimit, Extension, State};
+use axum::body::Body;
+use axum::extract::{Extension, State};
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
 use axum::http::{Method, StatusCode, header};
@@ -21,6 +21,7 @@ use axum::response::{IntoResponse as _, Response};
 use cybermesh_client::Cluster;
 use cybermesh_proto::refusal::ensure;
 use cybermesh_proto::{Code, Refusal};
+use cybermesh_service::body::read_body;
 use cybermesh_service::host::bearer_token;
 use cybermesh_service::http::{self, Limits, WhenFull};
 use cybermesh_service::limiter::LoggedIn;
@@ -113,7 +114,6 @@ impl Console {
         let router: Router = Router::new()
             .fallback(answer)
             .with_state(Arc::new(self.shared));
-        let router = router.layer(DefaultBodyLimit::max(BODY_BYTES_MAX));
         let admit =
             |_, logged_in: &LoggedIn| Some(router.clone().layer(Extension(Arc::clone(logged_in))));
         let limits = Limits::new(CONNECTIONS_MAX, WhenFull::Evict);
@@ -130,8 +130,9 @@ async fn answer(
     State(shared): State<Arc<Shared>>,
     Extension(logged_in): Extension<LoggedIn>,
     request: Parts,
-    body: Bytes,
+    body: Body,
 ) -> Result<Response, Problem> {
+    let body = read_body(body, BODY_BYTES_MAX).await?;
     let is_read = request.method == Method::GET || request.method == Method::HEAD;
     check_sender(&request, is_read)?;
     let path = request.uri.path();

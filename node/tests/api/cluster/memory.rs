@@ -4,7 +4,7 @@
 use std::convert::Infallible;
 use std::future::poll_fn;
 
-use axum::body::{Body, Bytes, to_bytes};
+use axum::body::{Body, Bytes};
 use axum::http::{Request, Response};
 use cybermesh_api::pb;
 use cybermesh_client::{Channels, send};
@@ -14,6 +14,7 @@ use cybermesh_proto::Code;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_server::home::{ProducerPlan, open_keys};
+use cybermesh_service::body::read_body;
 use futures::{StreamExt as _, stream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -144,7 +145,7 @@ impl Flooder {
                     let Ok(response) = response.await else {
                         return true;
                     };
-                    to_bytes(Body::new(response), usize::MAX).await.is_err()
+                    read_body(response, usize::MAX).await.is_err()
                 });
             }
             // The channel keeps the order of its calls, so this response shows that all of them are

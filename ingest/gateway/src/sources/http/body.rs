@@ -6,9 +6,10 @@
 use std::io::Read as _;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes, to_bytes};
+use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, StatusCode, header};
 use cybermesh_proto::Code;
+use cybermesh_service::body::read_body;
 use cybermesh_service::http::percent_decoded;
 use cybermesh_service::traces::TRACEPARENT;
 use flate2::read::MultiGzDecoder;
@@ -22,7 +23,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Waits for a body of at most `bytes_max` bytes.
 pub(crate) async fn receive(body: Body, bytes_max: usize) -> Result<Bytes, Rejection> {
-    let Ok(read) = timeout(BODY_TIMEOUT, to_bytes(body, bytes_max)).await else {
+    let Ok(read) = timeout(BODY_TIMEOUT, read_body(body, bytes_max)).await else {
         return Err(Rejection::new(
             StatusCode::REQUEST_TIMEOUT,
             Code::ApiSilent,

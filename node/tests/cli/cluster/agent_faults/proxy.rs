@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
 
 use axum::Router;
-use axum::body::{Body, to_bytes};
+use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::response::Response;
 use cybermesh_api::pb::agent_update::Part;
@@ -14,6 +14,7 @@ use cybermesh_api::pb::{AgentRequest, AgentUpdate, StateRow, SubtreeUpdate};
 use cybermesh_model::rows::{RuleRow, Space, decode, keys};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::wire::encode_canonical;
+use cybermesh_service::body::read_body;
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
 use tonic::Status;
@@ -111,7 +112,7 @@ impl Proxy {
 
     async fn events(self, request: Request) -> Result<Response, Status> {
         let (head, body) = request.into_parts();
-        let asked = AgentRequest::decode(&to_bytes(body, 1024).await.unwrap()[5..]).unwrap();
+        let asked = AgentRequest::decode(&read_body(body, 1024).await.unwrap()[5..]).unwrap();
         let request = tonic::Request::from_parts(
             MetadataMap::from_headers(head.headers),
             head.extensions,

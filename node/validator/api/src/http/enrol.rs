@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, to_bytes};
+use axum::body::Body;
 use axum::extract::{Extension, State};
 use axum::http::{HeaderMap, StatusCode};
 use cybermesh_engine::ItemSender;
@@ -21,6 +21,7 @@ use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::{AGENT_EVENT_BYTES_MAX, AgentEvent};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::{Code, Height, Kid, Refusal};
+use cybermesh_service::body::read_body;
 use cybermesh_service::problem::Problem;
 use cybermesh_service::time::now_ms;
 use serde::Serialize;
@@ -98,7 +99,7 @@ pub(super) async fn enrol(
     };
     let bytes = bundle_bytes(
         &headers,
-        &to_bytes(body, BODY_MAX).await.map_err(too_large)?,
+        &read_body(body, BODY_MAX).await.map_err(too_large)?,
     )?;
 
     let verified = async {

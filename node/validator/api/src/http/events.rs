@@ -1,14 +1,15 @@
 //! The HTTP handler that submits a bundle.
 
-use axum::body::Bytes;
-use axum::extract::rejection::BytesRejection;
+use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use cybermesh_proto::consensus::ItemKind;
+use cybermesh_service::body::read_body;
 use cybermesh_service::problem::Problem;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::BODY_MAX;
 use super::bodies::{Binary, Json, from_base64};
 use super::client::Client;
 use crate::reads::items;
@@ -54,9 +55,9 @@ pub(super) fn bundle_bytes(headers: &HeaderMap, body: &[u8]) -> Result<Vec<u8>, 
 pub(super) async fn submit_event(
     client: Client,
     headers: HeaderMap,
-    body: Result<Bytes, BytesRejection>,
+    body: Body,
 ) -> Result<Response, Problem> {
-    let bundle = bundle_bytes(&headers, &body?)?;
+    let bundle = bundle_bytes(&headers, &read_body(body, BODY_MAX).await?)?;
     let received = items::admit(&client.app.reads, &client.rights, ItemKind::Event, bundle).await?;
     let ids = received.ids.iter().map(ToString::to_string).collect();
     // Without a wait, another pruned node would answer 410 until the event has its outcome.

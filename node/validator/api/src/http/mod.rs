@@ -32,7 +32,7 @@ mod stream;
 use std::sync::{Arc, LazyLock};
 
 use axum::Router;
-use axum::extract::{DefaultBodyLimit, Request};
+use axum::extract::Request;
 use axum::http::header;
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
@@ -87,9 +87,8 @@ fn operations() -> OpenApiRouter<Arc<AppState>> {
         .routes(routes!(health::history))
         .routes(routes!(jwks::public_keys))
         .routes(routes!(enrol::enrol))
-        .layer(DefaultBodyLimit::max(BODY_MAX))
         .layer(from_fn(limit_request))
-        // The layers above do not apply to the streams.
+        // The layer above does not apply to the streams.
         .routes(routes!(agents::agent_state))
         .routes(routes!(agents::agent_events))
         .routes(routes!(stream::stream_decisions))

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use axum::body::{Body, to_bytes};
+use axum::body::Body;
 use axum::http::{Request, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -15,6 +15,7 @@ use cybermesh_client::{Channels, Client, ClientError, Endpoint};
 use cybermesh_model::rows::{RuleRow, Space, keys};
 use cybermesh_proto::state_proof::DELETED;
 use cybermesh_proto::wire::decode_canonical;
+use cybermesh_service::body::read_body;
 use prost::Message as _;
 use serde_json::Value;
 
@@ -157,7 +158,7 @@ pub(super) async fn open(
 /// Reads the JSON of an answer.
 pub(super) async fn json(response: Response<Body>) -> Result<Value, TestError> {
     serde_json::from_slice(
-        &to_bytes(response.into_body(), usize::MAX)
+        &read_body(response.into_body(), usize::MAX)
             .await
             .map_err(violation)?,
     )
