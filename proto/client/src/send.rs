@@ -65,7 +65,7 @@ pub async fn send(
 
         let is_final = attempt
             .as_ref()
-            .is_ok_and(|proven| proven.verified.outcome.is_final());
+            .is_ok_and(|proven| proven.verified.outcome.is_final() && !may_be_of_a_copy(proven));
         let attempt = attempt.map(|proven| Sent {
             proven,
             node: nodes[node].name.clone(),
@@ -98,7 +98,8 @@ pub async fn send(
             && setbacks
                 .values()
                 .all(|setback| *setback != Setback::Passing);
-        let is_hopeless = all_have_failed && is_permanent_refusal(&best);
+        let is_used = matches!(&best, Ok(sent) if may_be_of_a_copy(&sent.proven));
+        let is_hopeless = all_have_failed && (is_used || is_permanent_refusal(&best));
         if is_hopeless || Instant::now() >= until {
             break;
         }
@@ -118,6 +119,7 @@ enum Setback {
 impl Setback {
     fn of(attempt: &Result<ProvenItem>, remaining: Duration) -> Self {
         match attempt {
+            Ok(proven) if may_be_of_a_copy(proven) => Self::Refused,
             Err(ClientError::Unreachable { .. }) => Self::Unreachable,
             Err(ClientError::Refused { refusal, .. }) if is_permanent(refusal.code) => {
                 let frees_in_time = refusal
@@ -173,6 +175,12 @@ async fn try_node(
         id,
         cause,
     })
+}
+
+/// Returns whether a receipt may hide the event's real outcome. A validator can put an event into a
+/// block twice, and prove the outcome of the copy. Such a receipt therefore counts like a refusal.
+fn may_be_of_a_copy(proven: &ProvenItem) -> bool {
+    proven.verified.outcome == Code::EventSeqUsed
 }
 
 /// Returns whether a node refused the client, and not the item.

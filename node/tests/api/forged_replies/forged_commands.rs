@@ -3,12 +3,15 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use cybermesh_client::{Channels, send};
 use cybermesh_harness::cli;
+use cybermesh_proto::Code;
+use cybermesh_support::TIMEOUT;
 use insta::assert_snapshot;
 use tempfile::TempDir;
 
 use super::{ProxiedClient, node_with_blocks};
-use crate::api::test_node::Node;
+use crate::api::test_node::{Node, serve_grpc};
 use crate::cli::queries::{detector_keys, directory};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -91,4 +94,26 @@ async fn node_that_lies_about_a_used_number_gets_only_one_signed_command() {
     --- exit code 1
     ");
     assert_eq!(proxied.withheld.lock().unwrap().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn proven_seq_used_of_one_node_does_not_hide_the_outcome() {
+    // An honest node serves only an event's first outcome. To get a receipt such as that of a copy,
+    // the liar's own chain has more rivals for the number than the chain tells apart.
+    let (mut liar, honest) = (Node::new(), Node::new());
+    let rival = |confidence| liar.event_with(1, |event| event.confidence_bp = confidence);
+    liar.decide((1..100).map(rival).collect());
+    let (chain, event) = (honest.chain_id(), honest.event(1));
+    let (lying, _stop) = serve_grpc(liar.engine.clone()).await;
+    let (truthful, _stop) = serve_grpc(honest.engine.clone()).await;
+    let _deciding = (liar.spawn_deciding(), honest.spawn_deciding());
+
+    let outcome_with = async |liars| {
+        let mut nodes = vec![lying.clone(); liars];
+        nodes.resize(4, truthful.clone());
+        let sent = send(&Channels::default(), &nodes, chain, &event, TIMEOUT).await;
+        sent.unwrap().proven.verified.outcome
+    };
+    assert_eq!(outcome_with(4).await, Code::EventSeqUsed);
+    assert_eq!(outcome_with(1).await, Code::EventApplied);
 }
