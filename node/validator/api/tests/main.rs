@@ -7,6 +7,7 @@
     missing_docs
 )]
 
+mod grpc_numbers;
 mod grpc_page;
 mod http_page;
 mod markdown;

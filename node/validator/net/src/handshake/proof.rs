@@ -168,6 +168,34 @@ mod tests {
         assert_eq!(parse_greeting(&bytes), None);
     }
 
+    /// Nodes of two releases shake hands during an upgrade, so these bytes never change.
+    #[test]
+    fn greeting_and_statement_have_their_frozen_bytes() {
+        let chain = ChainId(Digest::new([b'c'; 32]));
+        let build_info = BuildInfo {
+            build: "0.1.0".to_owned(),
+            supported: Supported { min: 2, max: 3 },
+        };
+        let expected: [&[u8]; 4] = [b"\x01", &[b'c'; 32], b"\0\0\0\x02\0\0\0\x030.1.0", &[0; 27]];
+        assert_eq!(greeting(chain, &build_info), expected.concat());
+
+        let statement = HandshakeStatement {
+            side: Side::Listener,
+            chain,
+            signer: Fixed([b's'; 32]),
+            verifier: Fixed([b'v'; 32]),
+            channel: [b't'; 32],
+        };
+        let expected: [&[u8]; 5] = [
+            b"DSSEv1 18 cybermesh/hello/v1 129 \x02",
+            &[b'c'; 32],
+            &[b's'; 32],
+            &[b'v'; 32],
+            &[b't'; 32],
+        ];
+        assert_eq!(statement.signed_bytes(), expected.concat());
+    }
+
     #[test]
     fn proof_is_bound_to_side_chain_peers_channel_and_both_keys() {
         let ((keys, member), (_, other)) = (keys(1), keys(2));
