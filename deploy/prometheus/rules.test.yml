@@ -214,6 +214,27 @@ tests:
       - {eval_time: 20m, alertname: ForwardDeadLetters, exp_alerts: []}
       - {eval_time: 31m, alertname: ForwardDeadLetters, exp_alerts: *refused}
       - {eval_time: 50m, alertname: ForwardDeadLetters, exp_alerts: []}
+  - name: a gateway is down, refuses its topic or reaches no node, and a quick restart does not alert
+    interval: 1m
+    input_series:
+      - {series: 'up{job="cybermesh-gateway", instance="a"}', values: 1 0x5}
+      - {series: 'cybermesh_gateway_ready{job="cybermesh-gateway", instance="b"}', values: 0x6}
+      - {series: 'cybermesh_gateway_ready{job="cybermesh-gateway", instance="c"}', values: 1x6}
+      - {series: 'cybermesh_gateway_unreported{job="cybermesh-gateway", instance="c", source="auth.log"}', values: 1x6}
+      - {series: 'cybermesh_gateway_ready{job="cybermesh-gateway", instance="d"}', values: 1x3 0 1}
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: GatewayDown
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, job: cybermesh-gateway}
+            exp_annotations: {summary: "the gateway a does not answer", runbook: docs/operating/runbooks.md#gatewaydown}
+      - eval_time: 4m
+        alertname: GatewayNotReady
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: b, job: cybermesh-gateway}
+            exp_annotations: {summary: "the gateway b cannot use the nodes or its Kafka topics", runbook: docs/operating/runbooks.md#gatewaynotready}
+          - exp_labels: {severity: critical, instance: c, job: cybermesh-gateway}
+            exp_annotations: {summary: "the gateway c cannot use the nodes or its Kafka topics", runbook: docs/operating/runbooks.md#gatewaynotready}
   - name: a source of the gateway waits, and the store of persons fills
     interval: 1m
     input_series:

@@ -211,9 +211,19 @@ groups:
         expr: max by (instance, name) (node_systemd_unit_state{name=~"cybermesh-(dlq|list@.+).service", state="failed"}) == 1
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }}: the last run of {{ $labels.name }} has failed", runbook: docs/operating/runbooks.md#timerfailed}
-  # These alerts need a scrape job for the address of `cybermesh gateway --metrics`.
+  # These alerts need a scrape job `cybermesh-gateway` for the address of `cybermesh gateway --metrics`.
   - name: cybermesh-gateway
     rules:
+      - alert: GatewayDown
+        expr: up{job="cybermesh-gateway"} == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations: {summary: "the gateway {{ $labels.instance }} does not answer", runbook: docs/operating/runbooks.md#gatewaydown}
+      - alert: GatewayNotReady
+        expr: max by (job, instance) (cybermesh_gateway_ready == bool 0) == 1 or max by (job, instance) (cybermesh_gateway_unreported) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: "the gateway {{ $labels.instance }} cannot use the nodes or its Kafka topics", runbook: docs/operating/runbooks.md#gatewaynotready}
       - alert: GatewayWaiting
         expr: cybermesh_gateway_waiting == 1
         for: 1m

@@ -19,6 +19,7 @@ use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::Failure;
 use cybermesh_service::process::{blocking, host_name};
 use cybermesh_service::time::now_ms;
+use prometheus::IntGaugeVec;
 
 use crate::delivery::ticker;
 use crate::keys::Gateway;
@@ -61,8 +62,9 @@ impl<'a> Reporter<'a> {
         Ok(reporters)
     }
 
-    /// Reports without end.
-    pub(crate) async fn run(&self) {
+    /// Reports without end. The chain cannot show a source that reaches no node, so a gauge does.
+    pub(crate) async fn run(&self, unreported: &IntGaugeVec) {
+        let unreported = unreported.with_label_values(&[&self.source.name]);
         let started = Instant::now();
         let mut parameters = Parameters::default();
         let mut schedule = Schedule::<bool>::default();
@@ -85,11 +87,16 @@ impl<'a> Reporter<'a> {
             let uptime_ms = started.elapsed().as_millis() as u64;
             has_reported |= reported.is_ok();
             match reported {
-                Ok(is_behind) => schedule.applied(is_behind, uptime_ms),
+                Ok(is_behind) => {
+                    schedule.applied(is_behind, uptime_ms);
+                    unreported.set(0);
+                }
                 Err(error) => {
                     schedule.failed(uptime_ms);
                     // After a restart, the report of the previous process still stands.
-                    if error.refusal_code() != Some(Code::AgentTooOften) {
+                    let has_failed = error.refusal_code() != Some(Code::AgentTooOften);
+                    unreported.set(has_failed.into());
+                    if has_failed {
                         tracing::warn!(event = "gateway_unreported", source = self.name.as_str(), %error);
                     }
                 }

@@ -2,14 +2,14 @@
 //! consumer group again.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, sync_channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cybermesh_kafka::Connection;
 use cybermesh_service::metrics::start_alone;
 use cybermesh_service::process::{VERSION, runtime, shutdown_signal};
 use cybermesh_service::{Failure, traces};
 use futures::future::join_all;
-use prometheus::{IntGauge, Registry};
+use prometheus::{IntGauge, IntGaugeVec, Registry};
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio::time::{interval, timeout};
@@ -22,15 +22,18 @@ use crate::{Settings, dead_retry};
 
 /// Delay between a failure and the next session.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A failure that lasts is logged once a minute.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// The start waits 5 s for the policies, so that silent nodes do not keep the sockets closed.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// A source logs its counts every 10 s, if they have changed.
 const COUNTS_INTERVAL: Duration = Duration::from_secs(10);
 
 cybermesh_metrics::metrics! {
-    /// The gauge that `cybermesh node doctor --ready --metrics` reads.
+    /// `cybermesh node doctor --ready --metrics` reads the first gauge.
     struct Readiness("cybermesh_gateway_") {
-        ready: IntGauge = "ready", "1 while events can pass.";
+        ready: IntGauge = "ready", "1 while the gateway reads its Kafka topics, stands by for them, or has none.";
+        unreported: IntGaugeVec = "unreported" by ["source"], "1 if the nodes have not applied the newest report of the source.";
     }
 }
 
@@ -45,8 +48,8 @@ pub fn serve(
     traces::start(&[("service.name", "cybermesh-gateway")], &registry)?;
     let runtime = runtime()?;
 
-    let ready = Readiness::new(&registry).ready;
-    ready.set(connection.is_none().into());
+    let readiness = Readiness::new(&registry);
+    readiness.ready.set(connection.is_none().into());
     if let Some(address) = start.metrics {
         runtime.spawn(update_metrics(
             settings.reported.clone(),
@@ -59,7 +62,7 @@ pub fn serve(
     for dead_letters in &gateway.dead_letters {
         dead_letters.check_directory()?;
     }
-    let ended = run_sources(&gateway, start, &runtime, connection, &ready);
+    let ended = run_sources(&gateway, start, &runtime, connection, &readiness);
 
     traces::flush();
     log_counts(settings);
@@ -77,7 +80,7 @@ fn run_sources(
     start: &Start,
     runtime: &Runtime,
     kafka: Option<Connection>,
-    ready: &IntGauge,
+    Readiness { ready, unreported }: &Readiness,
 ) -> Result<(), Failure> {
     let settings = gateway.settings;
     let signal = {
@@ -109,7 +112,7 @@ fn run_sources(
 
     let reporters = Reporter::all(gateway)?;
     let upkeep = futures::future::join4(
-        join_all(reporters.iter().map(Reporter::run)),
+        join_all(reporters.iter().map(|reporter| reporter.run(unreported))),
         join_all(following.values().map(|key| key.follow_reject_clauses())),
         keep_logging_counts(settings),
         dead_retry::serve(gateway),
@@ -176,16 +179,24 @@ fn run_topics(
         })?;
         while shutdown.try_recv() == Err(TryRecvError::Empty) {
             member = member.poll()?;
-            ready.set(member.is_reading().into());
+            ready.set(member.is_ready().into());
         }
         member.leave()
     };
 
+    let mut warned: Option<(String, Instant)> = None;
     loop {
         match session() {
             Ok(()) => return Ok(()),
             Err(GatewayError::Fatal(failure)) => return Err(failure),
-            Err(error) => tracing::warn!(event = "gateway_retry", %error),
+            Err(error) => {
+                let error = error.to_string();
+                let is_repeat = matches!(&warned, Some((last, at)) if *last == error && at.elapsed() < REPEAT_INTERVAL);
+                if !is_repeat {
+                    tracing::warn!(event = "gateway_retry", error);
+                    warned = Some((error, Instant::now()));
+                }
+            }
         }
         ready.set(0);
         if shutdown.recv_timeout(RETRY_DELAY) != Err(RecvTimeoutError::Timeout) {

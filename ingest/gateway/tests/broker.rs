@@ -589,6 +589,23 @@ fn member_that_leaves_with_events_in_flight_lets_none_count_twice_under_another_
     assert_eq!(fixture.events(), 3000);
 }
 
+#[test]
+fn member_without_a_partition_is_ready_to_take_over() {
+    needs(&[Need::Broker]);
+    let fixture = Fixture::new("standby");
+    // The group has one more member than partitions.
+    let mut members: Vec<_> = (0..=PARTITIONS).map(|_| fixture.member("awake")).collect();
+    let readers =
+        |members: &[Member<'_>]| members.iter().filter(|member| member.is_reading()).count();
+
+    let started = Instant::now();
+    while readers(&members) != 3 || !members.iter().all(Member::is_ready) {
+        assert!(started.elapsed() < TIMEOUT, "a member is not ready");
+        let poll = |member| Member::poll(member).unwrap_or_else(|_| fixture.member("awake"));
+        members = members.into_iter().map(poll).collect();
+    }
+}
+
 /// Polls a member that must fail before it reads, and returns its error.
 fn first_error(mut member: Member<'_>) -> String {
     let started = Instant::now();

@@ -9,10 +9,11 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer, ConsumerContext};
+use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
 use rdkafka::types::RDKafkaRespErr;
 use rdkafka::{ClientContext, Offset, TopicPartitionList};
 
-use crate::reader::{PartitionReader, kafka_offset, kafka_partition, list, list_at};
+use crate::reader::{PartitionReader, Warnings, kafka_offset, kafka_partition, list, list_at};
 use crate::{Connection, KafkaError, REQUEST_TIMEOUT, TopicPartition, text};
 
 /// The group removes a silent member after 6 s, the least that brokers allow by default. The others
@@ -51,9 +52,21 @@ pub struct Committed {
 
 /// Keeps the newest rebalance until the member takes it.
 #[derive(Default)]
-pub struct Rebalances(Mutex<Option<Rebalance>>);
+pub struct Rebalances {
+    newest: Mutex<Option<Rebalance>>,
+    warnings: Warnings,
+}
 
-impl ClientContext for Rebalances {}
+impl ClientContext for Rebalances {
+    /// A poll returns only the kind of an error. The reason names the broker and the cause.
+    fn error(&self, error: Error, reason: &str) {
+        // `AllBrokersDown` only summarizes the more specific errors before it.
+        let is_summary = error.rdkafka_error_code() == Some(RDKafkaErrorCode::AllBrokersDown);
+        if !is_summary && self.warnings.is_due() {
+            tracing::warn!(event = "kafka_connection", reason);
+        }
+    }
+}
 
 impl ConsumerContext for Rebalances {
     fn rebalance(
@@ -79,7 +92,7 @@ impl ConsumerContext for Rebalances {
         if let Err(error) = done {
             tracing::warn!(event = "kafka_rebalance", %error);
         }
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(rebalance);
+        *self.newest.lock().unwrap_or_else(PoisonError::into_inner) = Some(rebalance);
     }
 }
 
@@ -108,7 +121,7 @@ impl Group {
     pub fn take_rebalance(&self) -> Option<Rebalance> {
         self.consumer
             .context()
-            .0
+            .newest
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .take()
@@ -117,7 +130,7 @@ impl Group {
     pub(crate) fn has_rebalance(&self) -> bool {
         self.consumer
             .context()
-            .0
+            .newest
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .is_some()

@@ -17,6 +17,22 @@ use crate::{Connection, KafkaError, REQUEST_TIMEOUT, TopicPartition, text};
 /// second.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The time of the last warning.
+#[derive(Default)]
+pub(crate) struct Warnings(Mutex<Option<Instant>>);
+
+impl Warnings {
+    /// Returns whether the caller may warn now, and counts that warning.
+    pub(crate) fn is_due(&self) -> bool {
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.is_some_and(|at| at.elapsed() < WARN_INTERVAL) {
+            return false;
+        }
+        *last = Some(Instant::now());
+        true
+    }
+}
+
 /// The result of a poll.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Polled {
@@ -34,7 +50,7 @@ pub enum Polled {
 /// A consumer that reads explicitly assigned partitions.
 pub struct PartitionReader<C: ConsumerContext = DefaultConsumerContext> {
     pub(crate) consumer: BaseConsumer<C>,
-    last_warning: Mutex<Option<Instant>>,
+    warnings: Warnings,
 }
 
 impl PartitionReader {
@@ -52,10 +68,10 @@ impl PartitionReader {
 }
 
 impl<C: ConsumerContext> PartitionReader<C> {
-    pub(crate) const fn of(consumer: BaseConsumer<C>) -> Self {
+    pub(crate) fn of(consumer: BaseConsumer<C>) -> Self {
         Self {
             consumer,
-            last_warning: Mutex::new(None),
+            warnings: Warnings::default(),
         }
     }
 
@@ -183,15 +199,10 @@ impl<C: ConsumerContext> PartitionReader<C> {
     }
 
     fn warn(&self, error: &Error) {
-        let mut last_warning = self
-            .last_warning
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        if last_warning.is_some_and(|at| at.elapsed() < WARN_INTERVAL) {
+        if !self.warnings.is_due() {
             return;
         }
 
-        *last_warning = Some(Instant::now());
         let remedy = match error.rdkafka_error_code() {
             Some(Code::GroupAuthorizationFailed) => Some("grant this principal Read on its group"),
             Some(Code::TopicAuthorizationFailed) => Some("grant this principal Read on its topics"),

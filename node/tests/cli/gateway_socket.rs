@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
-use cybermesh_harness::{Cli, Process, Request, Response, Workspace};
+use cybermesh_harness::{Cli, Process, Request, Response, Workspace, until};
 use cybermesh_proto::event::{Bundle, SignedEvent};
 use insta::assert_snapshot;
 use serde_json::{Value, json};
@@ -249,6 +249,22 @@ fn signer_signs_only_the_listed_types_and_logs_each_signature() {
             && line["tenant"] == "acme",
         "{line}"
     );
+}
+
+#[test]
+fn gateway_that_reaches_no_node_says_so_in_its_metrics() {
+    let workspace = workspace();
+    let mut signer = Signer::start(&workspace, "", "--first-seq 1 --metrics 127.0.0.1:0");
+    let record = signer
+        .process
+        .until_record(&json!({ "event": "gateway_metrics" }));
+    let address = record["address"].as_str().unwrap().parse().unwrap();
+
+    until("the report has failed", || {
+        let page = Request::get("/metrics").send(address).text();
+        page.lines()
+            .any(|line| line.starts_with("cybermesh_gateway_unreported{") && line.ends_with(" 1"))
+    });
 }
 
 #[test]

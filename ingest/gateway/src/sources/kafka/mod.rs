@@ -84,6 +84,8 @@ pub struct Member<'a> {
     fetched: Vec<TopicPartition>,
     checked_at: Instant,
     probed_at: Instant,
+    /// Whether the group has given all partitions to other members.
+    is_standby: bool,
     group: Group,
     guard: Guard,
 }
@@ -103,6 +105,7 @@ impl<'a> Member<'a> {
             fetched: Vec::new(),
             checked_at: Instant::now(),
             probed_at: Instant::now(),
+            is_standby: false,
             group: Group::join(connection, &settings.group, &settings.topics(), true)?,
             guard: Guard::new(connection, &settings.group, true),
         })
@@ -115,6 +118,11 @@ impl<'a> Member<'a> {
                 .partitions
                 .values()
                 .all(|partition| partition.next_offset.is_some())
+    }
+
+    /// Returns whether the member reads, or could take over from the others at once.
+    pub fn is_ready(&self) -> bool {
+        self.is_standby || self.is_reading()
     }
 
     /// Hands new records to the partitions, and makes their commits. An error consumes the member.
@@ -282,12 +290,18 @@ impl<'a> Member<'a> {
         self.partitions.clear();
         self.fetched.clear();
         self.guard.clear();
+        self.is_standby = false;
         let Rebalance::Assigned(tps) = rebalance else {
             return Ok(());
         };
 
         self.check_partition_count()?;
         self.check_compression(&tps)?;
+        // A member also gets no partition if its topics do not exist.
+        for topic in self.settings.topics() {
+            self.is_standby |= tps.is_empty() && !self.group.partitions(topic)?.is_empty();
+        }
+
         let mut offsets = self.group.committed(&tps)?;
         for tp in tps {
             let source = self
