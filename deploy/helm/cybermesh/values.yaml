@@ -7,26 +7,30 @@ imagePullSecrets: []
 # This image copies the key files of the gateways and the forwarder, because a mounted secret is open to a group.
 # It reads their keys, so name a copy in your own registry, or a digest.
 copyImage: busybox:1.37
-# An empty name selects the default class.
+# An empty name selects the default class. Like each `disk`, it is fixed once its StatefulSet exists.
 storageClass: ""
 
 # A change of the image or of these values reaches a validator when you evict its pod.
 validators:
   count: 4
+  # During an upgrade, the validators get the new image first. An empty value stands for `image`.
+  image: ""
   # Starts a new image without its check of the stored results. Set it only after a bad build on a quorum, for one start.
   skipReplayCheck: false
   # The SHA-256 of ca.crt in the chain's config map. Set it only after you have replaced the CA.
   caHash: ""
-  # No two validators share a value of this label. topology.kubernetes.io/zone spreads them over zones.
-  topologyKey: kubernetes.io/hostname
+  # A validator runs only on a machine that has its name in this label: node-restriction.kubernetes.io/RELEASE by default.
+  # A machine can give itself a label with another prefix, and so get the keys of further validators.
+  machineLabel: ""
+  # docs/operating/sizing.md calculates the size, and the guide shows how to change it.
   disk: 100Gi
   # Settings of docs/reference/settings.md.
   settings:
     # With a list, the metrics name tenants, as the security dashboard needs. networkPolicy.monitoring guards the port.
     admin.allowed_ips: [0.0.0.0/0, "::/0"]
   resources: {requests: {cpu: "1", memory: 4Gi}, limits: {memory: 7Gi}}
-  nodeSelector: {}
   tolerations: []
+  priorityClassName: ""
 
 # The prefixes of clients outside the cluster. With them, each validator gets a load balancer for gRPC and HTTP.
 outside:
@@ -70,7 +74,7 @@ agent:
   nodeSelector: {}
   # Machines for ingress often have taints, and attackers reach them first.
   tolerations: [{operator: Exists}]
-  # With a high priority, a full machine makes room for its agent.
+  # With a high priority, a full machine makes room for its agent. The validators must run with the same class first.
   priorityClassName: ""
 
 # The first two lists have peers of a NetworkPolicy, such as `{ipBlock: {cidr: 10.0.0.0/8}}`.

@@ -47,13 +47,19 @@ make_cgroups() {
 
 # A kubelet and kube-proxy would change these settings for the whole computer.
 host_settings() {
-    cat /proc/sys/{vm/{overcommit_memory,panic_on_oom},kernel/{panic,panic_on_oops,keys/root_max{keys,bytes}},net/nf_conntrack_max}
+    cat /proc/sys/{vm/{overcommit_memory,panic_on_oom},kernel/{panic,panic_on_oops,keys/root_max{keys,bytes}}}
+    cat /proc/sys/net/nf_conntrack_max || { echo 'kubelets cannot start here; run: modprobe nf_conntrack' >&2; return 1; }
 }
 
 validate --set "image=cybermesh,genesis=$(printf 'a%.0s' {1..64})"
 validate -f tests/e2e/chart/values.yaml --set rollback=mesh-0
 expect_refusal 'only if each source has a `topic`' --set gateways.falco.replicas=2
 expect_refusal 'several pseudonyms' --set-json 'gateways.logins.config="source = [{topic = \"a\", person = \"b\"}]"'
+for mistake in 'agent.neverblock={192.0.2.0/24}' validators.count=seven validators.count=0 kafka.properties=flase \
+    kafka.brokers=kafka-1:9092 gateways.falco.replica=1 validators.settings.storage.max_gib=50; do
+    expect_refusal schema --set "$mistake"
+done
+expect_refusal 'could evict all validators' --set validators.priorityClassName=
 expect_refusal 'cannot name a gateway' --set 'gateways.bridge.config=tenant = "acme"'
 
 bash deploy/image/collect.sh "$BINARIES" "$scratch/image"

@@ -162,7 +162,7 @@ class Kubernetes:
             mount --bind resolv.conf $resolver; mount --bind hosts /etc/hosts""")
 
     def _start_control_plane(self) -> None:
-        sh("""openssl genrsa -out accounts.pem; echo token,admin,1,system:masters >tokens.csv
+        sh("""openssl genrsa -out accounts.pem; printf '%s\\n' token,admin,1,system:masters m1,system:node:m1,2,system:nodes >tokens.csv
             kubectl config set-cluster test --server https://10.9.0.1:6443 --insecure-skip-tls-verify
             kubectl config set-credentials admin --token token
             kubectl config set-context test --cluster test --user admin; kubectl config use-context test
@@ -172,7 +172,8 @@ class Kubernetes:
             "api",
             "kube-apiserver --etcd-servers http://127.0.0.1:2379 --bind-address 10.9.0.1 --cert-dir certificates"
             " --token-auth-file tokens.csv --service-cluster-ip-range 10.96.0.0/24 --service-account-issuer test"
-            " --service-account-{key,signing-key}-file=accounts.pem --kubelet-preferred-address-types InternalIP",
+            " --service-account-{key,signing-key}-file=accounts.pem --kubelet-preferred-address-types InternalIP"
+            " --enable-admission-plugins NodeRestriction",
         )
         self.wait("the API server is ready", lambda: succeeds("kubectl get --raw /readyz"))
         for name in ("kube-controller-manager", "kube-scheduler"):

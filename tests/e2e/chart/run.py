@@ -14,6 +14,7 @@ from pathlib import Path
 
 import confluent_kafka
 import yaml
+from confluent_kafka.admin import AdminClient, ConfigResource
 from kubernetes import MACHINES, RESOLVER, Kubernetes, add_host, address_of, get, is_ready, sh, succeeds
 from load import Load, Siem, anomaly
 from support import ROOT, assert_equal, assert_in, open_url, run
@@ -44,7 +45,10 @@ class Reader:
             if language == "yaml":
                 genesis = json.loads(Path("chain/endpoints.json").read_text())["genesis"]
                 text = text.replace("HASH", genesis).replace("kafka-1.example:9093", os.environ["BROKER"])
-                self.add_values(yaml.safe_load(text))
+                values = yaml.safe_load(text)
+                # The reader appends a block to the file, where a repeated key replaces the first one.
+                assert_equal(values.keys() & self.values.keys(), set(), "keys that the guide repeats")
+                self.add_values({"gateways": values} if text.startswith(" ") else values)
             elif shown:
                 self.repeat_until_shown(text, shown)
             else:
@@ -81,6 +85,13 @@ def images(component: str) -> list[str]:
 
 def machine_of(pod: str) -> str:
     return get(f"pod {pod}")["spec"]["nodeName"]
+
+
+def refusal_of(commands: str) -> str:
+    """Returns the errors of commands that must fail."""
+    done = subprocess.run(["bash", "-ec", commands], capture_output=True, text=True)
+    assert done.returncode != 0, f"{commands} has passed"
+    return done.stderr
 
 
 def connects(host: str, address: str, port: int) -> bool:
@@ -140,7 +151,8 @@ class Scenario:
 
         self.reader.type("cybermesh auth register detector --role producer --signs $CA $KEYS")
         login = dict(line.split("=", 1) for line in Path("kafka.properties").read_text().split())
-        self.load = Load(login | {"bootstrap.servers": os.environ["BROKER"]}, "detector")
+        self.kafka = login | {"bootstrap.servers": os.environ["BROKER"]}
+        self.load = Load(self.kafka, "detector")
 
     def every_machine_drops_the_attackers_packets_until_the_lift(self) -> None:
         def reached() -> list[str]:
@@ -172,6 +184,51 @@ class Scenario:
             assert_equal(
                 len({line.split()[0] for line in keys.splitlines()}), 1, f"different keys on {machine}"
             )
+
+    def machine_cannot_invite_a_second_validator(self) -> None:
+        assert_equal([machine_of(pod) for pod in PODS], MACHINES, "machines of the validators")
+        selector = get("statefulset mesh-1")["spec"]["template"]["spec"]["nodeSelector"]
+        labels = " ".join(f"{label}={value}" for label, value in selector.items())
+
+        as_machine = "kubectl --token m1 label node m1 --overwrite"
+        sh(f"{as_machine} example.com/own=label")
+        assert_in("is not allowed to modify", refusal_of(f"{as_machine} {labels}"), "the machine's attempt")
+
+    def agents_get_no_priority_above_running_validators(self) -> None:
+        both = "--set={agent,validators}.priorityClassName=system-node-critical"
+        assert_in("still runs without", refusal_of(f"{UPGRADE} {both}"), "the upgrade")
+
+    def lower_count_deletes_no_validator(self) -> None:
+        sh(f"{UPGRADE} --no-hooks --set validators.count=5")
+        assert_in("would delete mesh-4", refusal_of(UPGRADE), "the upgrade")
+        sh(f"kubectl delete statefulset mesh-4; {UPGRADE} --no-hooks")
+        self.wait("mesh-4 is gone", lambda: sorted(pods("validator")) == PODS)
+
+    def new_size_of_the_disks_restarts_no_validator(self) -> None:
+        before = ready_ids("validator")
+        self.reader.add_values({"validators": {"disk": "200Gi"}})
+        sh(f"kubectl delete statefulset mesh-{{0..3}} --cascade=orphan; {UPGRADE} --no-hooks")
+        self.wait(
+            "the new StatefulSets own the pods",
+            lambda: all("ownerReferences" in pod["metadata"] for pod in pods("validator").values()),
+        )
+        assert_equal(ready_ids("validator"), before, "validators after the change")
+
+    def gateway_that_refuses_its_topic_is_not_ready(self) -> None:
+        admin = AdminClient(self.kafka)
+
+        def set_compression(value: str) -> None:
+            topic = ConfigResource("topic", "ai.anomalies.json", {"compression.type": value})
+            admin.alter_configs([topic])[topic].result()
+
+        # The new member makes the group assign all partitions again.
+        set_compression("producer")
+        sh("kubectl delete pod mesh-json-1")
+        self.wait("no gateway of the topic is ready", lambda: not ready_ids("json"))
+        self.wait("the alert has begun", lambda: query('ALERTS{alertname="GatewayNotReady"}'))
+
+        set_compression("uncompressed")
+        self.wait("both gateways are ready", lambda: len(ready_ids("json")) == 2)
 
     def clients_outside_reach_each_validator(self) -> None:
         for name in VALIDATORS:
@@ -249,8 +306,7 @@ class Scenario:
 
         # The guide's block defines `evict`, and evicts mesh-3.
         ((_, evict_mesh_3, _),) = self.reader.blocks("Upgrade")
-        refused = subprocess.run(["bash", "-ec", evict_mesh_3], capture_output=True, text=True)
-        assert_in("disruption budget", refused.stderr, "the eviction of a second validator")
+        assert_in("disruption budget", refusal_of(evict_mesh_3), "the eviction of a second validator")
         self.wait(
             "NodeDown fires",
             lambda: query('ALERTS{alertname="NodeDown", alertstate="firing", node="mesh-0"}'),
@@ -264,7 +320,8 @@ class Scenario:
         )
         before = [ready_ids(part) for part in parts]
 
-        assert not succeeds(f"{UPGRADE} --set image={MISTYPED_IMAGE} --timeout 20s"), "the upgrade has passed"
+        assert_in("pre-upgrade", refusal_of(f"{UPGRADE} --set image={MISTYPED_IMAGE} --timeout 20s"), "Helm")
+        self.wait("the hook cannot pull", lambda: succeeds("kubectl get pods | grep 'image-check.*Image'"))
         assert_equal([ready_ids(part) for part in parts], before, "pods after the failed upgrade")
 
         # An image may also be missing on only some machines, or a setting may be wrong.
@@ -287,7 +344,7 @@ class Scenario:
         )
 
     def upgrade_replaces_one_validator_after_another(self) -> None:
-        self.reader.add_values({"image": NEXT_IMAGE})
+        self.reader.add_values({"validators": {"image": NEXT_IMAGE}})
         sh(f"{UPGRADE}; kubectl uncordon {self.drained}")
         self.wait_for_validators()
         assert_equal(images("validator"), 4 * [IMAGE], "images before the first eviction")
@@ -296,6 +353,11 @@ class Scenario:
         for name in PODS[:3]:
             self.wait(f"{name} may leave", lambda name=name: self.reader.type(f"evict {name}", (0, 1)))
 
+        self.wait("each validator has the image", lambda: images("validator") == 4 * [NEXT_IMAGE])
+        assert_equal(set(images("bridge") + images("agent")), {IMAGE}, "images of the clients")
+
+        self.reader.add_values({"image": NEXT_IMAGE, "validators": {"image": ""}})
+        sh(UPGRADE)
         parts = {"validator": 4, "bridge": 3, "json": 2, "falco": 1, "forward": 1, "agent": 4}
         for part, count in parts.items():
             self.wait(
@@ -310,11 +372,17 @@ class Scenario:
         for part, count in (("bridge", bridges), ("json", gateways)):
             self.wait(f"{count} of {part} run", lambda part=part, count=count: len(pods(part)) == count)
 
+    def wait_for_a_bridge_to_publish(self) -> None:
+        # Without `-e`, kcat waits for one record behind the present end.
+        self.reader.type("kcat -b $BROKER -F kafka.properties -C -t control.commits.v1 -o end -c 1 >/dev/null")
+
     def one_bridge_and_one_gateway_do_all_the_work(self) -> None:
         self.scale(bridges=1, gateways=1)
+        self.wait_for_a_bridge_to_publish()
 
     def three_bridges_and_two_gateways_share_it_again(self) -> None:
         self.scale(bridges=3, gateways=2)
+        self.wait_for_a_bridge_to_publish()
 
     def reinstalled_machine_gets_its_agent_and_its_validator_back(self) -> None:
         machine = machine_of("mesh-2-0")
@@ -328,6 +396,8 @@ class Scenario:
         assert_equal(len(set(agents)), 2, f"the former and the new agent among {agents}")
         self.reader.repeat_until_shown("cybermesh status", "4 of 4 nodes ready")
         self.wait_for_validators()
+        # With `--first-start`, the validator would vote at once, and might sign twice.
+        assert_in("store_lost", sh("kubectl logs mesh-2-0"), "the log of the validator with an empty disk")
 
     def rollback_pod_runs_on_the_disk_of_a_failing_validator(self) -> None:
         # An unknown setting makes the node fail at its start, as `build.rollback_needed` does.
@@ -346,9 +416,14 @@ class Scenario:
         every_machine_drops_the_attackers_packets_until_the_lift,
         no_machine_blocks_its_resolver,
         each_machine_stores_the_key_of_one_validator,
+        machine_cannot_invite_a_second_validator,
+        agents_get_no_priority_above_running_validators,
         clients_outside_reach_each_validator,
         falcos_alert_is_applied,
         prometheus_finds_all_pods_and_the_tenants_metrics,
+        gateway_that_refuses_its_topic_is_not_ready,
+        lower_count_deletes_no_validator,
+        new_size_of_the_disks_restarts_no_validator,
         deleted_pod_returns,
         drained_machine_keeps_a_second_validator_from_leaving,
         mistyped_image_stops_no_validator,
@@ -384,7 +459,7 @@ class Scenario:
 
 
 def write_images() -> None:
-    """Both images have the same binaries. The scenario `upgrade` compares two builds."""
+    """Both images have the same binaries. The scenario `real-upgrade` compares two builds."""
     sh(f"""mkdir images; tar -cf layer.tar -C image .
         for name in {IMAGE} {NEXT_IMAGE}; do
             SOURCE_DATE_EPOCH=1 python3 {ROOT}/deploy/image/archive.py layer.tar $name "$(dpkg --print-architecture)" 0 >images/${{name##*:}}.tar

@@ -2,7 +2,11 @@
 image: cybermesh:test
 genesis: "0000000000000000000000000000000000000000000000000000000000000000"
 storageClass: fast
-validators: {skipReplayCheck: true, settings: {log.format: text, storage.reserve_mib: 64}}
+validators:
+  image: cybermesh:next
+  skipReplayCheck: true
+  settings: {log.format: text, storage.reserve_mib: 64}
+  priorityClassName: system-node-critical
 outside:
   from: [192.0.2.0/24]
   annotations: {external-dns.alpha.kubernetes.io/hostname: $(NAME).example.com}

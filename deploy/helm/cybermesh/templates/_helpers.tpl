@@ -25,9 +25,20 @@ image: {{ required "set `image` to the image of a release, with its tag" .Values
 {{ include "confined" . }}
 {{- end }}
 
+{{- define "validatorContainer" -}}
+image: {{ .Values.validators.image | default .Values.image | required "set `image` to the image of a release, with its tag" | quote }}
+{{ include "confined" . }}
+{{- end }}
+
 {{- define "genesis" -}}
 {{- if not (regexMatch "^[0-9a-f]{64}$" (toString .Values.genesis)) }}{{ fail "set `genesis` to the hash that `cybermesh cluster init` printed" }}{{ end }}
 {{- quote .Values.genesis }}
+{{- end }}
+
+{{/* The label that gives a machine to one validator. A kubelet cannot change a label with this prefix, whereas it
+     could drop its host name to defeat an anti-affinity, and then receive every validator's key. */}}
+{{- define "machineLabel" -}}
+{{ .Values.validators.machineLabel | default (print "node-restriction.kubernetes.io/" .Release.Name) | quote }}
 {{- end }}
 
 {{/* The claim of a StatefulSet: (list $ "1Gi") */}}
@@ -129,7 +140,12 @@ spec:
             {{- include "client" $root | nindent 12 }}
             - {name: CYBERMESH_PASSPHRASE_FILE, value: /secret/passphrase}
           ports: [{name: metrics, containerPort: 7403}]
+          {{- if eq .kind "gateway" }}
+          readinessProbe: {exec: {command: [cybermesh, node, doctor, --ready, --metrics, "127.0.0.1:7403"]}, timeoutSeconds: 5}
+          {{- else }}
+          {{- /* A sink that is down must not fail an upgrade. The alerts watch the sinks. */}}
           readinessProbe: {httpGet: {path: /metrics, port: metrics}}
+          {{- end }}
           resources: {{ $resources }}
           volumeMounts: *mounts
       volumes:

@@ -1,6 +1,18 @@
 {{- $own := .Values.agent }}
 {{- $labels := include "labels" (list . "agent") }}
 {{- if $own.machines }}
+{{- /* Preemption ignores the disruption budget, and the agents arrive on all machines at once. */}}
+{{- with $class := $own.priorityClassName }}
+{{- if ne $class $.Values.validators.priorityClassName }}
+{{- fail "agents with a priority class could evict all validators; set the same validators.priorityClassName first" }}
+{{- end }}
+{{- range until (int $.Values.validators.count) }}
+{{- $pod := lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d-0" $.Release.Name .) }}
+{{- if and $pod (ne $class ($pod.spec.priorityClassName | default "")) }}
+{{- fail (printf "%s still runs without the class %s; upgrade without agent.priorityClassName, and evict each validator first" $pod.metadata.name $class) }}
+{{- end }}
+{{- end }}
+{{- end }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: {{ .Release.Name }}-agent, labels: {{ $labels }}}

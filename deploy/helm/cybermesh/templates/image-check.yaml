@@ -1,4 +1,4 @@
-# Runs both images once before an upgrade changes anything. With a mistyped image, `helm upgrade` thus fails, and no
+# Runs each image once before an upgrade changes anything. With a mistyped image, `helm upgrade` thus fails, and no
 # gateway or agent is replaced by a pod that cannot start.
 apiVersion: batch/v1
 kind: Job
@@ -14,13 +14,22 @@ spec:
     spec:
       {{- include "unprivileged" . | nindent 6 }}
       restartPolicy: Never
-      nodeSelector: {{ toJson .Values.validators.nodeSelector }}
+      affinity:
+        nodeAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - {weight: 100, preference: {matchExpressions: [{key: {{ include "machineLabel" . }}, operator: Exists}]}}
       tolerations: {{ toJson .Values.validators.tolerations }}
       containers:
         - name: version
           {{- include "container" . | nindent 10 }}
           args: [--version]
           resources: {{ toJson .Values.clients.resources }}
+        {{- if .Values.validators.image }}
+        - name: validator
+          {{- include "validatorContainer" . | nindent 10 }}
+          args: [--version]
+          resources: {{ toJson .Values.clients.resources }}
+        {{- end }}
         {{- if or .Values.gateways .Values.forward.config }}
         - name: copy
           image: {{ quote .Values.copyImage }}

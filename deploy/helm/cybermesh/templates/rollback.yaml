@@ -5,6 +5,7 @@ metadata: {name: {{ . }}-rollback}
 spec:
   {{- include "unprivileged" $ | nindent 2 }}
   restartPolicy: Never
+  nodeSelector: { {{- include "machineLabel" $ }}: {{ . }}}
   tolerations: {{ toJson $.Values.validators.tolerations }}
   # The disk is attached to the validator's machine.
   affinity:
@@ -13,7 +14,7 @@ spec:
         - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {cybermesh/validator: {{ . }}}}}
   containers:
     - name: rollback
-      {{- include "container" $ | nindent 6 }}
+      {{- include "validatorContainer" $ | nindent 6 }}
       args: [node, rollback, --home, /data/node, --yes]
       volumeMounts: [{name: data, mountPath: /data}, {name: secret, mountPath: /secret, readOnly: true}]
   volumes:

@@ -1,5 +1,10 @@
 {{- $own := .Values.validators }}
 {{- $labels := include "labels" (list . "validator") }}
+{{- /* The disruption budget does not cover a deleted StatefulSet. */}}
+{{- $next := printf "%s-%d" .Release.Name (int $own.count) }}
+{{- if lookup "apps/v1" "StatefulSet" .Release.Namespace $next }}
+{{- fail (printf "validators.count is %d, which would delete %s; correct the count, or remove that validator from the chain and delete its StatefulSet first" (int $own.count) $next) }}
+{{- end }}
 # `--` only ends the options of `cluster install`. See `envFrom` below.
 apiVersion: v1
 kind: ConfigMap
@@ -62,15 +67,12 @@ spec:
     metadata: {labels: {{ $selector }}}
     spec:
       {{- include "unprivileged" $ | nindent 6 }}
-      nodeSelector: {{ toJson $own.nodeSelector }}
+      nodeSelector: { {{- include "machineLabel" $ }}: {{ $name }}}
       tolerations: {{ toJson $own.tolerations }}
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - {topologyKey: {{ $own.topologyKey }}, labelSelector: {matchLabels: {{ $labels }}}}
+      priorityClassName: {{ quote $own.priorityClassName }}
       initContainers:
         - name: install
-          {{- include "container" $ | nindent 10 }}
+          {{- include "validatorContainer" $ | nindent 10 }}
           args: [cluster, install, /chain, --genesis, {{ include "genesis" $ }}, --join, {{ $name }}, --keys, /secret, --passphrase-file, /secret/passphrase
             {{- with $own.caHash }}, --ca-hash, {{ quote . }}{{ end }}, $(START_OPTION)]
           # `--first-start` says that the key has never signed. The operator's own config map sets it,
@@ -88,7 +90,7 @@ spec:
             - {name: secret, mountPath: /secret, readOnly: true}
       containers:
         - name: node
-          {{- include "container" $ | nindent 10 }}
+          {{- include "validatorContainer" $ | nindent 10 }}
           args:
             - start
             {{- if $own.skipReplayCheck }}
