@@ -24,5 +24,11 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install -y kcat && sh scripts/tool.sh grpcurl
       - run: python3 tests/e2e/compose/page.py docs/start/compose.md >"$RUNNER_TEMP/page"
       - run: PATH=$HOME/.cache/cybermesh/tools/bin:$PATH bash -ex -o pipefail "$RUNNER_TEMP/page"
+      - name: A second `up` recreates nothing
+        run: |
+          docker compose up --wait
+          before=$(docker compose ps --quiet | sort)
+          docker compose up --wait
+          [ "$(docker compose ps --quiet | sort)" = "$before" ]
       - if: failure()
         run: docker compose logs --tail 100

@@ -15,16 +15,20 @@ concurrency:
   group: release-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
+# The repository's variable MAINTAINER, such as `Ann <ann@example.com>`, goes into the Debian packages.
+env:
+  MAINTAINER: ${{ vars.MAINTAINER }}
+
 defaults:
   run:
     shell: bash
 
 jobs:
-  # The two builds run the build scripts of dependencies, so they have no right to publish or sign.
-  x86-64:
+  # The tests install many tools that no lock file pins, so they never share a job with a build.
+  test:
     runs-on: ubuntu-24.04
     timeout-minutes: 300
-    # Binaries built on Debian 12 also run on later systems. The test of the packages needs mounts.
+    # The test of the packages needs mounts.
     container:
       image: rust:1.95-bookworm
       options: --privileged --init
@@ -39,7 +43,6 @@ jobs:
       - uses: actions/setup-node@v6
         with:
           node-version: 20
-          # Other workflows write the cache, so a release must not read it.
           package-manager-cache: false
       # With micromamba, Helm and the other tools come prebuilt.
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
@@ -48,18 +51,34 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE" && apt-get update
       - run: make check ADVISORIES=required
       - run: make test FULL=1 ONLY='deploy::.*(packages|reproducible)'
+
+  # The builds run the build scripts of dependencies, so they have no right to publish or sign.
+  # Other workflows write the cache, so a release must not read it.
+  x86-64:
+    needs: test
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    # Binaries built on Debian 12 also run on later systems.
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with:
+          init-shell: none
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE" && apt-get update
       - run: make release IMAGE="ghcr.io/${GITHUB_REPOSITORY,,}"
       - uses: actions/upload-artifact@v7
         with:
           name: x86-64
           path: dist
 
-  # No job waits for this one, so neither a failure nor a missing runner can hold the release back.
-  # It compiles the binaries once and the other job twice, so its files should be ready first.
-  arm:
+  # No other job waits for those of Arm, so neither a failure nor a missing runner can hold the release back.
+  # They compile the binaries twice and the jobs above three times, so their files should be ready first.
+  arm-test:
     runs-on: ubuntu-24.04-arm
-    timeout-minutes: 240
-    continue-on-error: true
+    timeout-minutes: 180
     container:
       image: rust:1.95-bookworm
       options: --privileged --init
@@ -72,6 +91,20 @@ jobs:
           init-shell: none
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE" && apt-get update
       - run: make test FULL=1 ONLY='deploy::.*packages'
+
+  arm:
+    needs: arm-test
+    runs-on: ubuntu-24.04-arm
+    timeout-minutes: 120
+    container: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        with:
+          init-shell: none
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE" && apt-get update
       - run: make release IMAGE="ghcr.io/${GITHUB_REPOSITORY,,}"
       - uses: actions/upload-artifact@v7
         with:

@@ -15,7 +15,7 @@ if git cat-file -e HEAD:.env 2>/dev/null; then
 fi
 
 compose_env >.env
-git add --force .env
+git add .env
 git commit --message 'Let compose pull the published image' \
     --message 'Compose now builds the image only if it cannot pull it.' -- .env
 git push origin HEAD

@@ -4,7 +4,9 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . deploy/release/dist.sh
-architecture=$(dpkg --print-architecture) maintainer='The CyberMesh maintainers <maintainers@cybermesh.example>'
+architecture=$(dpkg --print-architecture)
+# Debian demands an address, and the sources cannot know their owner's.
+maintainer=${MAINTAINER:-The CyberMesh maintainers <maintainers@cybermesh.example>}
 
 collect() { # collect <binary> <prefix> <section of the manual> <unit>…
     local name=$1 section=$3 share=$2/share

@@ -134,6 +134,9 @@ clone_gets_the_image_of_its_own_version() (
     cd "$scratch/branch"
     git add . && git commit --quiet --message sources
 
+    # `git pull` would silently replace a user's own file, if git ignored it.
+    ! git check-ignore .env || { echo 'git must not ignore .env'; return 1; }
+
     # The second call is that of a later release, which leaves the file alone.
     bash deploy/release/commit-env.sh
     IMAGE=another bash deploy/release/commit-env.sh

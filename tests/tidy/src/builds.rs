@@ -180,3 +180,18 @@ fn error_names_the_file_of_the_clone() {
         "{error}"
     );
 }
+
+/// The tests install tools that no lock file pins, and those could change the published files.
+#[test]
+fn job_that_builds_a_release_runs_no_other_target() {
+    let workflow = fs::read_to_string(root().join(".github/workflows/release.yml")).unwrap();
+    let jobs = workflow.split("\n    steps:\n");
+    let builds: Vec<_> = jobs.filter(|job| job.contains("upload-artifact")).collect();
+    assert_eq!(builds.len(), 2);
+
+    for job in builds {
+        let commands = job.split("make ").skip(1);
+        let targets: Vec<_> = commands.filter_map(|rest| rest.split(' ').next()).collect();
+        assert_eq!(targets, ["release"]);
+    }
+}
