@@ -34,6 +34,7 @@ chosen=$(grep -vxFf "$record" <<<"$chosen")
 echo "$earlier tests have passed earlier, and $(grep -c . <<<"$chosen") remain"
 
 provide_needs
+[ -z "$skipped" ] || has . || give_up 'this machine can run none of the remaining tests'
 ! has . || step tests run_and_record
 if [ "$target" = release-check ] && [ -z "${ONLY:-}" ] && ! grep -qx benchmarks "$record"; then
     step benchmarks bash scripts/bench.sh && echo benchmarks >>"$record"
