@@ -170,7 +170,7 @@ async fn observe(
     let duration = Duration::from_secs(scenario.seconds);
     let mut status_failed = None;
     if !scenario.stranded.is_empty()
-        && timeout(duration, await_verdict(cluster, scenario.stranded.len()))
+        && timeout(duration, await_verdict(cluster, scenario))
             .await
             .is_ok()
     {
@@ -240,9 +240,10 @@ async fn pass_time(cluster: &mut TestCluster, end: Duration) -> Result<(), TestE
         .await
 }
 
-/// Waits until `status` names the stranded nodes. One of them is a warning, and more are a failure.
-async fn await_verdict(cluster: &TestCluster, stranded: usize) {
-    let expected = Some(if stranded == 1 { 0 } else { UNHEALTHY });
+/// Waits until `status` names the stranded nodes. They are a warning while the others have a quorum.
+async fn await_verdict(cluster: &TestCluster, scenario: &Scenario) {
+    let has_quorum = 3 * scenario.stranded.len() < usize::from(scenario.nodes);
+    let expected = Some(if has_quorum { 0 } else { UNHEALTHY });
     let mut ticks = interval(STATUS_INTERVAL);
     loop {
         let (code, text) = crate::operator::verdict(cluster).await;
