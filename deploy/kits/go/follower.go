@@ -232,6 +232,9 @@ func (f *follower) readCommits(ctx context.Context) (Cause, error) {
 		if err == nil {
 			commit, err = f.provenCommit(ctx, entry)
 		}
+		if commit != nil {
+			f.kafka.confirm(commitsPartition, entry)
+		}
 		switch {
 		case err != nil || commit == nil:
 		case commit.Decision.Outbox.Previous == f.decision:
@@ -362,6 +365,7 @@ func (f *follower) search(ctx context.Context, s *search, wait time.Duration) (i
 		switch record, refusal := readRecord(at, entry.value); {
 		case refusal != nil:
 		case record.Leaf.Seq == wanted && record.checkAgainst(s.decision) == nil:
+			f.kafka.confirm(at, entry)
 			f.seqs[s.number], f.offsets[s.number] = wanted, entry.offset+1
 			if !f.yield(Record{*record.Leaf, f.position(), record.Height}, nil) {
 				return true, errStopped

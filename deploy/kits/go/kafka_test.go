@@ -316,12 +316,13 @@ func TestBrokerThatAnnouncesARecordAndNeverServesItIsAnError(t *testing.T) {
 
 	reader := must(newPartitions(kafka))
 	defer reader.client.Close()
-	reader.stallWait = 100 * time.Millisecond
+	// The reader has time to look for an unreadable record, and must not take silence for one.
+	reader.stallWait = 2 * stillWait
 	reader.seek(commitsPartition, 0)
 	var failure error
 	for _, failure = range reader.scan(ctx, commitsPartition, 0) {
 	}
-	if failure == nil || !strings.Contains(failure.Error(), "does not serve") {
+	if failure == nil || !strings.Contains(failure.Error(), "does not serve control.commits.v1/0 from offset 0") {
 		t.Errorf("the scan ends with %v", failure)
 	}
 }

@@ -23,6 +23,7 @@ from clusters import Nodes
 from cybermesh import OLDEST, Home, Seqs, SignedProducer, open_key_file
 from cybermesh.records import COMMITS
 from followers import Kits, node
+from raw_kafka import UNREADABLE, at_delta, write_batch
 from support import SHORT, TIMEOUT_S, Process, assert_equal, assert_same_list, open_url, run_checks, until
 
 BROKER = os.environ["KAFKA_BOOTSTRAP"]
@@ -304,6 +305,38 @@ def verdict_about_an_event_of_another_tenant_is_no_label(cluster: Cluster) -> No
             assert_equal(found, ["refute", judged, None, "unknown"], follower.log.stem)
 
 
+def false_offsets_and_unreadable_records_hide_no_event(cluster: Cluster) -> None:
+    """For the resumed followers, the offsets that the last forgeries claim are inside the partition."""
+    everywhere = [COMMITS, *(("control.events.v1", number) for number in range(PARTITIONS))]
+    forgeries = (
+        (everywhere, [at_delta(1_000_000)]),
+        (everywhere, [UNREADABLE]),
+        # This batch fills an answer, so no later record leads a client past it.
+        ([COMMITS], [UNREADABLE, at_delta(1, bytes(1_048_480))]),
+        ([COMMITS], [at_delta(-1)]),
+        (everywhere, [at_delta(2)]),
+        (everywhere, [at_delta(1), at_delta(2)]),
+    )
+
+    def expect_events(followers: list, ids: list) -> list:
+        for follower in followers:
+            # On a loaded machine, the bridge can be later than the patience.
+            lines = follower.first(len(ids), lambda line: line.get("gap") != "stalled")
+            assert_equal([line.get("gap") or line["id"] for line in lines], ids, follower.log.stem)
+        return lines
+
+    position, ids = cluster.tick(), [cluster.decide(TICK)]
+    with cluster.follow("events", position, patience_s=5) as followers:
+        expect_events(followers, ids)
+        for partitions, batch in forgeries:
+            for partition in partitions:
+                write_batch(BROKER, partition, batch)
+            ids.append(cluster.decide(TICK))
+        lines = expect_events(followers, ids)
+    with cluster.follow("events", lines[1]["position"], patience_s=0.5) as followers:
+        expect_events(followers, ids[2:])
+
+
 def node_reveals_the_changes_that_kafka_withholds(cluster: Cluster) -> None:
     position = cluster.tick()
     cluster.bridge.stop()
@@ -328,6 +361,7 @@ def main() -> int:
         node_cannot_drop_a_rule_from_the_list,
         verdict_comes_with_its_event_although_one_node_lies,
         verdict_about_an_event_of_another_tenant_is_no_label,
+        false_offsets_and_unreadable_records_hide_no_event,
         node_reveals_the_changes_that_kafka_withholds,
     )
     heights = int(sys.argv[2]) if sys.argv[2:] else 200 if SHORT else 5000

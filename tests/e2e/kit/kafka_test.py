@@ -26,7 +26,7 @@ from cybermesh.messages import CONTROL_RECORD
 from cybermesh.protobuf import decode, encode
 from cybermesh.records import COMMITS, EPOCHS, CommitsRecord
 from followers import Kits, node
-from support import TIMEOUT_S, assert_equal, assert_in, run_checks
+from support import TIMEOUT_S, assert_equal, assert_in, free_port, run_checks
 
 TOPICS = [("ai.anomalies.v1", 4), (COMMITS[0], 1), (EPOCHS[0], 1), (EVENTS[0], 4), (POLICY[0], 4)]
 
@@ -265,15 +265,20 @@ def position_resumes_within_a_height_in_either_kit(kits: Kits) -> None:
 
 
 def broker_that_announces_a_record_and_never_serves_it_is_an_error(_kits: Kits) -> None:
+    """The second broker has gone away. The reader must take neither silence for an unreadable record."""
     inner, broker = _mock_broker()
-    with closing(Partitions({"bootstrap.servers": broker, "log_level": 0})) as kafka:
-        kafka.seek(COMMITS, 0)
-        with patch.object(kafka, "bounds", return_value=(0, 1)), patch("cybermesh.kafka.WAIT_S", 0.3):
+    for address in (broker, f"127.0.0.1:{free_port()}"):
+        with (
+            closing(Partitions({"bootstrap.servers": address, "log_level": 0})) as kafka,
+            patch.object(kafka, "bounds", return_value=(0, 1)),
+            patch.multiple("cybermesh.kafka", WAIT_S=0.3, STILL_S=0),
+        ):
+            kafka.seek(COMMITS, 0)
             try:
                 found = list(kafka.scan(COMMITS, 0))
             except OSError as error:
                 found = str(error)
-    assert_equal(found, "the broker does not serve control.commits.v1/0 from offset 0")
+        assert_equal(found, "the broker does not serve control.commits.v1/0 from offset 0", address)
     inner.flush()
 
 

@@ -170,6 +170,7 @@ class Follower:
             commit = self._proven_commit(entry, later[0].decision.height if later else inf)
             if commit is None:
                 continue
+            kafka.confirm(COMMITS, entry)
             if commit.decision.outbox.previous != self.decision:
                 later = commit, later[1] if later else entry.offset
                 if self._has_expired(kafka, COMMITS):
@@ -237,6 +238,7 @@ class Follower:
             for entry, record in _records(kafka, partition, wait_s):
                 leaf = record.leaf
                 if leaf.seq == wanted and _is_in(record, decision):
+                    kafka.confirm(partition, entry)
                     self.seqs[number], self.offsets[partition] = wanted, entry.offset + 1
                     yield Record(
                         self.position(), record.height, number, wanted, leaf.key, leaf.value, leaf.event
