@@ -9,7 +9,7 @@ use cybermesh_service::metrics::start_alone;
 use cybermesh_service::process::{VERSION, runtime, shutdown_signal};
 use cybermesh_service::{Failure, traces};
 use futures::future::join_all;
-use prometheus::{IntGauge, IntGaugeVec, Registry};
+use prometheus::{IntGauge, Registry};
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio::time::{interval, timeout};

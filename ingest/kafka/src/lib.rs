@@ -60,6 +60,9 @@ pub enum KafkaError {
         "cannot write to {0}: {1}; check the brokers, that the topic exists, and its ACL Write"
     )]
     Write(TopicPartition, Box<Self>),
+    /// The client delivers no record of this partition from this offset on, but a new client does.
+    #[error("the client has stopped at offset {1} of {0}, so a new client replaces it")]
+    Stalled(TopicPartition, u64),
     /// The connection would be plain, which `[pqc]` forbids.
     #[error(transparent)]
     TlsRequired(#[from] TlsRequired),

@@ -7,7 +7,7 @@
 //! **Promises.** A record that follows a gap is delivered only if a second read finds it at its
 //! offset. The guard skips an offset only after a read has shown that no readable record stands
 //! there, and never because of a timeout. A skip is reported, so that the caller can write a dead
-//! letter.
+//! letter. A poll fails if the client stays before a record that a new client can read.
 //!
 //! **Limits.** The client hides the headers of batches, so a writer who shifts the offsets within a
 //! batch of its own can still hide as many of the following records (ADR 0079). Each skipped offset
@@ -29,6 +29,9 @@ use crate::{Connection, Group, KafkaError, Polled, TopicPartition};
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 /// A question to a silent leader is slow, so it is repeated only after 30 s.
 const SILENT_INTERVAL: Duration = Duration::from_secs(30);
+/// A partition may stand still before a readable record for 15 s, which outlasts a new leader's
+/// election.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// No records flow during a look. The guard then reads for 4 times as long, so that no partition
 /// can starve the others.
 const READS_PER_LOOK: u32 = 4;
@@ -59,6 +62,8 @@ struct PartitionState {
     next_at_look: Option<u64>,
     /// An end that the reader has not reached, and the time at which a look found it, in ms.
     behind: Option<(u64, u64)>,
+    /// The time since which each look has found the reader at one offset before the end.
+    stalled_since: Option<Instant>,
 }
 
 impl PartitionState {
@@ -72,6 +77,7 @@ impl PartitionState {
             look_at,
             next_at_look: None,
             behind: None,
+            stalled_since: None,
         }
     }
 }
@@ -318,10 +324,18 @@ impl Guard {
             state.behind = end.map(|end| (end, now_ms()));
         }
 
-        let is_stuck = has_stood_still
-            && was_behind
-            && end.is_some()
-            && self.prober.is_unreadable(tp, state.next)?;
+        let is_stalled = has_stood_still && was_behind && end.is_some();
+        let is_stuck = is_stalled && self.prober.is_unreadable(tp, state.next)?;
+        if is_stalled {
+            // A client that has missed the deletion of a topic can stop for good, without an error.
+            let since = state.stalled_since.get_or_insert(now);
+            if since.elapsed() >= STALL_TIMEOUT && self.prober.is_readable(tp, state.next)? {
+                return Err(KafkaError::Stalled(tp.clone(), state.next));
+            }
+        } else {
+            state.stalled_since = None;
+        }
+
         state.look_at = after(if end.is_some() {
             LOOK_INTERVAL
         } else {

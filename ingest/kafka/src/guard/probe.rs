@@ -144,6 +144,12 @@ impl Prober {
         Ok(true)
     }
 
+    /// Returns whether a new client gets a record from an offset on.
+    pub(super) fn is_readable(&self, tp: &TopicPartition, offset: u64) -> Result<bool, KafkaError> {
+        let found = self.read_afresh(tp, offset, QUICK_TIMEOUT)?;
+        Ok(matches!(found, Found::Record(_)))
+    }
+
     /// Only a new client's counters belong to one read alone.
     fn read_afresh(
         &self,

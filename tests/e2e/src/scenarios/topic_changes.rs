@@ -1,6 +1,6 @@
 //! Changes the source topic of a cluster: adds partitions, deletes the group offsets, expires
-//! unread records, and recreates the topic three times. The bridges are paused for the last two, so
-//! that their clients miss the deletion.
+//! unread records, and recreates the topic four times. The bridges are paused for the last three, so
+//! that their clients miss the deletion. The last pause also outlasts their sessions in the group.
 //!
 //! **Checks**: every readable event gets exactly one outcome. The bridges count each reset of an
 //! offset.
@@ -80,17 +80,19 @@ async fn scenario(cluster: &mut TestCluster) -> Result<Report, TestError> {
     producers.check_outcomes(cluster, &mut control).await?;
 
     producers.foreign_records = true;
-    recreate_unnoticed(cluster, &connection, &mut producers, 10 * records).await?;
+    recreate_unnoticed(cluster, &connection, &mut producers, 10 * records, false).await?;
     producers.check_outcomes(cluster, &mut control).await?;
 
     // A restart raises the leader epochs above those of the next log, so that the bridges' clients
     // stall.
-    broker::set_state("down")?;
-    broker::set_state("up")?;
-    producers.write(records)?;
-    producers.check_outcomes(cluster, &mut control).await?;
-    recreate_unnoticed(cluster, &connection, &mut producers, records).await?;
-    producers.check_outcomes(cluster, &mut control).await?;
+    for ends_sessions in [false, true] {
+        broker::set_state("down")?;
+        broker::set_state("up")?;
+        producers.write(records)?;
+        producers.check_outcomes(cluster, &mut control).await?;
+        recreate_unnoticed(cluster, &connection, &mut producers, records, ends_sessions).await?;
+        producers.check_outcomes(cluster, &mut control).await?;
+    }
     cluster
         .check_invariants(&producers.sent_by_correct())
         .await?;
@@ -106,6 +108,7 @@ async fn recreate_unnoticed(
     connection: &Connection,
     producers: &mut KafkaProducers,
     records: u64,
+    ends_sessions: bool,
 ) -> Result<(), TestError> {
     let topic = Topic::new(connection)?;
     let resets = bridges::total(cluster, RESETS).await?;
@@ -119,6 +122,10 @@ async fn recreate_unnoticed(
     producers.reconnect(connection)?;
     producers.write(records)?;
     producers.await_delivery(cluster).await?;
+    if ends_sessions {
+        // The bridges then get a new assignment, and never see their own offsets vanish.
+        delete_group(cluster, &topic.admin, "in").await?;
+    }
     bridges::signal_all(cluster, Signal::CONT)?;
     bridges::await_total(cluster, RESETS, resets + 1).await
 }
