@@ -38,15 +38,15 @@ pub(crate) fn command_in(tree: &Path, binary: &str) -> Command {
     command
 }
 
-/// Builds an example of the Go kit into a directory, and returns the binary's path.
-pub(crate) fn go_example(directory: &Path, name: &str) -> Result<PathBuf, TestError> {
+/// Builds a program of the Go kit into a directory, and returns the binary's path.
+pub(crate) fn go_program(directory: &Path, package: &str) -> Result<PathBuf, TestError> {
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/kits/go");
-    let binary = directory.join(name);
+    let binary = directory.join(package.replace('/', "-"));
     let mut build = Command::new("go");
     build
         .args(["build", "-C", source, "-buildvcs=false", "-o"])
         .arg(&binary)
-        .arg(format!("./examples/{name}"));
+        .arg(format!("./{package}"));
     let status = build.status()?;
     ensure(status.success(), || {
         format!("`go build` ended with {status}")

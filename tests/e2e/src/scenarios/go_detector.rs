@@ -12,7 +12,7 @@ use tokio::process::Command;
 use crate::error::ensure;
 use crate::load::Sent;
 use crate::operator::path;
-use crate::processes::go_example;
+use crate::processes::go_program;
 use crate::producers::KafkaProducers;
 use crate::{Plan, TestCluster, TestError, broker};
 
@@ -28,7 +28,7 @@ pub async fn run(plan: &Plan) -> Result<usize, TestError> {
 }
 
 async fn scenario(cluster: &mut TestCluster) -> Result<usize, TestError> {
-    let detector = go_example(&cluster.local.directory, "signer")?;
+    let detector = go_program(&cluster.local.directory, "examples/signer")?;
     let bootstrap = cluster
         .brokers
         .clone()

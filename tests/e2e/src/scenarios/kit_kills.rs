@@ -5,6 +5,7 @@
 //! The Go kit also proves the record of each event.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::ops::Range;
@@ -12,6 +13,7 @@ use std::process::{ChildStdin, Command, Stdio};
 use std::time::Duration;
 
 use cybermesh_harness::{Process, Signal};
+use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::time::timeout;
 
@@ -20,7 +22,7 @@ use crate::cluster::TIMEOUT;
 use crate::control::ControlObserver;
 use crate::error::ensure;
 use crate::load::Sent;
-use crate::processes::go_example;
+use crate::processes::go_program;
 use crate::producers::{KafkaProducers, is_applied};
 use crate::{Plan, TestCluster, TestError, broker};
 
@@ -108,7 +110,7 @@ impl Kit {
             Self::Python => {
                 Command::new(std::env::var_os("KAFKA_PYTHON").ok_or_else(broker::missing)?)
             }
-            Self::Go => Command::new(go_example(directory, "detector")?),
+            Self::Go => Command::new(go_program(directory, "examples/detector")?),
         };
         match self {
             Self::Python => {
@@ -136,16 +138,22 @@ fn feed(input: &mut ChildStdin, numbers: Range<u64>) -> Result<(), TestError> {
     Ok(input.write_all(lines.as_bytes())?)
 }
 
-/// Checks that the example `follow` of the Go kit prints each event once, with its outcome.
+/// Checks that a follower of the Go kit proves each event once, with its outcome.
 async fn check_follower(
     cluster: &TestCluster,
     control: &ControlObserver,
     broker: &str,
 ) -> Result<(), TestError> {
-    let mut command = tokio::process::Command::new(go_example(&cluster.local.directory, "follow")?);
+    let directory = &cluster.local.directory;
+    let file = directory.join("endpoints.json");
+    let mut endpoints: Value = serde_json::from_slice(&fs::read(&file)?).unwrap();
+    endpoints["brokers"] = json!([broker]);
+    fs::write(file, endpoints.to_string())?;
+
+    let mut command = tokio::process::Command::new(go_program(directory, "testdata/follower")?);
     command
-        .args(["-broker", broker])
-        .env("CYBERMESH_HOME", &cluster.local.directory);
+        .args(["events", "oldest", "15"])
+        .env("CYBERMESH_HOME", directory);
     let mut follower = command.stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
     let output = follower
         .stdout
@@ -155,13 +163,14 @@ async fn check_follower(
     let mut expected: BTreeSet<_> = control
         .events
         .iter()
-        .map(|(id, code)| format!("{id} {}", code.name()))
+        .map(|(id, code)| json!([id.to_string(), code.name()]).to_string())
         .collect();
     while !expected.is_empty() {
         let line = timeout(TIMEOUT, lines.next_line())
             .await
             .map_err(std::io::Error::other)??;
-        let is_expected = line.as_ref().is_some_and(|line| expected.remove(line));
+        let shown: Value = serde_json::from_str(line.as_deref().unwrap_or("")).unwrap_or_default();
+        let is_expected = expected.remove(&json!([shown["id"], shown["outcome"]]).to_string());
         ensure(is_expected, || {
             format!(
                 "the follower printed {line:?}, and lacks {} events",
