@@ -208,6 +208,18 @@ class Kubernetes:
 
     def _add_volumes(self) -> None:
         """Each machine has one large disk. The small ones are reachable from all machines, like network volumes."""
+        storage_class = {
+            "apiVersion": "storage.k8s.io/v1",
+            "kind": "StorageClass",
+            "metadata": {
+                "name": "disks",
+                "annotations": {"storageclass.kubernetes.io/is-default-class": "true"},
+            },
+            "provisioner": "kubernetes.io/no-provisioner",
+            "volumeBindingMode": "WaitForFirstConsumer",
+        }
+        create(storage_class)
+
         volumes = [(machine, "100Gi", "/var/lib/disk", [machine]) for machine in MACHINES]
         for number in range(6):
             directory = Path(f"volumes/{number}").resolve()
@@ -217,6 +229,7 @@ class Kubernetes:
         for name, size, path, machines in volumes:
             hosts = {"key": "kubernetes.io/hostname", "operator": "In", "values": machines}
             spec = {
+                "storageClassName": "disks",
                 "capacity": {"storage": size},
                 "accessModes": ["ReadWriteOnce"],
                 # With `hostPath`, the kubelet would not apply `fsGroup`.

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import confluent_kafka
 import yaml
-from confluent_kafka.admin import AdminClient, ConfigResource
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 from kubernetes import MACHINES, RESOLVER, Kubernetes, add_host, address_of, get, is_ready, sh, succeeds
 from load import Load, Siem, anomaly
 from support import ROOT, assert_equal, assert_in, open_url, run
@@ -218,8 +218,9 @@ class Scenario:
         admin = AdminClient(self.kafka)
 
         def set_compression(value: str) -> None:
-            topic = ConfigResource("topic", "ai.anomalies.json", {"compression.type": value})
-            admin.alter_configs([topic])[topic].result()
+            change = ConfigEntry("compression.type", value, incremental_operation=AlterConfigOpType.SET)
+            topic = ConfigResource("topic", "ai.anomalies.json", incremental_configs=[change])
+            admin.incremental_alter_configs([topic])[topic].result()
 
         # The new member makes the group assign all partitions again.
         set_compression("producer")
@@ -321,7 +322,9 @@ class Scenario:
         before = [ready_ids(part) for part in parts]
 
         assert_in("pre-upgrade", refusal_of(f"{UPGRADE} --set image={MISTYPED_IMAGE} --timeout 20s"), "Helm")
-        self.wait("the hook cannot pull", lambda: succeeds("kubectl get pods | grep 'image-check.*Image'"))
+        self.wait(
+            "the hook cannot pull", lambda: succeeds("kubectl get events | grep 'image-check.*ErrImagePull'")
+        )
         assert_equal([ready_ids(part) for part in parts], before, "pods after the failed upgrade")
 
         # An image may also be missing on only some machines, or a setting may be wrong.
@@ -374,7 +377,9 @@ class Scenario:
 
     def wait_for_a_bridge_to_publish(self) -> None:
         # Without `-e`, kcat waits for one record behind the present end.
-        self.reader.type("kcat -b $BROKER -F kafka.properties -C -t control.commits.v1 -o end -c 1 >/dev/null")
+        self.reader.type(
+            "kcat -b $BROKER -F kafka.properties -C -t control.commits.v1 -o end -c 1 >/dev/null"
+        )
 
     def one_bridge_and_one_gateway_do_all_the_work(self) -> None:
         self.scale(bridges=1, gateways=1)
