@@ -520,8 +520,8 @@ fn replaced_authority_needs_its_hash_and_the_old_one_never_returns() {
     );
 }
 
-#[test]
-fn client_host_is_in_the_certificate_and_the_endpoints_but_not_among_the_peers() {
+/// Returns owners whose first node has another name for its clients.
+fn owners_with_client_host() -> Owners {
     let owners = Owners::new(7400);
     let hosts = "--host inside.example --client-host outside.example";
     owners
@@ -529,6 +529,12 @@ fn client_host_is_in_the_certificate_and_the_endpoints_but_not_among_the_peers()
             "cluster card node-1 {hosts} --home node-1 --open-keys"
         ))
         .ok();
+    owners
+}
+
+#[test]
+fn client_host_is_in_the_certificate_and_the_endpoints_but_not_among_the_peers() {
+    let owners = owners_with_client_host();
 
     let hash = owners.combine(CARDS, "chain");
     owners.cli(install(&hash, "node-1")).ok();
@@ -563,13 +569,7 @@ fn card_cannot_claim_a_host_of_another_node_as_its_client_host() {
 
 #[test]
 fn administrator_sees_each_host_that_a_card_gets_certified() {
-    let owners = Owners::new(7400);
-    let hosts = "--host inside.example --client-host outside.example";
-    owners
-        .cli(format!(
-            "cluster card node-1 {hosts} --home node-1 --open-keys"
-        ))
-        .ok();
+    let owners = owners_with_client_host();
 
     let combined = owners.cli(combine(CARDS, "chain")).ok();
     let renewed = owners.cli("cluster certify node-1.card --dir chain").ok();
