@@ -115,7 +115,7 @@ make_venv() { # make_venv <name> <pins beside the kit's>
     # The wheels stay, so that a test can install the kit without a network. All other tests import the kit from the clone.
     # The marker comes last, so that an interrupted setup runs again.
     logged python3 -m venv "$venv" &&
-        logged "$venv/bin/python" -m pip wheel --quiet --wheel-dir "$venv/wheels" './deploy/kits/python[kafka]' 'flit_core>=3.11,<5' &&
+        logged "$venv/bin/python" -m pip wheel --quiet --wheel-dir "$venv/wheels" './deploy/kits/python[kafka]' flit_core==4.2.0 &&
         rm "$venv"/wheels/cybermesh-*.whl &&
         logged "$venv/bin/python" -m pip install --quiet --no-compile "$venv"/wheels/*.whl -r "$2" &&
         echo "$pins" >"$venv/.pins" || echo "pip could not install what $2 names; look at $log"
