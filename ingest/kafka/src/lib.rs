@@ -14,6 +14,7 @@
     deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)
 )]
 
+mod closing;
 mod connection;
 pub mod dlq_entry;
 mod embedded;

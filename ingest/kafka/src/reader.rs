@@ -10,6 +10,7 @@ use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode as Code};
 use rdkafka::message::{BorrowedMessage, Message as _};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionListElem};
 
+use crate::closing::Closing;
 use crate::source::Record;
 use crate::{Connection, KafkaError, REQUEST_TIMEOUT, TopicPartition, text};
 
@@ -49,7 +50,7 @@ pub enum Polled {
 
 /// A consumer that reads explicitly assigned partitions.
 pub struct PartitionReader<C: ConsumerContext = DefaultConsumerContext> {
-    pub(crate) consumer: BaseConsumer<C>,
+    pub(crate) consumer: Closing<C>,
     warnings: Warnings,
 }
 
@@ -68,9 +69,12 @@ impl PartitionReader {
 }
 
 impl<C: ConsumerContext> PartitionReader<C> {
-    pub(crate) fn of(consumer: BaseConsumer<C>) -> Self {
+    pub(crate) fn of(consumer: BaseConsumer<C>) -> Self
+    where
+        C: 'static,
+    {
         Self {
-            consumer,
+            consumer: Closing::new(consumer),
             warnings: Warnings::default(),
         }
     }

@@ -9,6 +9,8 @@ import json
 import os
 import sys
 import tempfile
+import threading
+import warnings
 from base64 import b64encode
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -53,6 +55,7 @@ def main() -> int:
         position_resumes_within_a_height_in_either_kit,
         empty_position_and_that_of_another_topic_are_refused,
         broker_that_announces_a_record_and_never_serves_it_is_an_error,
+        client_that_never_closes_is_abandoned,
     )
     with tempfile.TemporaryDirectory() as directory:
         return run_checks(checks, Kits(Path(directory)))
@@ -280,6 +283,23 @@ def broker_that_announces_a_record_and_never_serves_it_is_an_error(_kits: Kits) 
                 found = str(error)
         assert_equal(found, "the broker does not serve control.commits.v1/0 from offset 0", address)
     inner.flush()
+
+
+def client_that_never_closes_is_abandoned(_kits: Kits) -> None:
+    """The deadlock of librdkafka is a race, so a call that waits stands in for it."""
+    kafka, release = Partitions({"log_level": 0}), threading.Event()
+    with (
+        closing(kafka),
+        patch.object(kafka, "_reader") as reader,
+        patch("cybermesh.kafka.WAIT_S", 0.3),
+        warnings.catch_warnings(record=True) as warned,
+    ):
+        reader.close.side_effect = lambda: release.wait(TIMEOUT_S)
+        kafka.close()
+        release.set()
+    assert_equal(
+        [str(warning.message) for warning in warned], ["a Kafka client does not close, and keeps its threads"]
+    )
 
 
 def empty_position_and_that_of_another_topic_are_refused(kits: Kits) -> None:

@@ -11,10 +11,12 @@ of a second for each offset. A batch can still hide records if it holds a confir
 """
 
 import json
+import threading
 import time
+import warnings
 from collections import deque
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -35,6 +37,26 @@ FETCHING = {"queued.max.messages.kbytes": 4096, "fetch.queue.backoff.ms": 10, "f
 def _reader(client, settings: dict, isolation: str):
     own = {"group.id": "cybermesh-kit", "enable.auto.commit": False, "enable.partition.eof": True}
     return client.Consumer({**own, "auto.offset.reset": "earliest", **settings, "isolation.level": isolation})
+
+
+def _close(reader) -> None:
+    """Closes a reader, or abandons it after `WAIT_S`.
+
+    librdkafka deadlocks if an answer "offset out of range" arrives meanwhile, and a forged offset leads to that answer.
+    """
+    closer = threading.Thread(target=reader.close, daemon=True)
+    closer.start()
+    closer.join(WAIT_S)
+    if closer.is_alive():
+        warnings.warn("a Kafka client does not close, and keeps its threads", RuntimeWarning, stacklevel=2)
+
+
+@contextmanager
+def _closing(reader):
+    try:
+        yield reader
+    finally:
+        _close(reader)
 
 
 def _ends(client, reader, part):
@@ -131,7 +153,7 @@ class Partitions:
 
     def close(self) -> None:
         """Closes the Kafka client."""
-        self._reader.close()
+        _close(self._reader)
 
     def _take(self, partition: tuple) -> Iterator[Entry]:
         """Yields the next record, if one arrives within `POLL_S`."""
@@ -184,7 +206,7 @@ class Partitions:
             unparsed = sum(broker["rxpartial"] for broker in json.loads(statistics)["brokers"].values())
 
         counting = {"stats_cb": count_unparsed, "statistics.interval.ms": 50}
-        with closing(_reader(self._client, self._settings | counting, "read_uncommitted")) as probe:
+        with _closing(_reader(self._client, self._settings | counting, "read_uncommitted")) as probe:
             probe.assign([self._client.TopicPartition(*partition, self._queues[partition].reached)])
             due = time.monotonic() + WAIT_S
             while time.monotonic() < due:

@@ -17,7 +17,7 @@ from .bundle import Bundle, sign_bundle
 from .event_json import event_from_fields
 from .event_rules import check_fields
 from .events import check_payload, decode_event, decode_wrapper, event_id
-from .kafka import WAIT_S, _ends, _position, _reader
+from .kafka import WAIT_S, _close, _ends, _position, _reader
 from .keyring import KeySet
 from .limits import (
     BUNDLE_BYTES_MAX,
@@ -272,7 +272,7 @@ class SignedProducer:
                 highest = self._highest_own(chunk, self.stream, highest)
             return highest
         finally:
-            reader.close()
+            _close(reader)
 
     def _highest_own(self, values: list, stream: int, highest: int) -> int:
         """Raises `highest` to the stream's highest signed number. Any writer can forge numbers, and copy other streams."""

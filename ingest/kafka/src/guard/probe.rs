@@ -159,12 +159,8 @@ impl Prober {
     ) -> Result<Found, KafkaError> {
         let mut config = self.config.clone();
         config.set("statistics.interval.ms", STATISTICS_MS.to_string());
-        read(
-            &config.create_with_context(Unparsed::default())?,
-            tp,
-            offset,
-            timeout,
-        )
+        let reader = PartitionReader::of(config.create_with_context(Unparsed::default())?);
+        read(&reader.consumer, tp, offset, timeout)
     }
 
     fn kept(&mut self) -> Result<&PartitionReader<Unparsed>, KafkaError> {
