@@ -11,19 +11,18 @@ import sys
 import threading
 import time
 from concurrent.futures import wait
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
-import confluent_kafka as client
-
 from cybermesh.bundle import Bundle
-from cybermesh.kafka import _reader
+from cybermesh.kafka import Partitions
 from cybermesh.keyring import from_seeds
-from cybermesh.producer import SignedProducer, _up_to
+from cybermesh.producer import SignedProducer, _all_values
 from cybermesh.refusal import Refusal
 from cybermesh.seqs import Seqs
 from kafka_test import TOPICS, _mock_broker, _publish, run_with_broker
+from raw_kafka import UNREADABLE, at_delta, write_batch
 from support import TIMEOUT_S, assert_equal, run
 
 KEYS = from_seeds("producer", [bytes([1]) * 32, bytes([2]) * 32])
@@ -45,6 +44,7 @@ def main() -> int:
         numbers_are_spent_once,
         lost_seq_file_resumes_above_used_numbers,
         replayed_bundle_hides_no_undecided_number,
+        forged_records_neither_stop_nor_end_the_scan,
         events_linger_until_a_critical_event_a_limit_or_their_timer,
         result_close_and_exit_end_the_lingering,
         streams_have_their_own_cursors_and_spread_over_the_partitions,
@@ -63,12 +63,9 @@ def _producer(settings: dict, file: Path, highest: int = 0, **options) -> Signed
 
 def _received(settings: dict) -> list:
     """Returns the events of each distinct bundle on the broker, including those of aborted transactions."""
-    reader, values = _reader(client, settings | {"fetch.wait.max.ms": 10}, "read_uncommitted"), []
-    for partition in range(TOPICS[0][1]):
-        _, end = reader.get_watermark_offsets(client.TopicPartition(TOPICS[0][0], partition), 30)
-        reader.assign([client.TopicPartition(TOPICS[0][0], partition, 0)])
-        values += _up_to(reader, end)
-    reader.close()
+    topic, partitions = TOPICS[0]
+    with closing(Partitions(settings | {"fetch.wait.max.ms": 10}, believed_gap=1)) as kafka:
+        values = [value for number in range(partitions) for value in _all_values(kafka, (topic, number))]
     bundles = [Bundle.decode(value) for value in dict.fromkeys(values)]
     for bundle in bundles:
         bundle.seal.verify(KEYS.key_list)
@@ -146,6 +143,20 @@ def replayed_bundle_hides_no_undecided_number(_settings: dict, directory: Path) 
     with patch.object(second, "_produce") as produce:
         second.send(finding).result(TIMEOUT_S)
     assert_equal(Bundle.decode(produce.call_args.args[0][2]).events[0].event.seq, 4, "the first new number")
+    inner.flush()
+
+
+def forged_records_neither_stop_nor_end_the_scan(_settings: dict, directory: Path) -> None:
+    """Each new producer finds its predecessor's undecided number behind one more forgery."""
+    inner, broker = _mock_broker()
+    settings = {"bootstrap.servers": broker, "log_level": 0}
+    forgeries = [at_delta(1_000_000)], [UNREADABLE], [at_delta(-1)], [at_delta(0)]
+    for number, batch in enumerate(forgeries, 1):
+        with _producer(settings, directory / f"behind-forgery-{number}") as producer:
+            write_batch(broker, (producer.topic, producer._partition(producer.stream)), batch)
+            with patch.object(producer, "_produce", wraps=producer._produce) as produce:
+                producer.send({**FINDING, "entity_value": "10.0.0.1"}).result(TIMEOUT_S)
+        assert_equal(Bundle.decode(produce.call_args.args[0][2]).events[0].event.seq, number)
     inner.flush()
 
 

@@ -34,9 +34,12 @@ QUEUED_MAX, QUEUED_BYTES_MAX = 4096, 4096 * KIB
 FETCHING = {"queued.max.messages.kbytes": 4096, "fetch.queue.backoff.ms": 10, "fetch.wait.max.ms": 100}
 
 
-def _reader(client, settings: dict, isolation: str):
+def _reader(client, settings: dict):
+    """Only signatures and proofs count, so an open transaction need not delay the reader."""
     own = {"group.id": "cybermesh-kit", "enable.auto.commit": False, "enable.partition.eof": True}
-    return client.Consumer({**own, "auto.offset.reset": "earliest", **settings, "isolation.level": isolation})
+    return client.Consumer(
+        {**own, "auto.offset.reset": "earliest", **settings, "isolation.level": "read_uncommitted"}
+    )
 
 
 def _close(reader) -> None:
@@ -106,12 +109,13 @@ class _Queue:
 class Partitions:
     """Reads several partitions, each at its own pace. A partition is named by its topic and its number."""
 
-    def __init__(self, settings: dict):
+    def __init__(self, settings: dict, believed_gap: int = 0):
+        """The reader checks no gap of up to `believed_gap` offsets, so a forged record can hide that many."""
         import confluent_kafka
 
         self._client, self._settings, self._queues = confluent_kafka, FETCHING | settings, {}
-        # Only proofs count, so an open transaction need not delay the reader.
-        self._reader = _reader(confluent_kafka, self._settings, "read_uncommitted")
+        self._believed_gap = believed_gap
+        self._reader = _reader(confluent_kafka, self._settings)
 
     def bounds(self, partition: tuple) -> tuple[int, int]:
         """Returns the oldest kept offset and the end."""
@@ -179,7 +183,7 @@ class Partitions:
 
     def _on_record(self, partition: tuple, entry: Entry) -> None:
         queue = self._queues[partition]
-        if entry.offset > queue.reached:
+        if entry.offset > queue.reached + self._believed_gap:
             # The client believes the claimed offset, and would jump over the records before it. If the gap is true, as
             # after a transaction, this record comes again in its turn.
             self._skip(partition)
@@ -206,7 +210,7 @@ class Partitions:
             unparsed = sum(broker["rxpartial"] for broker in json.loads(statistics)["brokers"].values())
 
         counting = {"stats_cb": count_unparsed, "statistics.interval.ms": 50}
-        with _closing(_reader(self._client, self._settings | counting, "read_uncommitted")) as probe:
+        with _closing(_reader(self._client, self._settings | counting)) as probe:
             probe.assign([self._client.TopicPartition(*partition, self._queues[partition].reached)])
             due = time.monotonic() + WAIT_S
             while time.monotonic() < due:

@@ -10,14 +10,14 @@ import zlib
 from collections import deque, namedtuple
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import islice
 
 from .bundle import Bundle, sign_bundle
 from .event_json import event_from_fields
 from .event_rules import check_fields
 from .events import check_payload, decode_event, decode_wrapper, event_id
-from .kafka import WAIT_S, _close, _ends, _position, _reader
+from .kafka import WAIT_S, Partitions
 from .keyring import KeySet
 from .limits import (
     BUNDLE_BYTES_MAX,
@@ -261,18 +261,13 @@ class SignedProducer:
         The scan reads each retained record once, up to the present end. It cannot stop at the producer's last bundle,
         because any writer of the topic can replay an old one.
         """
-        # Aborted events also consume their numbers.
-        reader = _reader(self.client, self.settings, "read_uncommitted")
-        partition = self._partition(self.stream)
-        try:
-            low, end = _ends(self.client, reader, self.client.TopicPartition(self.topic, partition))
-            reader.assign([self.client.TopicPartition(self.topic, partition, low)])
-            values = _up_to(reader, end)
-            while end > low and (chunk := list(islice(values, SCAN_RECORDS))):
+        partition = self.topic, self._partition(self.stream)
+        # Each transaction leaves a gap of one offset, and a check of each would take hours.
+        with closing(Partitions(self.settings, believed_gap=1)) as kafka:
+            values = _all_values(kafka, partition)
+            while chunk := list(islice(values, SCAN_RECORDS)):
                 highest = self._highest_own(chunk, self.stream, highest)
-            return highest
-        finally:
-            _close(reader)
+        return highest
 
     def _highest_own(self, values: list, stream: int, highest: int) -> int:
         """Raises `highest` to the stream's highest signed number. Any writer can forge numbers, and copy other streams."""
@@ -312,12 +307,10 @@ def _bundle_key(event):
     return event.network, event.tenant, event.type, id(event) if is_alone else None
 
 
-def _up_to(reader, end: int):
-    position = 0
-    while position < end:
-        message = reader.poll(WAIT_S)
-        if message is None:
-            raise OSError("timed out waiting for the broker")
-        position = _position(message)
-        if message.error() is None and position <= end:
-            yield message.value() or b""
+def _all_values(kafka: Partitions, partition: tuple):
+    """Yields the retained records, also those of aborted transactions, whose events have used their numbers."""
+    kafka.seek(partition, kafka.bounds(partition)[0])
+    for entry in kafka.scan(partition, 0):
+        # The records of other producers have no proof here, and the scan must not crawl through them.
+        kafka.confirm(partition, entry)
+        yield entry.value
