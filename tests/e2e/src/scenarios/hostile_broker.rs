@@ -2,8 +2,8 @@
 //!
 //! **Checks**: no node ends, and events are decided throughout. When the answers are intact again,
 //! every record is published, and events from Kafka are decided. A corrupted assignment can leave
-//! partitions without a bridge. The metrics must then show that, and the runbook's restart of one
-//! bridge must help.
+//! partitions without a bridge, and a corrupted address can keep a bridge from its broker. The
+//! metrics must then show that, and the runbook's restart must help.
 //!
 //! The scenario has a network of its own, because a corrupted answer can name any host.
 
@@ -21,8 +21,8 @@ use crate::{Plan, TestCluster, TestError, bridges};
 /// The load in events per second, and the number of events in one step.
 const RATE: u64 = 40;
 const IN_FLIGHT: usize = 100;
-/// The alerts `SourceUnread` and `NoBridgeWrites` leave the bridges two minutes to recover by
-/// themselves.
+/// The alerts `SourceUnread`, `NoBridgeWrites` and `BridgeNotReady` leave the bridges two minutes to
+/// recover by themselves.
 const ALERT_DELAY: Duration = Duration::from_secs(120);
 
 /// Corrupts answers for `seconds`, and returns the rows of the report.
@@ -101,17 +101,20 @@ async fn scenario(
     ])
 }
 
-/// Restarts one bridge if an alert about a partition without a bridge would fire, and returns
-/// whether it did.
+/// Restarts each bridge that is not ready, or else one bridge if a partition has none. Returns
+/// whether an alert would have asked for that.
 async fn follow_runbook(cluster: &mut TestCluster) -> Result<bool, TestError> {
     let began = Instant::now();
-    let mut would_fire = true;
+    let mut to_restart = Vec::new();
     cluster
         .until(
-            "the partitions have bridges, or an alert would fire",
+            "the bridges have recovered, or an alert would fire",
             async |cluster| {
-                would_fire = !bridges::hold_all_partitions(cluster).await;
-                !would_fire || began.elapsed() >= ALERT_DELAY
+                to_restart = not_ready(cluster).await;
+                if to_restart.is_empty() && !bridges::hold_all_partitions(cluster).await {
+                    to_restart.push(0);
+                }
+                to_restart.is_empty() || began.elapsed() >= ALERT_DELAY
             },
         )
         .await?;
@@ -119,9 +122,19 @@ async fn follow_runbook(cluster: &mut TestCluster) -> Result<bool, TestError> {
     // Without a bridge that counts the partitions, `SourceUnread` would be silent.
     bridges::await_total(cluster, bridges::SOURCE_PARTITIONS, 1).await?;
 
-    if would_fire {
-        cluster.local.bridges[0].stop()?;
-        cluster.start_bridge(0)?;
+    for index in &to_restart {
+        cluster.local.bridges[*index].stop()?;
+        cluster.start_bridge(*index)?;
     }
-    Ok(would_fire)
+    Ok(!to_restart.is_empty())
+}
+
+async fn not_ready(cluster: &TestCluster) -> Vec<usize> {
+    let mut found = Vec::new();
+    for index in 0..cluster.n() {
+        if bridges::series(cluster, index, "cybermesh_bridge_ready").await != Some(vec![1]) {
+            found.push(index);
+        }
+    }
+    found
 }
