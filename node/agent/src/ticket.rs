@@ -158,10 +158,11 @@ impl TicketInfo {
 
     /// Returns the transport to the nodes, without a login.
     pub(crate) fn channels(&self) -> Result<Channels, Refusal> {
-        match &self.authority {
-            Some(authority) => Channels::trusting_pem(authority.as_bytes(), "ticket".as_ref()),
-            None => Ok(Channels::default()),
-        }
+        let channels = match &self.authority {
+            Some(authority) => Channels::trusting_pem(authority.as_bytes(), "ticket".as_ref())?,
+            None => Channels::default(),
+        };
+        Ok(channels.on_small_host())
     }
 
     /// Returns what the ticket knows about past epochs.
@@ -273,6 +274,8 @@ mod ends_as_hex {
 #[cfg(test)]
 pub(crate) mod tests {
     use cybermesh_proto::{DecisionHash, Digest, Height};
+    use tokio::io::AsyncReadExt as _;
+    use tokio::net::TcpListener;
 
     use super::*;
 
@@ -304,6 +307,25 @@ pub(crate) mod tests {
         let mut ticket = ticket(1);
         change(&mut ticket.info);
         ticket.to_string().parse::<Ticket>().unwrap_err().code
+    }
+
+    #[tokio::test]
+    async fn agent_lets_a_node_send_only_256_kib_ahead() {
+        let node = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = node.local_addr().unwrap().to_string();
+        let channels = ticket(1).info.channels().unwrap();
+        let _channel = cybermesh_client::connect(&channels, "node-1", &address)
+            .await
+            .unwrap();
+
+        // HTTP/2 begins with 24 fixed bytes, and the head of a frame with settings of 6 bytes each.
+        let (mut socket, _) = node.accept().await.unwrap();
+        let mut head = [0; 24 + 9];
+        socket.read_exact(&mut head).await.unwrap();
+        let mut settings = vec![0; head[26].into()];
+        socket.read_exact(&mut settings).await.unwrap();
+        let window = settings.chunks(6).find(|setting| setting[..2] == [0, 4]);
+        assert_eq!(window.unwrap()[2..], (256_u32 * 1024).to_be_bytes());
     }
 
     #[test]

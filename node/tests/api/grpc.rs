@@ -427,6 +427,35 @@ async fn load_with_closed_window_does_not_block_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn unread_stream_leaves_room_for_other_calls_of_its_client() {
+    let mut node = Node::new();
+    for _ in 0..1000 {
+        node.decide(Vec::new());
+    }
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
+    let channels = Channels::default().on_small_host();
+    let mut client = Client::connect(&channels, &endpoint, node.chain_id())
+        .await
+        .unwrap();
+    let request = pb::DecisionsRequest {
+        from_height: 1,
+        since_ms: 0,
+    };
+    let mut unread = client.raw().decisions(request).await.unwrap().into_inner();
+
+    for _ in 0..200 {
+        timeout(TIMEOUT, client.status()).await.unwrap().unwrap();
+    }
+
+    let mut bytes = 0;
+    while bytes <= 256 * 1024 {
+        let reply = timeout(TIMEOUT, unread.message()).await;
+        let reply = reply.expect("the stream is larger than its window");
+        bytes += prost::Message::encoded_len(&reply.unwrap().unwrap());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn decision_stream_is_a_gapless_hash_chain() {
     let mut node = Node::new();
     for seq in 1..=3 {

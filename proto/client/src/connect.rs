@@ -37,14 +37,18 @@ use crate::token::{Token, bearer};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a gRPC call, above the 30 s that a node may wait for an outcome.
 const CALL_TIMEOUT: Duration = Duration::from_secs(45);
-/// HTTP/2 flow-control window, equal to the server's window.
+/// A stream may have 4 MiB unread.
 const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+/// An unread frame keeps a whole read buffer alive, so a hostile node can make a window hold 160
+/// times its size. A small host therefore has a window of 256 KiB.
+const SMALL_WINDOW_BYTES: u32 = 256 * 1024;
 
 /// The transport settings and the credentials for new channels.
 #[derive(Clone, Default)]
 pub struct Channels {
     tls: Option<Arc<ClientConfig>>,
     token: Option<Arc<Token>>,
+    is_on_small_host: bool,
 }
 
 impl Channels {
@@ -95,7 +99,17 @@ impl Channels {
         config.alpn_protocols = vec![tls::PROTOCOL.to_vec()];
         Self {
             tls: Some(Arc::new(config)),
-            token: None,
+            ..Self::default()
+        }
+    }
+
+    /// Limits the memory that a hostile node can hold to about 40 MB for each stream. A stream then
+    /// carries at most 2.5 MB/s at a round trip of 100 ms.
+    #[must_use]
+    pub fn on_small_host(self) -> Self {
+        Self {
+            is_on_small_host: true,
+            ..self
         }
     }
 
@@ -268,12 +282,18 @@ pub async fn connect(channels: &Channels, node: &str, address: &str) -> Result<C
         ClientError::refused(node, Refusal::new(Code::ApiArgument, note))
     })?;
 
+    let window = if channels.is_on_small_host {
+        SMALL_WINDOW_BYTES
+    } else {
+        WINDOW_BYTES
+    };
     let endpoint = endpoint
         .connect_timeout(CONNECT_TIMEOUT)
         .timeout(CALL_TIMEOUT)
         .tcp_nodelay(true)
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES);
+        .initial_stream_window_size(window)
+        // A stream that is not being read must leave room for the answers of other calls.
+        .initial_connection_window_size(2 * window);
     let connected = match &channels.tls {
         None => endpoint.connect().await,
         Some(tls) => {
