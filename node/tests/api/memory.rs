@@ -133,6 +133,60 @@ async fn loads_of_tiny_events_close_only_the_connection_that_sent_them() {
     attack(&Node::new(), None, 1, "Load", message.repeat(4).into()).await;
 }
 
+/// Encodes a frame of HTTP/2.
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
+    [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_frames_between_other_traffic_close_their_connection() {
+    const DATA: u8 = 0;
+    const HEADERS: u8 = 1;
+    const SETTINGS: u8 = 4;
+    const UNKNOWN: u8 = 0xfa;
+    const END_HEADERS: u8 = 4;
+    let node = Node::new();
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
+    let mut headers = Vec::new();
+    for (name, value) in [
+        (":method", "POST"),
+        (":scheme", "http"),
+        (
+            ":path",
+            "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+        ),
+        (":authority", &endpoint.grpc),
+        ("content-type", "application/grpc"),
+    ] {
+        headers.push(0);
+        for text in [name, value] {
+            headers.push(u8::try_from(text.len()).unwrap());
+            headers.extend(text.bytes());
+        }
+    }
+
+    // With a window of zero, the call waits for its answers to leave, and stops reading.
+    let list_services = b"\0\0\0\0\x02\x3a\0";
+    let call = [
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
+        frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0]),
+        frame(HEADERS, END_HEADERS, 1, &headers),
+        frame(DATA, 0, 1, &list_services.repeat(2000)),
+    ];
+    let mut socket = TcpStream::connect(&endpoint.grpc).await.unwrap();
+    socket.write_all(&call.concat()).await.unwrap();
+
+    // The frames of the call stay within the first window of HTTP/2, which has 64 KiB.
+    let filler = frame(UNKNOWN, 0, 0, &[0; 16 * 1024]).repeat(64);
+    let mebibyte = [frame(DATA, 0, 1, &list_services.repeat(40)), filler].concat();
+    let mut sent = 0;
+    while sent < 160 && socket.write_all(&mebibyte).await.is_ok() {
+        sent += 1;
+    }
+    assert!((64..160).contains(&sent), "the node took {sent} MiB");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn unfinished_http_requests_close_only_connections_that_sent_them() {
     static BODY: [u8; 349_999] = [0; 349_999];

@@ -53,6 +53,11 @@ pub(crate) async fn authorize(
     next: Next,
 ) -> Response {
     let protocol = authorizer.protocol;
+    // The body is unread during the login, too. HTTP/1 reads no further than its handler.
+    let request = match protocol {
+        Protocol::Grpc => request.map(|body| connection.backlog.watch(body)),
+        Protocol::Http => request,
+    };
     authorizer
         .run(&connection, request, next)
         .await
@@ -85,12 +90,10 @@ impl Authorizer {
             })?;
 
         if is_page || is_enrolment {
-            // All such requests count as one client, so a flood of them evicts only itself. The
-            // connection gains no grant, and keeps its deadline.
-            let client = ItemSender::Principal(sha256(&[]));
+            // The connection gains no grant, and keeps its deadline.
             request
                 .extensions_mut()
-                .insert(connection.registration.account(client));
+                .insert(connection.registration.anonymous_account());
             request.extensions_mut().insert(self.access);
             return Ok(next.run(request).await);
         }
@@ -151,9 +154,9 @@ impl Authorizer {
             return Err(rights.refuse(checked.height, refusal));
         }
 
-        request
-            .extensions_mut()
-            .insert(connection.registration.account(account));
+        let account = connection.registration.account(account);
+        connection.backlog.count_for(&account);
+        request.extensions_mut().insert(account);
         request.extensions_mut().insert(rights.clone());
         let response = next.run(request).await;
         rights.record_call(&checked)?;

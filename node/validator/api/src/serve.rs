@@ -25,13 +25,10 @@ use crate::listener::{Listener, Serving};
 use crate::metered::{Protocol, REQUEST_BYTES_MAX, meter};
 use crate::query::AnsweringNode;
 use crate::reads::items::CALL_TIMEOUT;
+use crate::transport::backlog::{CONNECTION_WINDOW, STREAM_WINDOW};
 
 /// A connection has at most 128 concurrent calls. The client queues further calls.
 const CALLS_MAX: u32 = 128;
-/// A stream window of 512 KiB allows 50 MB/s at a round trip of 10 ms. The budget does not count
-/// bytes in a window, so the connection window is only 1 MiB.
-const STREAM_WINDOW: u32 = 512 * 1024;
-const CONNECTION_WINDOW: u32 = 2 * STREAM_WINDOW;
 /// A health or reflection request contains only a name, so 4 KiB is enough.
 const TOOL_REQUEST_BYTES_MAX: usize = 4 * 1024;
 /// The largest filter has 128 values, so 64 KiB is enough for a query.

@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
+use super::backlog::Backlog;
 use super::budget::ApiBudget;
 use super::connection::{Connection, ConnectionInfo};
 use super::metrics::Metrics;
@@ -119,6 +120,7 @@ impl Acceptor {
             has_tls: self.tls.is_some(),
             slots: Arc::clone(&self.slots),
             certificate,
+            backlog: Backlog::new(&registration.anonymous_account()),
             registration,
             login: Mutex::default(),
         };

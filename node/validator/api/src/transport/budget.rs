@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use cybermesh_engine::ItemSender;
+use cybermesh_proto::hash::sha256;
 use cybermesh_proto::{Code, Refusal};
 use futures::channel::oneshot;
 
@@ -171,6 +172,11 @@ impl Registration {
             connection: Arc::clone(self),
             client,
         })
+    }
+
+    /// All requests without a login count as one client, so a flood of them evicts only itself.
+    pub(crate) fn anonymous_account(self: &Arc<Self>) -> Arc<Account> {
+        self.account(ItemSender::Principal(sha256(&[])))
     }
 
     /// Makes the connection fail at its next read or write.

@@ -6,7 +6,7 @@ use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use cybermesh_proto::hash::sha256;
@@ -19,6 +19,7 @@ use tokio::time::{Timeout, timeout};
 use tokio_stream::Stream;
 use tonic::transport::server::Connected;
 
+use super::backlog::Backlog;
 use super::budget::{Evicted, Registration};
 use super::slots::Slots;
 use crate::access::Identity;
@@ -41,6 +42,7 @@ pub(crate) struct ConnectionInfo {
     pub(crate) slots: Arc<Slots>,
     pub(crate) certificate: Option<Arc<Identity>>,
     pub(crate) registration: Arc<Registration>,
+    pub(crate) backlog: Arc<Backlog>,
     /// The newest login. Further requests with the same credential need no signature check and no
     /// line about a login.
     pub(crate) login: Mutex<Option<Login>>,
@@ -154,7 +156,12 @@ impl AsyncRead for Connection {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         self.check_open(context)?;
-        Pin::new(&mut self.socket).poll_read(context, buffer)
+        let filled = buffer.filled().len();
+        ready!(Pin::new(&mut self.socket).poll_read(context, buffer))?;
+
+        let bytes = buffer.filled().len().saturating_sub(filled);
+        self.info.backlog.on_received(bytes);
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod acceptor;
 pub(crate) mod address_filter;
+pub(crate) mod backlog;
 pub(crate) mod budget;
 pub(crate) mod connection;
 pub(crate) mod metrics;
