@@ -19,8 +19,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(files.map(|file| format!("cybermesh/{file}.proto")), [".."])?;
     let out_dir = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("cargo names no OUT_DIR")?);
     std::fs::write(out_dir.join("descriptors.bin"), descriptors.encode_to_vec())?;
+
+    // The codec finds a message's schema by its name.
+    let mut config = tonic_prost_build::Config::new();
+    config.enable_type_names();
     tonic_prost_build::configure()
+        .codec_path("crate::codec::Bounded")
         .extern_path(".cybermesh.model.v1", "::cybermesh_answers::pb")
-        .compile_fds(descriptors)?;
+        .compile_fds_with_config(descriptors, config)?;
     Ok(())
 }

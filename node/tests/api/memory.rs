@@ -133,6 +133,23 @@ async fn loads_of_tiny_events_close_only_the_connection_that_sent_them() {
     attack(&Node::new(), None, 1, "Load", message.repeat(4).into()).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn request_of_empty_elements_is_refused() {
+    let node = Node::new();
+    let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
+    let mut client = Client::connect(&Channels::default(), &endpoint, node.chain_id())
+        .await
+        .unwrap();
+    let request = pb::RowsRequest {
+        keys: vec![Vec::new(); 3000],
+        ..Default::default()
+    };
+    assert_eq!(
+        client.raw().rows(request).await.unwrap_err().message(),
+        "the lists of cybermesh.api.v1.RowsRequest are too long"
+    );
+}
+
 /// Encodes a frame of HTTP/2.
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).unwrap().to_be_bytes();

@@ -3,7 +3,10 @@
 //! - [`pb`] has the gRPC messages and services, generated from `proto/cybermesh/api`, with the
 //!   answer types.
 //! - [`status`] carries a refusal with its stable code in a gRPC status.
+//! - [`codec`] and [`framing`] limit the memory that a peer's messages take.
 
+pub mod codec;
+pub mod framing;
 pub mod status;
 
 pub use cybermesh_answers::utc_from_ms;
@@ -11,6 +14,9 @@ pub use cybermesh_answers::utc_from_ms;
 /// A reply may contain the largest receipt (64 MiB) plus 1 MiB. Only a chain with about a thousand
 /// epochs has such receipts.
 pub const ANSWER_BYTES_MAX: usize = cybermesh_proto::limits::RECEIPT_BYTES_MAX + 1024 * 1024;
+/// A reply without a receipt, a genesis or an answer of `Query` has 8 MiB at most, twice the largest
+/// page.
+pub const ORDINARY_REPLY_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// A page of `Heights` ends with the entry that reaches 2 MiB, so a client's memory budget covers
 /// ten streams.
 pub const HEIGHTS_PAGE_BYTES: usize = 2 * 1024 * 1024;
@@ -42,7 +48,7 @@ where
     grpc.unary(
         tonic::Request::new(question),
         tonic::codegen::http::uri::PathAndQuery::from_static(Q::PATH),
-        tonic_prost::ProstCodec::default(),
+        codec::Bounded::default(),
     )
     .await
 }

@@ -17,6 +17,7 @@ use tonic::codegen::http::{Request, Response};
 use tonic::transport::Channel;
 
 use super::backoff::Backoff;
+use super::large_replies;
 use super::token::Token;
 
 /// A call is sent at most 8 times. The pauses add up to more than 2 s, and the node's limit counts
@@ -28,6 +29,7 @@ const LOAD: &str = "/cybermesh.api.v1.Node/Load";
 /// A connection to one node, with the client's token.
 #[derive(Clone)]
 pub struct NodeChannel {
+    pub(super) node: Arc<str>,
     pub(super) channel: Channel,
     pub(super) token: Option<Arc<Token>>,
 }
@@ -43,7 +45,11 @@ impl Service<Request<Body>> for NodeChannel {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let Self { channel, token } = self.clone();
+        let Self {
+            node,
+            channel,
+            token,
+        } = self.clone();
         Box::pin(async move {
             if let Some(token) = token {
                 let header = token
@@ -52,10 +58,12 @@ impl Service<Request<Body>> for NodeChannel {
                     .map_err(|refusal| status::from_refusal(&refusal))?;
                 request.headers_mut().insert(AUTHORIZATION, header);
             }
-            if request.uri().path() == LOAD {
-                return send_once(channel, request).await;
-            }
-            send_within_rate(channel, request).await
+            let response = if request.uri().path() == LOAD {
+                send_once(channel, request).await?
+            } else {
+                send_within_rate(channel, request).await?
+            };
+            Ok(response.map(|body| large_replies::limit(node, body)))
         })
     }
 }
@@ -151,6 +159,7 @@ mod tests {
             last: None.into(),
         };
         let channel = NodeChannel {
+            node: "node-1".into(),
             channel,
             token: Some(Arc::new(token)),
         };

@@ -37,10 +37,10 @@ use crate::token::{Token, bearer};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a gRPC call, above the 30 s that a node may wait for an outcome.
 const CALL_TIMEOUT: Duration = Duration::from_secs(45);
-/// A stream may have 4 MiB unread.
-const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// An unread frame keeps a whole read buffer alive, so a hostile node can make a window hold 160
-/// times its size. A small host therefore has a window of 256 KiB.
+/// times its size. A stream's window is therefore only 1 MiB, or 100 MB/s at a round trip of 10 ms.
+const WINDOW_BYTES: u32 = 1024 * 1024;
+/// A small host has a window of 256 KiB.
 const SMALL_WINDOW_BYTES: u32 = 256 * 1024;
 
 /// The transport settings and the credentials for new channels.
@@ -146,6 +146,7 @@ impl Channels {
         self.authorization(&node.grpc).await?;
         let channel = connect(self, &node.name, &node.grpc).await?;
         Ok(NodeChannel {
+            node: node.name.as_str().into(),
             channel,
             token: self.token.clone(),
         })

@@ -42,6 +42,7 @@ mod endpoints;
 mod error;
 mod heights;
 mod key_signer;
+mod large_replies;
 mod linger;
 pub mod lookup;
 pub mod motion;

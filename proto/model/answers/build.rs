@@ -26,6 +26,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut config = prost_build::Config::new();
     config
         .btree_map(["."])
+        .enable_type_names()
         .compile_well_known_types()
         .extern_path(".google.protobuf", "crate::timestamp");
     config.extern_path(".cybermesh.event", "::cybermesh_proto::message::pb::event");

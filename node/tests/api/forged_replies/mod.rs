@@ -12,6 +12,7 @@ mod forged_motions;
 mod forged_reasons;
 mod forged_redrives;
 mod forged_rules;
+mod oversized;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};

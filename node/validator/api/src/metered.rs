@@ -14,6 +14,7 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
+use cybermesh_api::framing::Messages;
 use hyper::body::{Frame, SizeHint};
 
 use crate::agents::Framed;
@@ -26,8 +27,6 @@ pub(crate) const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024 + 64 * 1024;
 const CALL_BYTES: usize = 32 * 1024;
 /// Each response frame is charged 512 extra bytes for its entry in the connection's queue.
 const PART_BYTES: usize = 512;
-/// A gRPC message begins with one byte of flags and four of length.
-const PREFIX_BYTES: usize = 5;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Protocol {
@@ -54,7 +53,8 @@ pub(crate) async fn meter(
     let count_request = move |data: Bytes| {
         let mut charge = lock(&received);
         let bytes = match protocol {
-            Protocol::Grpc => base.saturating_add(messages.largest_after(&data)),
+            // The server refuses a message above the limit without allocating it.
+            Protocol::Grpc => base + messages.largest_after(&data).min(REQUEST_BYTES_MAX),
             Protocol::Http => charge.bytes().saturating_add(data.len()),
         };
         charge.set(bytes);
@@ -102,48 +102,6 @@ impl AsRef<[u8]> for Charged {
     }
 }
 
-/// Tracks the boundaries of gRPC messages in a byte stream.
-#[derive(Default)]
-struct Messages {
-    /// The number of bytes received of the current message, including its prefix.
-    arrived: usize,
-    /// The message length, from the last four bytes of the prefix.
-    length: u32,
-    largest: usize,
-}
-
-impl Messages {
-    /// Consumes `data` and returns the size of the largest message so far. The server refuses a
-    /// message above the limit without allocating it.
-    fn largest_after(&mut self, mut data: &[u8]) -> usize {
-        while let Some(first) = data.first() {
-            let taken = if self.arrived < PREFIX_BYTES {
-                self.length = (self.length << 8) | u32::from(*first);
-                1
-            } else {
-                self.missing().min(data.len())
-            };
-            data = data.get(taken..).unwrap_or_default();
-            self.arrived = self.arrived.saturating_add(taken);
-            if self.arrived >= PREFIX_BYTES {
-                self.largest = self
-                    .largest
-                    .max(PREFIX_BYTES + REQUEST_BYTES_MAX.min(self.length as usize));
-            }
-            if self.missing() == 0 {
-                self.arrived = 0;
-            }
-        }
-        self.largest
-    }
-
-    const fn missing(&self) -> usize {
-        PREFIX_BYTES
-            .saturating_add(self.length as usize)
-            .saturating_sub(self.arrived)
-    }
-}
-
 /// A body whose data frames pass through a function. The length and the trailers are unchanged.
 struct MapData<F> {
     body: Body,
@@ -169,33 +127,5 @@ impl<F: FnMut(Bytes) -> Bytes + Unpin> HttpBody for MapData<F> {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_long_stream_counts_as_its_largest_message_however_it_is_cut() {
-        let message = |length: u32| {
-            [
-                &[0][..],
-                &length.to_be_bytes(),
-                &vec![0xff; length as usize],
-            ]
-            .concat()
-        };
-        let stream = [3, 0, 300, 0, 299, 1].map(message).concat();
-        for size in 1..=stream.len() {
-            let mut messages = Messages::default();
-            assert_eq!(
-                stream
-                    .chunks(size)
-                    .map(|part| messages.largest_after(part))
-                    .max(),
-                Some(305)
-            );
-        }
     }
 }

@@ -58,7 +58,7 @@ pub trait Call: prost::Message + Clone + 'static {
     /// The gRPC path of the method.
     const PATH: &'static str;
     /// The answer type.
-    type Answer: prost::Message + Default + serde::Serialize;
+    type Answer: prost::Name + Default + serde::Serialize;
 
     /// Returns the requested height, or 0 for the newest.
     fn height(&self) -> u64;
