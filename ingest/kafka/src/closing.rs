@@ -53,7 +53,7 @@ struct DropOnThread(Option<Box<dyn Send + Sync>>);
 impl Drop for DropOnThread {
     fn drop(&mut self) {
         let consumer = self.0.take();
-        let (open, closed) = mpsc::channel::<()>();
+        let (open, closed) = mpsc::sync_channel::<()>(0);
         let close = move || {
             CLOSING.fetch_add(1, Ordering::Relaxed);
             drop(consumer);
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn owner_goes_on_after_a_consumer_that_never_closes() {
-        let (done, is_done) = mpsc::channel();
+        let (done, is_done) = mpsc::sync_channel(1);
         thread::spawn(move || {
             drop_hanging_consumer();
             done.send(()).unwrap();

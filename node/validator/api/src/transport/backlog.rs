@@ -211,7 +211,7 @@ mod tests {
     use axum::body::BodyDataStream;
     use cybermesh_engine::ItemSender;
     use cybermesh_proto::Digest;
-    use futures::channel::mpsc::{UnboundedSender, unbounded};
+    use futures::channel::mpsc::{Sender, channel};
     use futures::{FutureExt as _, StreamExt as _};
 
     use super::super::budget::{ApiBudget, Evicted};
@@ -225,7 +225,7 @@ mod tests {
     struct Call {
         backlog: Arc<Backlog>,
         evicted: Evicted,
-        frames: UnboundedSender<Result<Bytes, Infallible>>,
+        frames: Sender<Result<Bytes, Infallible>>,
         body: BodyDataStream,
     }
 
@@ -235,7 +235,7 @@ mod tests {
                 ApiBudget::new(Recorder::default()).open("api.listen", [0; 4].into());
             let backlog =
                 Backlog::new(&connection.account(ItemSender::Principal(Digest::new([1; 32]))));
-            let (frames, queue) = unbounded();
+            let (frames, queue) = channel(1024);
             Self {
                 body: backlog.watch(Body::from_stream(queue)).into_data_stream(),
                 backlog,
@@ -244,11 +244,9 @@ mod tests {
             }
         }
 
-        fn receive(&self, bytes: usize) {
+        fn receive(&mut self, bytes: usize) {
             self.backlog.on_received(bytes);
-            self.frames
-                .unbounded_send(Ok(vec![0; bytes].into()))
-                .unwrap();
+            self.frames.try_send(Ok(vec![0; bytes].into())).unwrap();
         }
 
         /// Returns whether the call has got a frame.
