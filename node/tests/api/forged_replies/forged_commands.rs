@@ -3,7 +3,8 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use cybermesh_client::{Channels, send};
+use cybermesh_api::pb;
+use cybermesh_client::{Channels, Endpoints, send};
 use cybermesh_harness::cli;
 use cybermesh_proto::Code;
 use cybermesh_support::TIMEOUT;
@@ -11,7 +12,7 @@ use insta::assert_snapshot;
 use tempfile::TempDir;
 
 use super::{ProxiedClient, node_with_blocks};
-use crate::api::test_node::{Node, serve_grpc};
+use crate::api::test_node::{Node, endpoint_at, serve_grpc};
 use crate::cli::queries::{detector_keys, directory};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -116,4 +117,33 @@ async fn proven_seq_used_of_one_node_does_not_hide_the_outcome() {
     };
     assert_eq!(outcome_with(4).await, Code::EventSeqUsed);
     assert_eq!(outcome_with(1).await, Code::EventApplied);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gateway_starts_although_its_first_node_fails_each_read() {
+    let node = node_with_blocks();
+    let mut proxied = ProxiedClient::new(&node).await;
+    let genesis = proxied.client.raw().genesis(pb::GenesisRequest {}).await;
+    // The liar answers each call with the genesis, which decodes as no row.
+    proxied.replace_reply(genesis);
+    let (mut honest, _stop) = serve_grpc(node.engine.clone()).await;
+    honest.name = "node-2".into();
+
+    let home = TempDir::new().unwrap();
+    let nodes = vec![endpoint_at(&proxied.address), honest];
+    Endpoints::new(node.chain_id(), nodes)
+        .write(home.path())
+        .unwrap();
+    let passphrase = "four words at least";
+    cybermesh_keys::write_key_file(&home.path().join("own.key"), &detector_keys(), passphrase)
+        .unwrap();
+    std::fs::write(home.path().join("words"), passphrase).unwrap();
+    std::fs::write(home.path().join("auth.log"), "").unwrap();
+
+    let mut gateway = cli(
+        &home,
+        "gateway --sshd auth.log --key own.key --passphrase-file words",
+    )
+    .spawn();
+    tokio::task::block_in_place(|| gateway.until_logged("gateway_started"));
 }
