@@ -4,9 +4,9 @@
 //! the length of a message therefore does not protect its reader. The codec first walks the message
 //! along its schema, and adds up the sizes of all elements. Growing vectors can take twice that sum.
 //!
-//! A message above its [`Limits`] ends its call, like a message that is too long.
+//! A message above its limits ends its call, like a message that is too long.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
 use std::sync::LazyLock;
 
@@ -157,6 +157,10 @@ fn walk(name: &str, mut bytes: &[u8], left: &mut usize, depth: usize) -> Result<
         let size = field.element_bytes.saturating_mul(count.max(1));
         *left = left.checked_sub(size).ok_or(Stop::TooManyElements)?;
         if let Some(message) = &field.message {
+            // prost reads a map's entry whatever its wire type, and would then see other fields.
+            if wire_type != WireType::LengthDelimited {
+                return Err(Stop::Malformed);
+            }
             walk(message, content, left, depth + 1)?;
         }
     }
@@ -193,8 +197,7 @@ type Descriptors<'a> = BTreeMap<String, &'a DescriptorProto>;
 
 /// The fields of each message, by their numbers.
 static SCHEMA: LazyLock<BTreeMap<String, BTreeMap<u32, Field>>> = LazyLock::new(|| {
-    // The build has encoded these bytes. Without a schema, every message would be refused.
-    let files = FileDescriptorSet::decode(pb::DESCRIPTORS).unwrap_or_default();
+    let files = descriptors();
     let mut all = Descriptors::new();
     for file in &files.file {
         collect(file.package(), &file.message_type, &mut all);
@@ -208,6 +211,39 @@ static SCHEMA: LazyLock<BTreeMap<String, BTreeMap<u32, Field>>> = LazyLock::new(
     }
     schema
 });
+
+/// The paths of the methods that reply with a stream.
+static STREAMS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
+    let mut paths = BTreeSet::new();
+    for file in descriptors().file {
+        for service in &file.service {
+            for method in service
+                .method
+                .iter()
+                .filter(|method| method.server_streaming())
+            {
+                paths.insert(format!(
+                    "/{}.{}/{}",
+                    file.package(),
+                    service.name(),
+                    method.name()
+                ));
+            }
+        }
+    }
+    paths
+});
+
+/// Returns whether the method with this path replies with a stream.
+#[must_use]
+pub fn is_stream(path: &str) -> bool {
+    STREAMS.contains(path)
+}
+
+fn descriptors() -> FileDescriptorSet {
+    // The build has encoded these bytes. Without a schema, every message would be refused.
+    FileDescriptorSet::decode(pb::DESCRIPTORS).unwrap_or_default()
+}
 
 fn collect<'a>(parent: &str, messages: &'a [DescriptorProto], all: &mut Descriptors<'a>) {
     for message in messages {
@@ -286,6 +322,24 @@ mod tests {
             ..Default::default()
         };
         assert!(refusal(&packed).is_some());
+    }
+
+    #[test]
+    fn streams_of_both_services_are_known() {
+        assert!(is_stream("/cybermesh.api.v1.Node/Heights"));
+        assert!(is_stream("/cybermesh.api.v1.Query/WatchRules"));
+        assert!(!is_stream("/cybermesh.api.v1.Node/Row"));
+    }
+
+    #[test]
+    fn entry_of_a_map_needs_a_length() {
+        // The field 5 of a row is a map. Its wire types here are a number, 8 bytes and 4 bytes.
+        for bytes in [&b"\x28\0"[..], b"\x29\0\0\0\0\0\0\0\0", b"\x2d\0\0\0\0"] {
+            assert_eq!(
+                check(&pb::Row::full_name(), bytes).unwrap_err().message(),
+                "the message is no valid cybermesh.model.v1.Row"
+            );
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use cybermesh_api::codec::is_stream;
 use cybermesh_api::status;
 use cybermesh_proto::Code;
 use cybermesh_service::body::read_body;
@@ -17,7 +18,8 @@ use tonic::codegen::http::{Request, Response};
 use tonic::transport::Channel;
 
 use super::backoff::Backoff;
-use super::large_replies;
+use super::connect::CALL_TIMEOUT;
+use super::replies;
 use super::token::Token;
 
 /// A call is sent at most 8 times. The pauses add up to more than 2 s, and the node's limit counts
@@ -45,39 +47,40 @@ impl Service<Request<Body>> for NodeChannel {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let Self {
-            node,
-            channel,
-            token,
-        } = self.clone();
+        let channel = self.clone();
         Box::pin(async move {
-            if let Some(token) = token {
+            if let Some(token) = &channel.token {
                 let header = token
                     .header()
                     .await
                     .map_err(|refusal| status::from_refusal(&refusal))?;
                 request.headers_mut().insert(AUTHORIZATION, header);
             }
-            let response = if request.uri().path() == LOAD {
-                send_once(channel, request).await?
-            } else {
-                send_within_rate(channel, request).await?
-            };
-            Ok(response.map(|body| large_replies::limit(node, body)))
+            if request.uri().path() == LOAD {
+                return send_once(channel, request).await;
+            }
+            send_within_rate(channel, request).await
         })
     }
 }
 
-async fn send_once(mut channel: Channel, request: Request<Body>) -> Result<Response<Body>, Status> {
+async fn send_once(
+    NodeChannel {
+        node, mut channel, ..
+    }: NodeChannel,
+    request: Request<Body>,
+) -> Result<Response<Body>, Status> {
+    let timeout = (!is_stream(request.uri().path())).then_some(CALL_TIMEOUT);
     poll_fn(|context| channel.poll_ready(context))
         .await
         .map_err(to_status)?;
-    channel.call(request).await.map_err(to_status)
+    let response = channel.call(request).await.map_err(to_status)?;
+    Ok(replies::guard(node, timeout, response))
 }
 
 /// Sends a call, and repeats it after a pause while the node refuses it for its rate limit.
 async fn send_within_rate(
-    channel: Channel,
+    channel: NodeChannel,
     request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
     let (head, body) = request.into_parts();

@@ -1,6 +1,7 @@
 //! A proxy between node and client forges replies. The client must return the decided data or an
 //! error.
 
+mod fatal;
 mod forged_actions;
 mod forged_answers;
 mod forged_commands;
@@ -12,7 +13,6 @@ mod forged_motions;
 mod forged_reasons;
 mod forged_redrives;
 mod forged_rules;
-mod oversized;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
