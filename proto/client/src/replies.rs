@@ -6,6 +6,7 @@
 //! - **Status details.** tonic panics if they are not Base64, so such details are removed.
 
 use std::collections::BTreeMap;
+use std::future::{Pending, pending};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
@@ -18,7 +19,7 @@ use cybermesh_api::{ANSWER_BYTES_MAX, ORDINARY_REPLY_BYTES_MAX};
 use cybermesh_service::process::lock;
 use hyper::body::{Bytes, Frame};
 use hyper::{HeaderMap, Response};
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Timeout, timeout};
 use tonic::Status;
 use tonic::body::Body;
 
@@ -37,7 +38,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 /// Returns the response of a call, with a body that fails beyond the limits.
 pub(crate) fn guard(
     node: Arc<str>,
-    timeout: Option<Duration>,
+    within: Option<Duration>,
     mut response: Response<Body>,
 ) -> Response<Body> {
     remove_invalid_details(response.headers_mut());
@@ -47,7 +48,7 @@ pub(crate) fn guard(
             node,
             messages: Messages::default(),
             reserved: 0,
-            deadline: timeout.map(|timeout| Box::pin(sleep(timeout))),
+            deadline: within.map(|time| Box::pin(timeout(time, pending()))),
         })
     })
 }
@@ -65,7 +66,7 @@ struct Limited {
     messages: Messages,
     /// The reader keeps its buffer, so the largest message counts until the call ends.
     reserved: usize,
-    deadline: Option<Pin<Box<Sleep>>>,
+    deadline: Option<Pin<Box<Timeout<Pending<()>>>>>,
 }
 
 impl Limited {
