@@ -4,6 +4,7 @@
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use cybermesh_api::codec::is_stream;
 use cybermesh_api::status;
@@ -18,10 +19,11 @@ use tonic::codegen::http::{Request, Response};
 use tonic::transport::Channel;
 
 use super::backoff::Backoff;
-use super::connect::CALL_TIMEOUT;
 use super::replies;
 use super::token::Token;
 
+/// Timeout for a gRPC call, above the 30 s that a node may wait for an outcome.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(45);
 /// A call is sent at most 8 times. The pauses add up to more than 2 s, and the node's limit counts
 /// by the second.
 const ATTEMPTS_MAX: u32 = 8;

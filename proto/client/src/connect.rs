@@ -29,14 +29,13 @@ use tonic::codegen::Service;
 use tonic::codegen::http::{HeaderValue, Request, Response, Uri, header};
 use tonic::transport::{Channel, Endpoint};
 
+use super::channel::CALL_TIMEOUT;
 use super::{ClientError, NodeChannel};
 use crate::error::Result;
 use crate::token::{Token, bearer};
 
 /// Timeout for opening a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a gRPC call, above the 30 s that a node may wait for an outcome.
-pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(45);
 /// An unread frame keeps a whole read buffer alive, so a hostile node can make a window hold 160
 /// times its size. A stream's window is therefore only 1 MiB, or 100 MB/s at a round trip of 10 ms.
 const WINDOW_BYTES: u32 = 1024 * 1024;
