@@ -23,7 +23,7 @@ use tokio::time::{Timeout, timeout};
 use tonic::Status;
 use tonic::body::Body;
 
-/// The large replies of one node may take 96 MiB: the largest receipt, and half as much again.
+/// The large replies of one node may take 97 MiB: the largest reply, and half as much again.
 const BYTES_MAX: usize = ANSWER_BYTES_MAX / 2 * 3;
 
 /// The bytes of the large replies that are being read, by the name of the node.
