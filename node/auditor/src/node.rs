@@ -130,22 +130,7 @@ impl Node {
             )?;
 
             let count = claimed.epoch().get().min(EPOCH_CHANGES_MAX as u64) as usize;
-            let mut changes: Vec<_> = self.changes.iter().take(count).cloned().collect();
-            while changes.len() < count {
-                let request = pb::EpochChangesRequest {
-                    from_epoch: changes.len() as u64,
-                };
-                let page = calls(&self.channel)
-                    .epoch_changes(request)
-                    .await?
-                    .into_inner()
-                    .epoch_changes;
-                expect(!page.is_empty(), "an epoch change is missing")?;
-                for bytes in page.iter().take(count - changes.len()) {
-                    changes.push(decode_canonical(bytes)?);
-                }
-            }
-
+            let changes = self.epoch_changes(count).await?;
             let branch = claimed.into_branch(self.head.clone(), List::truncated(changes));
             branch.check(&EpochMemory::new(self.head.chain()), &Fast)?;
             expect(
@@ -155,6 +140,34 @@ impl Node {
             Ok(branch)
         };
         within(&self.name, CALL_TIMEOUT, call).await
+    }
+
+    /// Returns the first `count` epoch changes. The node has only claimed that count, so each change
+    /// is verified before the next is kept.
+    async fn epoch_changes(&self, count: usize) -> Result<Vec<EpochChange>, Fault> {
+        let mut changes: Vec<_> = self.changes.iter().take(count).cloned().collect();
+        let mut committee = self.head.committee();
+        for change in &changes {
+            committee = committee.after(&change.decision, change.next.clone());
+        }
+
+        while changes.len() < count {
+            let request = pb::EpochChangesRequest {
+                from_epoch: changes.len() as u64,
+            };
+            let page = calls(&self.channel)
+                .epoch_changes(request)
+                .await?
+                .into_inner()
+                .epoch_changes;
+            expect(!page.is_empty(), "an epoch change is missing")?;
+            for bytes in page.iter().take(count - changes.len()) {
+                let change: EpochChange = decode_canonical(bytes)?;
+                committee = change.follow(&committee, &Fast)?;
+                changes.push(change);
+            }
+        }
+        Ok(changes)
     }
 
     /// Returns the decisions from a height up to the proven decision `last`.

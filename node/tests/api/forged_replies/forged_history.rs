@@ -1,10 +1,13 @@
 //! One lying node can neither stop the auditor nor spoil its directory.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use cybermesh_api::pb;
 use cybermesh_api::pb::node_client::NodeClient;
+use cybermesh_proto::Epoch;
+use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use prost::Message as _;
 
 use super::ProxiedClient;
@@ -144,4 +147,39 @@ async fn second_page_asks_the_first_node_for_neither_records_nor_epoch_changes()
         .await;
     auditor.expect("audit follow log --records", 0, "0 to 1004");
     assert_eq!(replies.load(Ordering::Relaxed), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_that_claims_a_thousand_epochs_is_dropped_at_its_first_false_change() {
+    let mut node = node_at(1);
+    node.decide(vec![node.fifth_validator()]);
+    grow(&mut node, 1);
+    let proxied = ProxiedClient::new(&node).await;
+    let replies = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&replies);
+    let only_change = OnceLock::new();
+    proxied.forge(move |bytes| match counted.fetch_add(1, Ordering::Relaxed) {
+        // The genesis stays true.
+        0 => {}
+        1 => *bytes = with_epoch(bytes, Epoch::new(1000)),
+        _ => *bytes = only_change.get_or_init(|| bytes.clone()).clone(),
+    });
+
+    let auditor = Auditor::new();
+    auditor
+        .connect(vec![endpoint_at(&proxied.address)], &[&node])
+        .await;
+    auditor.expect("audit follow log", 0, "failed verification");
+    // The genesis, the decision, the true change, and its first copy.
+    assert_eq!(replies.load(Ordering::Relaxed), 4);
+}
+
+/// Moves the decision of a reply to `GetHeight` into another epoch.
+fn with_epoch(reply: &[u8], epoch: Epoch) -> Vec<u8> {
+    let mut reply = pb::Height::decode(reply).unwrap();
+    let block = reply.proof.as_mut().unwrap().block.as_mut().unwrap();
+    let encoded = &mut block.decision.as_mut().unwrap().decision;
+    let decision: Decision = decode_canonical(encoded).unwrap();
+    *encoded = encode_canonical(&Decision { epoch, ..decision });
+    reply.encode_to_vec()
 }
