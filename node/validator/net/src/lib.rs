@@ -55,8 +55,8 @@
 //! | link events | swarm task → receiver | two per peer | never full |
 //! | members, peer table | handle ↔ swarm task | the newest value | the value is replaced |
 //!
-//! In addition, libp2p buffers one flow-control window per stream and `PEER_QUEUE_MAX` gossip
-//! messages per peer.
+//! In addition, libp2p buffers `PEER_QUEUE_MAX` gossip messages per peer, and `link::muxer` allows
+//! each connection less than 64 MiB of unread frames.
 
 mod address_book;
 mod allowed_ips;

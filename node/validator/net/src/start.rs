@@ -13,7 +13,7 @@ use libp2p::core::transport::timeout::TransportTimeout;
 use libp2p::core::upgrade::Version;
 use libp2p::identity::Keypair;
 use libp2p::swarm::NetworkBehaviour;
-use libp2p::{PeerId, Swarm, swarm, tcp, yamux};
+use libp2p::{PeerId, Swarm, swarm, tcp};
 use prometheus::Registry;
 use rustls::crypto::CryptoProvider;
 use tokio::sync::{mpsc, watch};
@@ -25,7 +25,7 @@ use crate::dialer::{Dialer, TCP_CONNECT_MAX, multiaddr};
 use crate::events::event_channel;
 use crate::handle::{COMMANDS_MAX, Membership, PeerTable, SendQueues};
 use crate::handshake::{Handshake, HandshakeConfig, SOCKET_BUFFER};
-use crate::link::CloseTimeout;
+use crate::link::Yamux;
 use crate::metrics::Metrics;
 use crate::peer::{network_key, peer_id};
 use crate::settings::HostPort;
@@ -36,9 +36,6 @@ use crate::{AllowedIps, EventReceiver, Member, NetError, NetworkHandle, PeerAddr
 /// Connecting may take 10 s. The handshake times out a little earlier, because its error is more
 /// specific.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
-/// A connection may have 64 streams. Each direction needs two lanes, ping and gossip, and the rest
-/// allows for reopening them.
-const STREAMS_MAX: usize = 64;
 
 /// Starts a network on the current tokio runtime.
 ///
@@ -178,17 +175,15 @@ pub(crate) fn swarm<B: NetworkBehaviour>(
 }
 
 fn transport(handshake: Handshake) -> Boxed<(PeerId, StreamMuxerBox)> {
-    let mut streams = yamux::Config::default();
-    streams.set_max_num_streams(STREAMS_MAX);
     let tcp = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true));
     TransportTimeout::with_outgoing_timeout(tcp, TCP_CONNECT_MAX)
         // TLS reads only 4 KiB at a time.
         .map(|socket, _| BufReader::with_capacity(SOCKET_BUFFER, with_user_timeout(socket)))
         .upgrade(Version::V1Lazy)
         .authenticate(handshake)
-        .multiplex(streams)
+        .multiplex(Yamux)
         .timeout(CONNECT_MAX)
-        .map(|(peer, muxer), _| (peer, StreamMuxerBox::new(CloseTimeout::new(muxer))))
+        .map(|(peer, muxer), _| (peer, StreamMuxerBox::new(muxer)))
         .boxed()
 }
 
