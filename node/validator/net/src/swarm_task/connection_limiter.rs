@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use cybermesh_proto::peer::address_range;
@@ -28,6 +29,8 @@ use crate::metrics::Metrics;
 /// limit could exhaust the usual limit of 1,024 open files, and a store that cannot open a file
 /// ends the node.
 const PENDING_MAX: usize = 256;
+/// An evicted handshake keeps its socket until its task runs, so 64 more sockets may be open.
+const SOCKETS_MAX: usize = PENDING_MAX + 64;
 
 /// A connection that has completed the handshake.
 type Authenticated = (PeerId, StreamMuxerBox);
@@ -41,6 +44,8 @@ pub(crate) struct ConnectionLimiter {
     build: Build,
     allowed_ips: AllowedIps,
     pending: PendingConnections,
+    /// Each inbound handshake has a clone until it has ended.
+    sockets: Arc<()>,
     metrics: Metrics,
 }
 
@@ -86,6 +91,7 @@ impl ConnectionLimiter {
             build,
             allowed_ips,
             pending: PendingConnections::default(),
+            sockets: Arc::default(),
             metrics,
         }
     }
@@ -127,6 +133,11 @@ impl Transport for ConnectionLimiter {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<TransportEvent<Self::ListenerUpgrade, io::Error>> {
+        if Arc::strong_count(&self.sockets) > SOCKETS_MAX {
+            // The tasks of the evicted handshakes are ready, and run before this one does again.
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         Pin::new(&mut self.inner)
             .poll(context)
             .map(|event| match event {
@@ -153,10 +164,13 @@ impl Transport for ConnectionLimiter {
                     if evicted {
                         self.metrics.refused("connection_limit", "us");
                     }
+                    let socket = Arc::clone(&self.sockets);
                     let upgrade: Self::ListenerUpgrade = Box::pin(async move {
+                        let _socket = socket;
                         tokio::select! {
-                            result = upgrade => result,
+                            biased;
                             _ = stopped => Err(io::Error::other("too many pending handshakes")),
+                            result = upgrade => result,
                         }
                     });
                     TransportEvent::Incoming {
@@ -173,6 +187,9 @@ impl Transport for ConnectionLimiter {
 
 #[cfg(test)]
 mod tests {
+    use futures::{FutureExt as _, StreamExt as _};
+    use libp2p::tcp;
+
     use super::*;
 
     /// Opens `count` connections, the n-th from `from(n)`, and returns the indices that were not
@@ -216,5 +233,38 @@ mod tests {
             assert!(!evicted);
             drop(stopped);
         }
+    }
+
+    #[tokio::test]
+    async fn flood_waits_in_the_kernel_until_the_evicted_sockets_are_closed() {
+        cybermesh_support::raise_file_limit();
+        let silent = |_| {
+            tcp::tokio::Transport::default()
+                .and_then(|_, _| future::pending::<io::Result<Authenticated>>())
+                .boxed()
+        };
+        let metrics = Metrics::new(&prometheus::Registry::new());
+        let mut limiter =
+            ConnectionLimiter::new(Box::new(silent), AllowedIps::default(), metrics).boxed();
+        let loopback = "/ip4/127.0.0.1/tcp/0".parse().unwrap();
+        limiter.listen_on(ListenerId::next(), loopback).unwrap();
+        let address = limiter.next().await.unwrap().into_new_address().unwrap();
+        let connect = || std::net::TcpStream::connect(socket_address(&address).unwrap()).unwrap();
+
+        let mut flood = Vec::new();
+        let mut handshakes = Vec::new();
+        for _ in 0..320 {
+            flood.push(connect());
+            handshakes.push(limiter.next().await.unwrap());
+        }
+        flood.push(connect());
+        for _ in 0..3 {
+            tokio::task::yield_now().await;
+            assert!(limiter.next().now_or_never().is_none());
+        }
+
+        let (oldest, _) = handshakes.remove(0).into_incoming().unwrap();
+        assert!(oldest.await.is_err());
+        assert!(limiter.next().await.unwrap().is_upgrade());
     }
 }
