@@ -104,11 +104,16 @@ fn length_prefixed(content: &[u8]) -> Vec<u8> {
 
 /// Encodes a gossipsub RPC that subscribes to a topic and publishes `bytes` on it.
 pub(crate) fn gossiped(topic: &str, bytes: &[u8]) -> Vec<u8> {
+    gossiped_with_key(topic, bytes, None)
+}
+
+pub(crate) fn gossiped_with_key(topic: &str, bytes: &[u8], key: Option<&[u8]>) -> Vec<u8> {
     let field = |number: u8, content: &[u8]| {
         [&[(number << 3) | 2], length_prefixed(content).as_slice()].concat()
     };
     let subscription = [[8, 1].as_slice(), &field(2, topic.as_bytes())].concat();
-    let message = [field(2, bytes), field(4, topic.as_bytes())].concat();
+    let key = key.map(|key| field(6, key)).unwrap_or_default();
+    let message = [field(2, bytes), field(4, topic.as_bytes()), key].concat();
     length_prefixed(&[field(1, &subscription), field(2, &message)].concat())
 }
 

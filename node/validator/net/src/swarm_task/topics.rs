@@ -39,6 +39,11 @@ impl TopicSubscriptionFilter for TopicFilter {
 impl DataTransform for TopicFilter {
     fn inbound_transform(&self, message: RawMessage) -> io::Result<Message> {
         kind_of(&message.topic).ok_or(io::ErrorKind::Unsupported)?;
+        // Gossipsub would forward the key of an anonymous message. A peer could pad a true message
+        // with it until the next node closes its stream to this one.
+        if message.key.is_some() {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
         IdentityTransform.inbound_transform(message)
     }
 
@@ -56,7 +61,7 @@ mod tests {
 
     use super::super::gossip::{behaviour, id};
     use super::*;
-    use crate::byzantine_peer::{gossiped, raw_writer};
+    use crate::byzantine_peer::{gossiped, gossiped_with_key, raw_writer};
 
     fn swarm<B: NetworkBehaviour>(behaviour: B) -> Swarm<B> {
         drop(rustls::crypto::aws_lc_rs::default_provider().install_default());
@@ -101,7 +106,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unknown_topic_and_its_messages_are_not_kept() {
+    async fn unknown_topic_and_padded_message_are_not_kept() {
         let mut host = swarm(behaviour(4).unwrap());
         host.listen_on("/ip4/127.0.0.1/tcp/0".parse().unwrap())
             .unwrap();
@@ -116,6 +121,7 @@ mod tests {
         );
         let bytes = [
             gossiped(other.as_str(), b"junk"),
+            gossiped_with_key(ours.as_str(), b"padded", Some(b"padding")),
             gossiped(ours.as_str(), b"beat"),
         ]
         .concat();
@@ -152,5 +158,6 @@ mod tests {
         };
         assert!(is_kept(&ours, b"beat"));
         assert!(!is_kept(&other, b"junk"));
+        assert!(!is_kept(&ours, b"padded"));
     }
 }
