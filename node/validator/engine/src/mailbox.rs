@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use cybermesh_proto::wire::Fixed;
 use prometheus::IntCounter;
@@ -215,6 +215,18 @@ impl<T, S: Ord> Mailbox<T, S> {
         if inner.closed { None } else { inner.next() }
     }
 
+    /// Returns the waiting items for a limited time, because peers can keep a mailbox filled.
+    pub(crate) fn burst(&self, time: Duration) -> impl Iterator<Item = T> {
+        let began = Instant::now();
+        std::iter::from_fn(move || {
+            if began.elapsed() < time {
+                self.try_take()
+            } else {
+                None
+            }
+        })
+    }
+
     /// Waits for the next item, or until the deadline.
     pub(crate) fn take(&self, until: Option<Instant>) -> Taken<T> {
         let mut inner = lock(&self.inner);
@@ -334,6 +346,16 @@ mod tests {
         }
         assert_eq!(mailbox.depth(), 10_000);
         assert_eq!(all(&mailbox), (1..10_000).chain([0]).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn burst_ends_although_a_peer_replaces_each_item() {
+        let mailbox = mailbox();
+        assert!(mailbox.offer(FLOODER, 0, 0));
+        for item in mailbox.burst(Duration::from_millis(1)) {
+            assert!(item < 1_000_000 && mailbox.offer(FLOODER, 0, item + 1));
+        }
+        assert_eq!(mailbox.depth(), 1);
     }
 
     #[test]

@@ -39,6 +39,8 @@ use crate::registry::StateRegistry;
 use crate::shared::Shared;
 use crate::timed::TimedBlock;
 
+/// The thread handles waiting messages for at most 10 ms before it packs batches again.
+const BURST: Duration = Duration::from_millis(10);
 /// The thread updates the metrics of the pool and the queues about every 100 ms.
 const METRICS_INTERVAL: Duration = Duration::from_millis(100);
 /// The search for the oldest item visits every item, so the thread repeats it only once a second.
@@ -95,13 +97,13 @@ impl MempoolTask {
                 Taken::Closed => return,
             }
 
-            // The poll follows all waiting messages, so items that arrive together share a batch.
-            while let Some(message) = self.shared.mempool.try_take() {
+            // The poll follows the waiting messages, so items that arrive together share a batch.
+            let shared = Arc::clone(&self.shared);
+            for message in shared.mempool.burst(BURST) {
                 self.handle(message);
             }
             self.step(Input::Poll);
 
-            let shared = &self.shared;
             let now = clock::monotonic();
             self.finality
                 .on_certified(shared.certified_height(), now, &shared.metrics.finality);
