@@ -36,12 +36,19 @@ pub(crate) struct Backlog<T> {
 struct Partition<T> {
     /// The offset after the newest record.
     end: u64,
-    /// The size of each open record, and their sum.
-    open: BTreeMap<u64, usize>,
+    open: BTreeMap<u64, OpenOffset>,
+    /// The size of all open records.
     bytes: usize,
     is_full: bool,
     /// The open records that wait for the window, each with its weight.
     queued: BTreeMap<u64, (T, usize)>,
+}
+
+/// The records at one offset. Only a forgery gives an offset more than one.
+#[derive(Default)]
+struct OpenOffset {
+    unfinished: usize,
+    bytes: usize,
 }
 
 impl<T> Backlog<T> {
@@ -70,7 +77,8 @@ impl<T> Backlog<T> {
 
     /// Opens a record. Returns `false` for a record that is open already, or belongs to another
     /// member.
-    pub(crate) fn open(&mut self, (tp, offset): &RecordPosition, bytes: usize) -> bool {
+    pub(crate) fn open(&mut self, position: &RecordPosition, bytes: usize) -> bool {
+        let (tp, offset) = position;
         let Some(partition) = self.partitions.get_mut(tp) else {
             return false;
         };
@@ -78,11 +86,23 @@ impl<T> Backlog<T> {
         if partition.open.contains_key(offset) {
             return false;
         }
+        self.open_beside(position, bytes);
+        true
+    }
 
-        partition.open.insert(*offset, bytes);
+    /// Opens a record even if others are open at its offset. The offset and the bytes of all stay
+    /// open until each has finished.
+    pub(crate) fn open_beside(&mut self, (tp, offset): &RecordPosition, bytes: usize) {
+        let Some(partition) = self.partitions.get_mut(tp) else {
+            return;
+        };
+        let open = partition.open.entry(*offset).or_default();
+        open.unfinished = open.unfinished.saturating_add(1);
+        open.bytes = open.bytes.saturating_add(bytes);
+
+        partition.end = offset.saturating_add(1);
         partition.bytes = partition.bytes.saturating_add(bytes);
         partition.is_full |= partition.bytes >= self.bytes_max;
-        true
     }
 
     /// Notes that no further record comes below a position.
@@ -137,10 +157,16 @@ impl<T> Backlog<T> {
 
     /// Closes a record whose events have used their numbers, or whose dead letter is stored.
     pub(crate) fn finish(&mut self, (tp, offset): &RecordPosition) {
-        if let Some(partition) = self.partitions.get_mut(tp)
-            && let Some(bytes) = partition.open.remove(offset)
-        {
-            partition.bytes = partition.bytes.saturating_sub(bytes);
+        let Some(partition) = self.partitions.get_mut(tp) else {
+            return;
+        };
+        let Some(open) = partition.open.get_mut(offset) else {
+            return;
+        };
+        open.unfinished = open.unfinished.saturating_sub(1);
+        if open.unfinished == 0 {
+            partition.bytes = partition.bytes.saturating_sub(open.bytes);
+            partition.open.remove(offset);
             partition.is_full &= partition.bytes > self.bytes_max / 2;
         }
     }

@@ -95,9 +95,6 @@ struct Letter {
     position: RecordPosition,
     code: Code,
     record: Record,
-    /// Whether the stored letter finishes its position. It does not if an honest record is open at
-    /// the same offset.
-    owns_position: bool,
 }
 
 impl Letter {
@@ -107,7 +104,6 @@ impl Letter {
             position,
             code: refusal.code,
             record,
-            owns_position: true,
         }
     }
 }
@@ -221,11 +217,9 @@ impl<'a> Assignment<'a> {
         let position = (tp, record.offset);
         let letter = Letter::new(position.clone(), record, refusal);
         // The letter is due even if another record has claimed the same offset, and is still open.
-        let owns_position = self.backlog.open(&position, letter.record.memory_size());
-        self.letters.push(Letter {
-            owns_position,
-            ..letter
-        });
+        self.backlog
+            .open_beside(&position, letter.record.memory_size());
+        self.letters.push(letter);
         self.publish(&position.0);
     }
 
@@ -330,9 +324,7 @@ impl<'a> Assignment<'a> {
                     .dead_letters
                     .with_label_values(&[topic, letter.code.name()])
                     .inc();
-                if letter.owns_position {
-                    self.finish(&letter.position);
-                }
+                self.finish(&letter.position);
             }
         }
 

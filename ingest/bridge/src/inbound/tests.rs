@@ -108,6 +108,10 @@ impl Bus {
         }
     }
 
+    fn ends(&self) -> Arc<PartitionReader> {
+        Arc::new(PartitionReader::new(&self.settings.connection, "test", false).unwrap())
+    }
+
     fn write(&self, partition: u32, value: &[u8], count: usize) {
         let sender = Sender::gapless(&self.settings.connection).unwrap();
         sender
@@ -348,20 +352,51 @@ async fn offset_passes_stored_dead_letters_and_stops_at_an_undecided_bundle() {
     assert_eq!(sources, [0, 1, 3]);
 }
 
+fn first_partition<'a>(bridge: &'a Bridge<'a>, ends: &'a Arc<PartitionReader>) -> Assignment<'a> {
+    let progress = Progress {
+        places: [(tp(0), Committed::default())].into(),
+        ..Progress::default()
+    };
+    Assignment::new(bridge, ends, watch::Sender::new(progress))
+}
+
+#[tokio::test]
+async fn letters_of_one_offset_pause_their_partition_until_all_are_stored() {
+    let bus = Bus::new();
+    let bridge = bus.bridge();
+    let ends = bus.ends();
+    let mut work = first_partition(&bridge, &ends);
+    let state = |work: &Assignment<'_>| {
+        let progress = work.progress.borrow();
+        (
+            progress.paused.contains(&tp(0)),
+            progress.places[&tp(0)].offset,
+        )
+    };
+
+    let refusal = Refusal::new(Code::SourceForged, "");
+    for _ in 0..50_000 {
+        work.on_skipped(tp(0), &Record::default(), &refusal);
+    }
+    let last = work.letters.pop().unwrap();
+    let others = work
+        .letters
+        .drain(..)
+        .map(|letter| (letter, Ok(())))
+        .collect();
+    work.on_written(others);
+    assert_eq!(state(&work), (true, 0));
+
+    work.on_written(vec![(last, Ok(()))]);
+    assert_eq!(state(&work), (false, 1));
+}
+
 #[tokio::test]
 async fn letter_of_a_forged_record_does_not_finish_the_honest_record_at_its_offset() {
     let bus = Bus::new();
     let bridge = bus.bridge();
-    let ends = Arc::new(PartitionReader::new(&bus.settings.connection, "test", false).unwrap());
-    let places = [(tp(0), Committed::default())].into();
-    let mut work = Assignment::new(
-        &bridge,
-        &ends,
-        watch::Sender::new(Progress {
-            places,
-            ..Progress::default()
-        }),
-    );
+    let ends = bus.ends();
+    let mut work = first_partition(&bridge, &ends);
 
     let producer = Account::producer("det-1", "acme");
     let bundle = items::signed(&producer, &items::event(&producer, 0, 1, 1, "user", "ann"));
