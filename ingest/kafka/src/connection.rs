@@ -20,6 +20,9 @@ const DELIVERY_MS: &str = "50000";
 /// The size of a consumer's prefetch queue. All partitions share the queue, so a larger one would
 /// delay the records of quiet partitions.
 const PREFETCH_KIB: &str = "1024";
+/// The prefetch also stops at 64 records. librdkafka counts only the bytes of values, and a key or the
+/// headers can have 1 MB, too.
+const PREFETCH_RECORDS: &str = "64";
 /// The fetch size for one partition. A larger producer batch is still fetched whole.
 const PARTITION_FETCH_BYTES: &str = "131072";
 /// The delay before the client rechecks a full prefetch queue. librdkafka's default is a full
@@ -124,6 +127,7 @@ impl Connection {
                 },
             )
             .set("queued.max.messages.kbytes", PREFETCH_KIB)
+            .set("queued.min.messages", PREFETCH_RECORDS)
             .set("max.partition.fetch.bytes", PARTITION_FETCH_BYTES)
             .set("fetch.queue.backoff.ms", QUEUE_BACKOFF_MS)
             .set("fetch.wait.max.ms", "100");

@@ -14,6 +14,7 @@ mod common;
 mod embedded;
 mod group;
 mod hostile_broker;
+mod prefetch;
 mod proxy;
 mod records;
 mod values;

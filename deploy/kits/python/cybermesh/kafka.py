@@ -30,8 +30,14 @@ POLL_S = 0.1
 STILL_S = 1
 # A partition is paused while this many of its records or bytes wait for their turn.
 QUEUED_MAX, QUEUED_BYTES_MAX = 4096, 4096 * KIB
-# The client's own queue is small, because each pause discards a part of it.
-FETCHING = {"queued.max.messages.kbytes": 4096, "fetch.queue.backoff.ms": 10, "fetch.wait.max.ms": 100}
+# The client's own queue is small, because each pause discards a part of it. Its bytes count only values, so
+# the number of records bounds the keys and headers.
+FETCHING = {
+    "queued.max.messages.kbytes": 4096,
+    "queued.min.messages": 256,
+    "fetch.queue.backoff.ms": 10,
+    "fetch.wait.max.ms": 100,
+}
 
 
 def _reader(client, settings: dict):
