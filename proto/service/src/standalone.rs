@@ -113,6 +113,12 @@ impl StandaloneServer {
         })
     }
 
+    /// Makes a full server close a connection without a login, instead of letting a new client wait.
+    /// Each route must check a credential itself.
+    pub const fn evict_strangers(&mut self) {
+        self.when_full = WhenFull::Evict;
+    }
+
     /// Serves requests until `stop` completes, and then gives the open requests some seconds to
     /// finish.
     pub async fn serve(self, router: Router, stop: impl Future<Output = ()>) {

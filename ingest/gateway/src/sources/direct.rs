@@ -70,7 +70,10 @@ pub(crate) async fn run(
 
     let served = async move {
         match server {
-            Some(server) => {
+            Some(mut server) => {
+                if settings.tls.is_none() && http.all_have_tokens() {
+                    server.evict_strangers();
+                }
                 tracing::info!(event = "gateway_listening", address = %server.address);
                 server.serve(http.router(), stop).await;
             }

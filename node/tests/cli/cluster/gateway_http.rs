@@ -1,7 +1,8 @@
 //! The HTTP source of `cybermesh gateway`, in front of a running cluster.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 
 use cybermesh_harness::{Cli, Dev, Process, Request, Response, Signal, Wait};
@@ -362,4 +363,37 @@ fn watcher_logs_in_with_the_written_credentials(dev: &Dev, gateway: &Gateway) {
         accepted.status == 201 && accepted.json()[0].is_string(),
         "{accepted:?}"
     );
+}
+
+#[test]
+fn sender_with_the_token_does_not_wait_for_strangers_on_a_port_without_tls() {
+    let dev = Dev::start_with("--bus none");
+    fs::write(dev.path("token"), TOKEN).unwrap();
+    let settings = "listen = '127.0.0.1:0'\nnetwork = 'cybermesh'\ntenant = 'acme'
+        [[source]]\nhttp = '/private'\nnumber = 2\ntoken_file = 'token'\npreset = 'sshd'";
+    fs::write(dev.path("gateway.toml"), settings).unwrap();
+    let gateway = Gateway::start(&dev.cli(GATEWAY));
+
+    // Each stranger keeps its slot after its refusal.
+    let mut strangers = Vec::new();
+    for _ in 0..256 {
+        let mut socket = TcpStream::connect(gateway.address).unwrap();
+        socket
+            .write_all(b"GET /private HTTP/1.1\r\nhost: localhost\r\n\r\n")
+            .unwrap();
+        let mut status = [0; 12];
+        socket.read_exact(&mut status).unwrap();
+        assert_eq!(&status, b"HTTP/1.1 401");
+        strangers.push(socket);
+    }
+
+    // A server that lets clients wait would close this connection after the answer.
+    let mut sender = TcpStream::connect(gateway.address).unwrap();
+    let request = format!(
+        "HEAD /private HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {TOKEN}\r\n\r\n"
+    );
+    sender.write_all(request.repeat(2).as_bytes()).unwrap();
+    let lines = BufReader::new(sender).lines().map_while(Result::ok);
+    let answers = lines.filter(|line| line.starts_with("HTTP/1.1 405"));
+    assert_eq!(answers.take(2).count(), 2);
 }

@@ -155,6 +155,12 @@ impl HttpSources {
         requests
     }
 
+    /// Returns whether each source demands a token, so that a client without one is a stranger.
+    pub(crate) fn all_have_tokens(&self) -> bool {
+        let mut endpoints = self.paths.values();
+        endpoints.all(|endpoint| !matches!(endpoint.credential, Credential::None))
+    }
+
     pub(crate) fn router(self) -> Router {
         Router::new().fallback(answer).with_state(Arc::new(self))
     }
@@ -307,7 +313,7 @@ impl Endpoint {
                 envelope,
                 accepted: Some(accepted),
                 report,
-                _memory: memory,
+                memory: Arc::new(memory),
             })
         });
         let request = divided.await.map_err(|_| busy())??;

@@ -44,7 +44,8 @@ pub(crate) struct Request {
     /// closing the channel.
     pub(crate) accepted: Option<oneshot::Sender<()>>,
     pub(crate) report: watch::Sender<Report>,
-    pub(crate) _memory: OwnedSemaphorePermit,
+    /// The body's share of the source's memory.
+    pub(crate) memory: Arc<OwnedSemaphorePermit>,
 }
 
 /// The account of a request, and the body of its answer.
@@ -119,6 +120,9 @@ struct Unnumbered {
     /// The index of the record in its request.
     record: usize,
     report: watch::Sender<Report>,
+    /// The fields of a person keep their whole record, so the request counts until its last event is
+    /// final.
+    _memory: Arc<OwnedSemaphorePermit>,
 }
 
 impl Unnumbered {
@@ -220,7 +224,10 @@ impl Backlog {
         &mut self,
         record: usize,
         Request {
-            envelope, report, ..
+            envelope,
+            report,
+            memory,
+            ..
         }: &Request,
     ) {
         match self.source.mapping.events(envelope) {
@@ -231,6 +238,7 @@ impl Backlog {
                         fields,
                         record,
                         report: report.clone(),
+                        _memory: Arc::clone(memory),
                     });
                 }
             }
@@ -339,4 +347,43 @@ fn report_results(
         }
     }
     to_renumber
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::{HeaderMap, HeaderValue, header};
+    use tokio::sync::Semaphore;
+
+    use super::*;
+
+    #[test]
+    fn request_keeps_its_memory_until_its_events_are_gone() {
+        let text = "network = 'n'\ntenant = 't'\nlisten = '127.0.0.1:1'\n[[source]]\nhttp = '/in'\nnumber = 1
+            [source.event]\ntype = 'A.B.v1'\nentity_kind = 'host'\nconfidence_bp = 1\nseverity_id = 1
+            entity_value = '${record.host}'";
+        let source = crate::Settings::parse(text).unwrap().direct.remove(0);
+        let json = HeaderValue::from_static("application/json");
+        let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, json)]);
+        let records = Records::new(&headers, r#"{"host":"web-1"}"#.into());
+        let memory = Arc::new(Semaphore::new(1));
+        let request = Request {
+            records: records.ok().unwrap().enumerate(),
+            envelope: Record::default(),
+            accepted: None,
+            report: watch::Sender::default(),
+            memory: Arc::new(Arc::clone(&memory).try_acquire_owned().unwrap()),
+        };
+        let backlog = Backlog {
+            source: Arc::new(source),
+            requests: mpsc::channel(1).1,
+            current: Some(request),
+            mapped: Vec::new(),
+        };
+
+        let mut backlog = backlog.fill(10);
+        assert!(backlog.current.is_none());
+        assert_eq!((backlog.mapped.len(), memory.available_permits()), (1, 0));
+        backlog.mapped.clear();
+        assert_eq!(memory.available_permits(), 1);
+    }
 }
