@@ -1,6 +1,7 @@
 //! The port for Prometheus and for probes, in plain HTTP.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -13,6 +14,8 @@ use prometheus::proto::MetricFamily;
 use prometheus::{Registry, TEXT_FORMAT, TextEncoder};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
 
 use crate::host::check_host;
 use crate::http::{self, Limits, WhenFull};
@@ -73,10 +76,17 @@ pub fn start_alone(
 /// Returns the route `/metrics`, which answers with the result of `gather`, and with the
 /// certificates of the process.
 pub fn routes(gather: impl Fn() -> Vec<MetricFamily> + Clone + Send + Sync + 'static) -> Router {
-    Router::new().route(
-        "/metrics",
-        get(move || std::future::ready(encode(&[gather(), certificates::gather()].concat()))),
-    )
+    // A node serves this port beside its network, so scrapes take turns on another thread.
+    let turn = Arc::new(Mutex::new(()));
+    let scrape = move || async move {
+        let turn = turn.lock_owned().await;
+        let encoded = spawn_blocking(move || {
+            let _turn = turn;
+            encode(&[gather(), certificates::gather()].concat())
+        });
+        encoded.await.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
+    };
+    Router::new().route("/metrics", get(scrape))
 }
 
 async fn refuse_foreign_host(request: Request, next: Next) -> Response {
@@ -95,6 +105,9 @@ fn encode(families: &[MetricFamily]) -> Response {
 
 #[cfg(test)]
 mod tests {
+    use hyper::service::Service as _;
+    use hyper_util::service::TowerToHyperService;
+
     use super::*;
 
     #[test]
@@ -106,5 +119,19 @@ mod tests {
         let failure =
             start_alone("203.0.113.77:0".parse().unwrap(), &runtime, Registry::new()).unwrap_err();
         assert_eq!(failure.exit, crate::Exit::Unhealthy);
+    }
+
+    #[tokio::test]
+    async fn scrape_leaves_the_thread_of_the_runtime_free() {
+        let runtime = std::thread::current().id();
+        let router = routes(move || {
+            assert_ne!(std::thread::current().id(), runtime);
+            Vec::new()
+        });
+        let request = Request::get("/metrics").body(axum::body::Body::empty());
+        let response = TowerToHyperService::new(router)
+            .call(request.unwrap())
+            .await;
+        assert_eq!(response.unwrap().status(), StatusCode::OK);
     }
 }
