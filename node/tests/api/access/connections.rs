@@ -5,16 +5,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use cybermesh_api::pb;
 use cybermesh_api::pb::node_client::NodeClient;
+use cybermesh_api::pb::query_client::QueryClient;
 use cybermesh_node_api::Shared;
 use cybermesh_node_api::access::AccessSettings;
 use cybermesh_node_api::audit::Recorder;
 use cybermesh_service::tls::{KeyExchange, PqcMode};
 use cybermesh_support::Wait;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use prometheus::{Registry, TextEncoder};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tokio::task::yield_now;
 use tokio::time::timeout;
+use tonic::transport::Endpoint;
 
-use crate::api::access::client::{Client, Grpc, NO_CREDENTIAL, OK, TIMEOUT, answer};
+use crate::api::access::client::{BAD_TOKEN, Client, Grpc, NO_CREDENTIAL, OK, TIMEOUT, answer};
 use crate::api::access::server::{Authority, frozen, serve, serve_with, settings};
 use crate::api::test_node::Node;
 use crate::api::test_node::rights::{grant, principal, revoke};
@@ -197,4 +203,98 @@ async fn replay_of_cached_heights_yields_to_other_tasks() {
     let turns = turns.load(Ordering::Relaxed);
     // The server polls a body twice in each of its turns.
     assert!(turns >= HEIGHTS / 2 - 1, "{turns} turns");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watcher_that_stops_reading_holds_up_no_other_watcher() {
+    let (mut node, key) = node_with_readers();
+    for nth in 0..10 {
+        node.decide(vec![node.bundle_with(20 * nth + 1..=20 * nth + 20, |_| {})]);
+    }
+    let local = serve(node.engine.clone(), settings()).await;
+    let from_start = pb::WatchRequest {
+        after: "1-0".into(),
+        ..Default::default()
+    };
+
+    let address = Endpoint::from_shared(format!("http://{}", local.grpc)).unwrap();
+    let channel = address.initial_stream_window_size(0).connect().await;
+    let mut stalled = QueryClient::new(local.with_token(&key).over(channel.unwrap()));
+    let _unread = stalled.watch_events(from_start.clone()).await.unwrap();
+
+    let answer = local.queries().await.watch_events(from_start).await;
+    let mut events = answer.unwrap().into_inner();
+    for _ in 0..200 {
+        let next = timeout(TIMEOUT, events.message()).await.unwrap();
+        assert!(next.unwrap().unwrap().event.is_some());
+    }
+}
+
+/// The server shares the test's one thread, so it cannot finish all calls before the test has its
+/// turn.
+#[tokio::test(flavor = "current_thread")]
+async fn calls_with_several_reads_do_not_all_begin_at_once() {
+    let mut node = Node::new();
+    node.decide(vec![node.event(1)]);
+    let next = node.apply(Vec::new());
+    let queries = serve(node.engine.clone(), settings()).await.queries().await;
+    let mut calls: FuturesUnordered<_> = std::iter::repeat_n(queries, 120)
+        .map(|mut queries| async move {
+            let request = pb::ListRulesRequest {
+                newest: true,
+                ..Default::default()
+            };
+            queries.list_rules(request).await.unwrap().into_inner()
+        })
+        .collect();
+
+    // The first read of a call fixes the height of its answer.
+    let first = calls.next().await.unwrap();
+    assert!(first.rules[0].cause.is_some());
+    node.certify(&next);
+    let heights: Vec<_> = calls.map(|list| list.as_of.unwrap().height).collect().await;
+    let early = heights.iter().filter(|height| **height < next.height.get());
+    assert!(early.count() < 100, "{heights:?}");
+}
+
+/// Sends `count` requests at once on one connection, and returns the answers until it is closed.
+async fn pipelined(client: &Client, request: &str, count: usize) -> Vec<u8> {
+    let mut socket = TcpStream::connect(client.http).await.unwrap();
+    socket
+        .write_all(request.repeat(count).as_bytes())
+        .await
+        .unwrap();
+    let mut answers = Vec::new();
+    timeout(TIMEOUT, socket.read_to_end(&mut answers))
+        .await
+        .unwrap()
+        .ok();
+    answers
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stranger_gets_a_limited_number_of_answers_on_a_connection() {
+    let node = Node::new();
+    let stranger = serve(node.engine.clone(), settings())
+        .await
+        .with_token("forged");
+    for (path, status) in [("/v1/status", 401), ("/console/console.css", 200)] {
+        let request = format!(
+            "HEAD {path} HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer forged\r\n\r\n"
+        );
+        let answers = String::from_utf8(pipelined(&stranger, &request, 20).await).unwrap();
+        assert_eq!(answers.matches(&format!("HTTP/1.1 {status}")).count(), 16);
+    }
+
+    let mut grpc = stranger.grpc().await;
+    for _ in 1..128 {
+        assert_eq!(
+            answer(&grpc.genesis(pb::GenesisRequest {}).await),
+            BAD_TOKEN
+        );
+    }
+    assert_ne!(
+        answer(&grpc.genesis(pb::GenesisRequest {}).await),
+        BAD_TOKEN
+    );
 }

@@ -13,6 +13,7 @@ use cybermesh_proto::hash::sha256;
 use insta::assert_snapshot;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::api::access::client::{BAD_TOKEN, Client, NO_CREDENTIAL, NO_PERMISSION, OK, Reply};
@@ -329,4 +330,36 @@ fn verify_page_prints_the_hash_of_its_file_or_names_the_missing_module() {
     wrote verify.html
       sha256  [HASH OF THE FILE]
     ");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_pages_of_strangers_close_no_connection() {
+    let node = Node::new();
+    let local = serve(frozen(&node), settings()).await;
+    // The first request gives the connection a slot, so that it has no deadline. The kernel takes the
+    // first copies of the page, and the next stays with the node.
+    let get =
+        |path: &str, more: &str| format!("GET {path} HTTP/1.1\r\nhost: localhost\r\n{more}\r\n");
+    let requests = [
+        get("/v1/status", ""),
+        get("/verify.html", "").repeat(4),
+        get("/v1/status", "connection: close\r\n"),
+    ];
+    let mut flood = Vec::new();
+    for _ in 0..60 {
+        let mut socket = TcpStream::connect(local.http).await.unwrap();
+        socket
+            .write_all(requests.concat().as_bytes())
+            .await
+            .unwrap();
+        socket.read_u8().await.unwrap();
+        flood.push(socket);
+    }
+
+    for mut socket in flood {
+        let mut answers = Vec::new();
+        socket.read_to_end(&mut answers).await.unwrap();
+        let last = String::from_utf8_lossy(&answers[answers.len().saturating_sub(4096)..]);
+        assert!(last.contains("connection: close"));
+    }
 }

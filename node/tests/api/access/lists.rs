@@ -525,3 +525,12 @@ async fn selected_policy_has_its_text_and_the_rules_of_each_clause() {
         "{text}"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn search_with_hundreds_of_parameters_is_refused_unparsed() {
+    let node = Node::new();
+    let local = serve(node.engine.clone(), settings()).await;
+    let path = format!("/v1/events?label{}", "&label".repeat(256));
+    let problem = local.get(&path).await.text().await;
+    assert!(problem.contains("at most 256 parameters"), "{problem}");
+}

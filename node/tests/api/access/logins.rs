@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::api::access::client::{BAD_TOKEN, EXPIRED, NO_PERMISSION, OK, REVOKED};
 use crate::api::access::issuer::{Issuer, signed, unsigned};
-use crate::api::access::server::{AFTER_BLOCKS_S, now_s, serve};
+use crate::api::access::server::{AFTER_BLOCKS_S, now_s, serve, settings};
 use crate::api::test_node::Node;
 use crate::api::test_node::rights::{grant, principal, revoke, set_principal};
 
@@ -207,4 +207,12 @@ async fn unreachable_issuer_stops_only_a_node_that_never_had_its_keys() {
         "503 node.issuer_keys"
     );
     assert_eq!(late.with_token(&key).status().await, OK);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn token_with_a_long_header_is_refused_unparsed() {
+    let local = serve(Node::new().engine.clone(), settings()).await;
+    let forged = local.with_token(&format!("{}.e30.e30", "A".repeat(4097)));
+    let problem = forged.get("/v1/status").await.text().await;
+    assert!(problem.contains("its header is too long"), "{problem}");
 }

@@ -12,7 +12,7 @@ use std::task::{Context, Poll, ready};
 use axum::Extension;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{MatchedPath, Request, State};
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, HeaderValue, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use cybermesh_api::status;
@@ -58,13 +58,24 @@ pub(crate) async fn authorize(
         Protocol::Grpc => request.map(|body| connection.backlog.watch(body)),
         Protocol::Http => request,
     };
-    authorizer
+    let mut response = authorizer
         .run(&connection, request, next)
         .await
         .unwrap_or_else(|refusal| match protocol {
             Protocol::Grpc => status::from_refusal(&refusal).into_http(),
             Protocol::Http => Problem::from(refusal).into_response(),
-        })
+        });
+
+    if connection.slots.is_last_answer(connection.registration.id) {
+        match protocol {
+            Protocol::Grpc => connection.registration.close(),
+            Protocol::Http => {
+                let close = HeaderValue::from_static("close");
+                response.headers_mut().insert(header::CONNECTION, close);
+            }
+        }
+    }
+    response
 }
 
 impl Authorizer {
@@ -74,6 +85,14 @@ impl Authorizer {
         mut request: Request,
         next: Next,
     ) -> Result<Response, Refusal> {
+        // The requests that a closed connection has already delivered must cost nothing more.
+        let is_open = connection.registration.is_open();
+        ensure(
+            is_open,
+            Code::ApiFull,
+            "the node has closed this connection",
+        )?;
+
         let route = request
             .extensions()
             .get::<MatchedPath>()

@@ -40,6 +40,9 @@ pub(crate) const GRPC: ServiceLimits = ServiceLimits {
     slots: 256,
     agents: 2048,
     pending: 256,
+    // The closing cuts off the last refusal, so a client that merely lacks its grant must rarely get
+    // that far.
+    pending_answers: 128,
     protocols: &[PROTOCOL],
 };
 

@@ -34,7 +34,7 @@ pub(crate) enum Protocol {
     Http,
 }
 
-/// Meters one request and its response. Every route of a service uses this middleware.
+/// Meters one request and its response. Only the static documents need no meter.
 pub(crate) async fn meter(
     State(protocol): State<Protocol>,
     Extension(account): Extension<Arc<Account>>,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use cybermesh_proto::access::{is_principal, is_short_name};
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::time::now_ms;
-use jsonwebtoken::dangerous::insecure_decode;
+use jsonwebtoken::dangerous::{insecure_decode, insecure_decode_claims};
 use jsonwebtoken::errors::{Error, ErrorKind};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, Validation, decode};
 use serde::Deserialize;
@@ -19,6 +19,9 @@ use super::table::{Credential, Identity};
 
 /// A token names at most 256 groups, because each request looks all of them up.
 const GROUPS_MAX: usize = 256;
+/// The header of a token has at most 4 KiB, which fits a certificate. The library builds all its
+/// members before it checks the signature.
+const HEADER_BYTES_MAX: usize = 4096;
 /// The issuer's clock may be 60 s ahead of the node's. The end of a token has no such tolerance.
 const CLOCK_AHEAD_S: u64 = 60;
 
@@ -71,7 +74,7 @@ impl Tokens {
             iss: String,
             sub: String,
         }
-        let Claimed { iss, sub } = insecure_decode(token).ok()?.claims;
+        let Claimed { iss, sub } = insecure_decode_claims(token).ok()?;
         let (issuer, _) = self.0.get(&iss)?;
         Some(format!("user:{issuer}/{sub}"))
     }
@@ -109,6 +112,11 @@ fn select_key(token: &str) -> Result<(String, Algorithm, String), Refusal> {
     #[derive(Deserialize)]
     struct TokenOrigin {
         iss: String,
+    }
+    // The library takes all that precedes the last two parts as the header.
+    let header = token.rsplitn(3, '.').nth(2).unwrap_or_default();
+    if header.len() > HEADER_BYTES_MAX {
+        return Err(invalid("its header is too long"));
     }
     let claimed = insecure_decode::<TokenOrigin>(token).map_err(|error| refusal(&error))?;
     let kid = claimed

@@ -116,9 +116,14 @@ fn routes(app: Arc<AppState>, authorizer: Authorizer) -> Router {
                 )
             }),
         );
+    // The documents are static, so an unread one takes no memory. All strangers share one account,
+    // and a charge would let one of them close the connections of the others.
+    let operations = Router::from(operations())
+        .with_state(app)
+        .layer(from_fn_with_state(Protocol::Http, meter));
     // The layer refuses every unknown path before the router's fallback sees it.
-    let all = Router::from(operations()).with_state(app).merge(documents);
-    all.layer(from_fn_with_state(Protocol::Http, meter))
+    operations
+        .merge(documents)
         .layer(from_fn_with_state(authorizer, authorize))
 }
 

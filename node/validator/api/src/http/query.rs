@@ -29,6 +29,9 @@ const BESIDE_THE_FILTER: [&str; 6] = [
     "step_ms",
     "newest",
 ];
+/// A request has at most 256 parameters, twice the values of the largest filter. A short parameter
+/// takes 15 times its size while its search waits.
+const PARAMETERS_MAX: usize = 256;
 /// The default interval of a count of blocks is an hour.
 const STEP_MS_DEFAULT: u64 = 3_600_000;
 
@@ -46,6 +49,10 @@ impl FromRequestParts<Arc<AppState>> for Call {
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<AppState>) -> Result<Self, Problem> {
         let Client { app, rights, .. } = Client::from_request_parts(parts, app).await?;
+        if parts.uri.query().unwrap_or_default().split('&').count() > PARAMETERS_MAX {
+            let note = format!("expected at most {PARAMETERS_MAX} parameters");
+            return Err(Problem::argument(note));
+        }
         let Query(mut pairs) = Query::<Vec<(String, String)>>::try_from_uri(&parts.uri)?;
         for (name, text) in &mut pairs {
             match name.as_str() {

@@ -23,6 +23,7 @@ const HTTP: ServiceLimits = ServiceLimits {
     slots: 2048,
     agents: 1024,
     pending: 512,
+    pending_answers: 16,
     protocols: &[b"http/1.1"],
 };
 

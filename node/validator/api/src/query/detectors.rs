@@ -37,6 +37,7 @@ impl Queries {
             ..Default::default()
         };
 
+        let _answer = self.reads.begin_answer(rights).await?;
         let verdicts = self.list_events(rights, newest_verdicts(&range)).await?;
         let has_more_verdicts = verdicts.next_page_token.is_some();
         let (judged, has_counted_all) = self

@@ -16,15 +16,25 @@ use crate::chain::{BlockReader, ReadError};
 use crate::reads::{ClientView, Cost, items};
 use crate::runtime::refused;
 
+/// A decided item.
+struct Found {
+    id: Digest,
+    position: ItemPosition,
+    /// Whether the client may see more of the item than its outcome.
+    shows_item: bool,
+}
+
 impl Queries {
     pub(crate) async fn get_event(
         &self,
         rights: &Rights,
         request: pb::GetEventRequest,
     ) -> Result<pb::Item, Status> {
-        let wants_links = request.links;
-        let mut item = self.get_item(rights, request).await?;
-        if wants_links {
+        // The wait for an outcome takes no memory, so it does not count as a partial answer.
+        let found = self.find_item(rights, &request).await?;
+        let _answer = self.reads.begin_answer(rights).await?;
+        let mut item = self.describe_item(rights, &request, found).await?;
+        if request.links {
             self.add_links(rights, &mut item).await?;
         }
         Ok(item)
@@ -35,28 +45,23 @@ impl Queries {
         rights: &Rights,
         request: pb::GetEventRequest,
     ) -> Result<pb::Item, Status> {
+        let found = self.find_item(rights, &request).await?;
+        self.describe_item(rights, &request, found).await
+    }
+
+    async fn find_item(
+        &self,
+        rights: &Rights,
+        request: &pb::GetEventRequest,
+    ) -> Result<Found, Status> {
         let id = request.item_id().map_err(refused)?.0;
-        let pb::GetEventRequest {
-            wait_ms,
-            records,
-            proof,
-            explain,
-            ..
-        } = request;
         let wanted = pb::ItemRequest {
             id: id.as_bytes().to_vec(),
-            wait_ms,
-            receipt: proof,
-            by_newest: false,
+            wait_ms: request.wait_ms,
+            ..Default::default()
         };
         let (reply, shows_item) = items::find(&self.reads, rights, &wanted).await?;
-        let Some(pb::ItemOutcome {
-            height,
-            index,
-            receipt,
-            ..
-        }) = reply.decided
-        else {
+        let Some(pb::ItemOutcome { height, index, .. }) = reply.decided else {
             let oldest = self.reads.engine.state.oldest_journal();
             let note = format!(
                 "no certified outcome in the kept heights {oldest} to {}",
@@ -69,6 +74,35 @@ impl Queries {
             height: Height::new(height),
             index,
         };
+        Ok(Found {
+            id,
+            position,
+            shows_item,
+        })
+    }
+
+    async fn describe_item(
+        &self,
+        rights: &Rights,
+        request: &pb::GetEventRequest,
+        Found {
+            id,
+            position,
+            shows_item,
+        }: Found,
+    ) -> Result<pb::Item, Status> {
+        let &pb::GetEventRequest {
+            records,
+            proof,
+            explain,
+            ..
+        } = request;
+        let receipt = if proof {
+            items::receipt(&self.reads, rights, position, shows_item, false).await?
+        } else {
+            Vec::new()
+        };
+
         let read = move |view: &ClientView| {
             let records = if records {
                 records_of(view, position, &id)?

@@ -1,6 +1,7 @@
 //! The gRPC form of the calls.
 
 use std::sync::Arc;
+use std::vec;
 
 use cybermesh_answers::{ms, optional, parse_scope, parse_subject};
 use cybermesh_api::pb;
@@ -8,6 +9,8 @@ use cybermesh_api::pb::query_server::Query;
 use cybermesh_model::chain::Topic;
 use cybermesh_proto::Refusal;
 use futures::stream::{self, BoxStream, StreamExt as _};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::Queries;
@@ -15,7 +18,7 @@ use super::feed::FeedData;
 use super::watch::{Selection, Start, Step, Subscription};
 use crate::calls::{RpcResult, extension};
 use crate::runtime::refused;
-use crate::transport::budget::Account;
+use crate::transport::budget::{Account, Charge};
 
 type Records = BoxStream<'static, Result<pb::Record, Status>>;
 
@@ -93,42 +96,77 @@ async fn watch(
     };
 
     let account: Arc<Account> = extension(&request)?;
-    let unread = account.charge(0);
+    let rights = extension(&request)?;
     let subscription =
-        Subscription::open(queries, extension(&request)?, account, selection, start).await?;
+        Subscription::open(queries, rights, Arc::clone(&account), selection, start).await?;
 
+    // A read has locks that other streams wait for. The server stops polling a response whose window
+    // is full, so the reads need a task of their own.
     let with_proof = wanted.proof;
-    let chunks = stream::unfold(
-        (subscription, unread),
-        move |(mut subscription, mut unread)| async move {
-            unread.set(0);
-            let mut records = Vec::new();
-            let mut bytes = 0;
-            let step = subscription
-                .next(&mut |_, data| {
-                    if let FeedData::Message(record) = data {
-                        let proof = record.record.clone().filter(|_| with_proof);
-                        records.push(Ok(pb::Record {
-                            record: proof,
-                            ..pb::Record::clone(record)
-                        }));
-                        bytes += data.len();
-                    }
-                })
-                .await;
+    let (chunks, sent) = mpsc::channel(1);
+    tokio::spawn(async move {
+        tokio::select! {
+            () = send_chunks(subscription, with_proof, &account, &chunks) => {}
+            () = chunks.closed() => {}
+        }
+    });
+    let records = ReceiverStream::new(sent).flat_map(stream::iter);
+    Ok(Response::new(records.boxed()))
+}
 
-            match step {
-                Step::Entries => {}
-                Step::Idle => records.push(Ok(pb::Record {
-                    record_id: subscription.id(),
-                    ..Default::default()
-                })),
-                Step::Failed(status) => records.push(Err(status)),
-                Step::Stopped => return None,
-            }
-            unread.set(bytes);
-            Some((stream::iter(records), (subscription, unread)))
-        },
-    );
-    Ok(Response::new(chunks.flatten().boxed()))
+/// Records that count against the client's memory until the last of them is encoded.
+struct Chunk {
+    records: vec::IntoIter<Result<pb::Record, Status>>,
+    _unread: Charge,
+}
+
+impl Iterator for Chunk {
+    type Item = Result<pb::Record, Status>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.records.next()
+    }
+}
+
+/// Reads the next chunk whenever the connection has taken the previous one.
+async fn send_chunks(
+    mut subscription: Subscription,
+    with_proof: bool,
+    account: &Arc<Account>,
+    chunks: &mpsc::Sender<Chunk>,
+) {
+    while let Ok(slot) = chunks.reserve().await {
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        let step = subscription
+            .next(&mut |_, data| {
+                if let FeedData::Message(record) = data {
+                    let proof = record.record.clone().filter(|_| with_proof);
+                    records.push(Ok(pb::Record {
+                        record: proof,
+                        ..pb::Record::clone(record)
+                    }));
+                    bytes += data.len();
+                }
+            })
+            .await;
+
+        let has_failed = matches!(step, Step::Failed(_));
+        match step {
+            Step::Entries => {}
+            Step::Idle => records.push(Ok(pb::Record {
+                record_id: subscription.id(),
+                ..Default::default()
+            })),
+            Step::Failed(status) => records.push(Err(status)),
+            Step::Stopped => return,
+        }
+        slot.send(Chunk {
+            records: records.into_iter(),
+            _unread: account.charge(bytes),
+        });
+        if has_failed {
+            return;
+        }
+    }
 }

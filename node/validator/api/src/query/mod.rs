@@ -114,6 +114,7 @@ impl Queries {
         request: pb::GetSubjectRequest,
     ) -> Result<pb::Subject, Status> {
         rights.set_object(about(&request.kind, &request.subject));
+        let _answer = self.reads.begin_answer(rights).await?;
         let mut subject = self
             .ask(rights, Space::Rules, &request.tenant, &request)
             .await?;
@@ -141,6 +142,7 @@ impl Queries {
             String::new()
         };
 
+        let _answer = self.reads.begin_answer(rights).await?;
         let mut list = self
             .ask(rights, Space::Rules, &request.tenant, &request)
             .await?;
@@ -206,6 +208,7 @@ impl Queries {
         rights: &Rights,
         request: pb::ListPendingRulesRequest,
     ) -> Result<pb::PendingRuleList, Status> {
+        let _answer = self.reads.begin_answer(rights).await?;
         let mut list = self
             .ask(rights, Space::Pending, &request.tenant, &request)
             .await?;
@@ -271,6 +274,7 @@ impl Queries {
             )?;
             Ok((VerifiedBlock::new(decision, &proven, 0)?, proven))
         };
+        let _answer = self.reads.begin_answer(rights).await?;
         let (block, proven) = self.reads.run(rights, cost, read).await?;
 
         let (height, proof) = self

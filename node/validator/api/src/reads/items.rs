@@ -396,15 +396,8 @@ async fn describe(
         shows_item,
     }: VisibleOutcome,
 ) -> Result<pb::ItemOutcome, Status> {
-    let by_newest = request.by_newest;
-    let read = move |view: &ClientView| {
-        if !shows_item {
-            view.decide(&Audience::of_transaction(&view.transaction(position)?))?;
-        }
-        view.receipt(position, by_newest)
-    };
     let receipt = if request.receipt {
-        reads.run(rights, Cost::Block, read).await?
+        receipt(reads, rights, position, shows_item, request.by_newest).await?
     } else {
         Vec::new()
     };
@@ -415,6 +408,23 @@ async fn describe(
         outcome: code.into(),
         receipt,
     })
+}
+
+/// Returns the receipt of an item, or refuses a client that may see only its outcome.
+pub(crate) async fn receipt(
+    reads: &ReadPool,
+    rights: &Rights,
+    position: ItemPosition,
+    shows_item: bool,
+    by_newest: bool,
+) -> Result<Vec<u8>, Status> {
+    let read = move |view: &ClientView| {
+        if !shows_item {
+            view.decide(&Audience::of_transaction(&view.transaction(position)?))?;
+        }
+        view.receipt(position, by_newest)
+    };
+    reads.run(rights, Cost::Block, read).await
 }
 
 /// Waits until this node drops the item, or a bundle with this event, and returns the reason.

@@ -35,6 +35,9 @@ pub(crate) const READS_MAX: usize = 16;
 /// At most 2 reads rebuild a block's Merkle tree at once. Each rebuild takes tens of milliseconds
 /// and loads the whole block.
 const TREES_MAX: usize = 2;
+/// A client has at most 16 answers that are partly built. Each takes up to a few MiB, which its
+/// memory budget does not count.
+const PARTIAL_ANSWERS_MAX: usize = 16;
 /// A read waits 5 s for the first certificate of a new chain, which comes about a second after the
 /// node is ready.
 const FIRST_CERTIFICATE: Duration = Duration::from_secs(5);
@@ -117,6 +120,7 @@ pub(crate) struct ReadPool {
     /// Each client may use a part of the permits of a class, and its further reads wait in its own
     /// queue.
     shares: Queues<(ItemSender, Cost)>,
+    partial_answers: Queues<ItemSender>,
     /// Publishes the first fatal store error, which stops the server.
     fatal_error: watch::Sender<Option<StateError>>,
 }
@@ -141,6 +145,7 @@ impl ReadPool {
             trees,
             searches,
             shares,
+            partial_answers: Queues::new(),
             fatal_error,
         }
     }
@@ -289,6 +294,18 @@ impl ReadPool {
             .acquire_owned()
             .await
             .map_err(closed)
+    }
+
+    /// Waits until the client may begin an answer that takes several reads. Its queue is first in,
+    /// first out, so all its calls would otherwise finish their first read before any has its second.
+    pub(crate) async fn begin_answer(
+        &self,
+        rights: &Rights,
+    ) -> Result<OwnedSemaphorePermit, Status> {
+        let queue = self
+            .partial_answers
+            .of(rights.client(), PARTIAL_ANSWERS_MAX);
+        queue.acquire_owned().await.map_err(closed)
     }
 
     fn share(&self, client: ItemSender, cost: Cost) -> Arc<Semaphore> {

@@ -179,6 +179,10 @@ impl Registration {
         self.account(ItemSender::Principal(sha256(&[])))
     }
 
+    pub(crate) fn is_open(&self) -> bool {
+        lock(&self.budget.ledger).connections.contains_key(&self.id)
+    }
+
     /// Makes the connection fail at its next read or write.
     pub(crate) fn close(&self) {
         lock(&self.budget.ledger).remove(self.id);
@@ -204,9 +208,7 @@ impl Account {
     /// Returns whether the connection still counts. The calls of an evicted connection must take no
     /// more memory.
     pub(crate) fn is_open(&self) -> bool {
-        lock(&self.connection.budget.ledger)
-            .connections
-            .contains_key(&self.connection.id)
+        self.connection.is_open()
     }
 
     /// Returns whether the budget allows `bytes` of optional buffering. Calls stop reading ahead at

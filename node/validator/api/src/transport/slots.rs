@@ -52,6 +52,9 @@ pub(crate) struct ServiceLimits {
     /// The maximum number of connections that have finished their handshake, but have shown no
     /// grant.
     pub(crate) pending: usize,
+    /// The number of answers after which a pending connection is closed. No rate limits a stranger,
+    /// so it must pay for further answers with a handshake.
+    pub(crate) pending_answers: usize,
     /// The ALPN protocols that the service offers.
     pub(crate) protocols: &'static [&'static [u8]],
 }
@@ -85,6 +88,8 @@ struct Connections {
 struct Entry {
     from: IpAddr,
     registration: Arc<Registration>,
+    /// The answers that the connection has got while it was pending.
+    answers: usize,
 }
 
 impl Slots {
@@ -109,9 +114,28 @@ impl Slots {
     pub(crate) fn open(&self, from: IpAddr, registration: Arc<Registration>) {
         let deadline = Instant::now() + LOGIN_TIMEOUT;
         self.change(|all| {
-            all.pending
-                .insert(registration.id, (Entry { from, registration }, deadline))
+            all.pending.insert(
+                registration.id,
+                (
+                    Entry {
+                        from,
+                        registration,
+                        answers: 0,
+                    },
+                    deadline,
+                ),
+            )
         });
+    }
+
+    /// Counts an answer, and returns whether it is the last one that a pending connection gets.
+    pub(crate) fn is_last_answer(&self, id: u64) -> bool {
+        let mut all = lock(&self.connections);
+        let Some((entry, _)) = all.pending.get_mut(&id) else {
+            return false;
+        };
+        entry.answers = entry.answers.saturating_add(1);
+        entry.answers >= self.limits.pending_answers
     }
 
     /// Counts a connection for a principal that has a grant.
@@ -283,6 +307,7 @@ mod tests {
             slots: 8,
             agents: 6,
             pending: 3,
+            pending_answers: 16,
             protocols: &[],
         };
         Slots::new(
