@@ -7,6 +7,7 @@ use cybermesh_engine::{EngineHandle, NodeState};
 use cybermesh_harness::{Request, TIMEOUT};
 use cybermesh_node_api::http::{AnsweringNode, OPENAPI, bind, serve};
 use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::{check_in_outbox, record_from_bytes};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_service::listen::ApiSettings;
@@ -525,4 +526,23 @@ async fn new_client_is_served_while_streams_use_every_slot() {
     }
     readers.push(SseClient::open(address, "/v1/events/stream").await);
     assert_eq!(Request::get("/v1/status").send(address).status, 200);
+}
+
+/// With its feature `raw_value`, `serde_json` parses the string under this key as further JSON, to
+/// any depth. Cargo would give that feature to the whole binary.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_key_of_a_payload_has_a_meaning_of_its_own() {
+    let data = json!({ "$serde_json::private::RawValue": "[[1]]" });
+    let mut node = Node::new();
+    node.decide(vec![node.event_with(1, |event| {
+        event.content_type = "application/json".into();
+        event.payload = data.to_string().into();
+        event.content_sha256 = sha256(&[&event.payload]).as_bytes().to_vec();
+    })]);
+    let (address, _stop) = open(node.engine.clone()).await;
+
+    let request = Request::get("/v1/events/stream?from=start");
+    let mut reader = SseClient::open_with(address, &request).await;
+    let message = reader.next("\ndata: ").await;
+    assert!(message.contains(&format!("\"data\":{data}")), "{message}");
 }

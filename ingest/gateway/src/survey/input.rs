@@ -11,10 +11,10 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use flate2::read::MultiGzDecoder;
 use serde::de::IgnoredAny;
-use serde_json::value::RawValue;
 
 use crate::cursor::Location;
 use crate::document::RECORD_BYTES_MAX;
+use crate::sources::http::body;
 use crate::sources::log::Line;
 
 /// A log that is one JSON value has at most 16 MiB, because it stays in memory.
@@ -50,17 +50,10 @@ pub(super) fn records(path: &Path, input: Box<dyn Read>) -> io::Result<Records> 
             .by_ref()
             .take(DOCUMENT_BYTES_MAX)
             .read_to_end(&mut head)?;
-        if let Ok(elements) = serde_json::from_slice::<Vec<&RawValue>>(&head) {
-            // The elements stay in one buffer, however small they are. JSON never contains the
-            // byte 0.
-            let mut joined = Vec::new();
-            for element in elements {
-                joined.extend(element.get().bytes().chain([0]));
-            }
-            return Ok(Box::new(Cursor::new(joined).split(0)));
-        }
         if serde_json::from_slice::<IgnoredAny>(&head).is_ok() {
-            return Ok(Box::new(std::iter::once(Ok(head.trim_ascii().to_vec()))));
+            // The elements stay in one buffer, however small they are.
+            let elements = body::Records::of_json(head.into()).into_iter().flatten();
+            return Ok(Box::new(elements.map(|element| Ok(element.into()))));
         }
     }
 

@@ -99,7 +99,7 @@ impl Records {
         })
     }
 
-    fn of_json(body: Bytes) -> Result<Self, Rejection> {
+    pub(crate) fn of_json(body: Bytes) -> Result<Self, Rejection> {
         let text = body.trim_ascii();
         if let Some(elements) = text.strip_prefix(b"[") {
             let elements = elements

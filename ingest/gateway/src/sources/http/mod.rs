@@ -3,7 +3,7 @@
 //! Senders repeat a whole request after a status of 5xx, and drop it after 4xx. A request therefore
 //! gets such a status only if none of its records has given an event, or can still give one.
 
-mod body;
+pub(crate) mod body;
 pub(crate) mod queue;
 mod rejection;
 mod watcher;
