@@ -60,7 +60,8 @@ struct Bouncer {
     cursor: Mutex<Option<(Arc<Effective>, u64)>>,
     /// The right to render an answer that may have all decisions.
     turn: Arc<tokio::sync::Mutex<()>>,
-    unread: Unread,
+    /// A key has at most 2 large answers on their way.
+    unread: Unread<2>,
 }
 
 impl Bouncer {
@@ -70,7 +71,7 @@ impl Bouncer {
         (
             [(header::CONTENT_TYPE, "application/json")],
             length,
-            self.unread.body(bytes),
+            self.unread.add(bytes.into()).into_body(),
         )
             .into_response()
     }

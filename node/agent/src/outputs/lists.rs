@@ -25,6 +25,7 @@ use cybermesh_service::{files, process};
 use tokio::sync::watch;
 
 use super::render::Format;
+use super::unread::{Answer, Unread};
 use crate::effective::Effective;
 
 /// The first line of a zone has less than 256 bytes.
@@ -39,11 +40,15 @@ struct Lists {
     rendered: [(Format, Mutex<Rendered>); Format::ALL.len()],
 }
 
-#[derive(Clone, Default)]
+#[derive(Default)]
 struct Rendered {
     source: Weak<Effective>,
     body: Bytes,
     etag: String,
+    /// The body, as all downloads of this version share it.
+    answer: Answer,
+    /// At most 4 versions of a large list are on their way.
+    versions: Unread<4>,
 }
 
 /// Returns the routes. Without a password, they refuse foreign host names, and belong on loopback
@@ -114,7 +119,7 @@ async fn list(
         "text/plain"
     };
     let name = name.to_owned();
-    let Rendered { body, etag, .. } = match process::blocking(move || lists.render(&name)).await {
+    let (answer, etag) = match process::blocking(move || lists.render(&name)).await {
         Ok(Some(rendered)) => rendered,
         Ok(None) => return StatusCode::NOT_FOUND.into_response(),
         Err(_stopping) => return StatusCode::SERVICE_UNAVAILABLE.into_response(),
@@ -132,7 +137,11 @@ async fn list(
     if is_known {
         return (StatusCode::NOT_MODIFIED, caching).into_response();
     }
-    (caching, [(header::CONTENT_TYPE, content_type)], body).into_response()
+    let head = [
+        (header::CONTENT_TYPE, content_type.to_owned()),
+        (header::CONTENT_LENGTH, answer.length.to_string()),
+    ];
+    (caching, head, answer.into_body()).into_response()
 }
 
 fn basic_password(headers: &HeaderMap) -> Option<Secret> {
@@ -149,7 +158,8 @@ fn basic_password(headers: &HeaderMap) -> Option<Secret> {
 }
 
 impl Lists {
-    fn render(&self, name: &str) -> Option<Rendered> {
+    /// Returns the present version of a list, and its tag.
+    fn render(&self, name: &str) -> Option<(Answer, String)> {
         let (format, rendered) = self
             .rendered
             .iter()
@@ -166,9 +176,52 @@ impl Lists {
                 }
                 rendered.body = body.into();
             }
-            rendered.etag = format!("\"{}\"", sha256(&[&rendered.body]));
+            let etag = format!("\"{}\"", sha256(&[&rendered.body]));
+            if etag != rendered.etag {
+                rendered.answer = rendered.versions.add(rendered.body.clone());
+                rendered.etag = etag;
+            }
             rendered.source = Arc::downgrade(&effective);
         }
-        Some(rendered.clone())
+        Some((rendered.answer.clone(), rendered.etag.clone()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cybermesh_service::body::read_body;
+
+    use super::*;
+    use crate::effective::tests::{deny, effective};
+
+    #[tokio::test]
+    async fn downloads_keep_only_the_four_newest_versions_of_a_list() {
+        let rule = |number: u32| {
+            deny(
+                &format!("10.{}.{}.1", number / 256, number % 256),
+                now_ms() + 3_600_000,
+            )
+        };
+        let home = tempfile::tempdir().unwrap();
+        let set = watch::Sender::default();
+        let lists = Lists {
+            effective: set.subscribe(),
+            secrets: None,
+            soa_file: home.path().join("rpz-soa"),
+            rendered: Format::ALL.map(|format| (format, Mutex::default())),
+        };
+
+        let mut downloads = Vec::new();
+        for count in [4000, 4001, 4002, 4003, 4004, 4004, 4004] {
+            set.send_replace(Arc::new(effective(
+                &(0..count).map(rule).collect::<Vec<_>>(),
+            )));
+            downloads.push(lists.render("rpz").unwrap().0);
+        }
+        let mut complete = Vec::new();
+        for download in downloads {
+            complete.push(read_body(download.into_body(), usize::MAX).await.is_ok());
+        }
+        assert_eq!(complete, [false, true, true, true, true, true, true]);
     }
 }

@@ -1,51 +1,67 @@
-//! Bounds the memory of the large answers that one bouncer has not read yet.
+//! Bounds the memory of the large answers that clients have not read yet.
 //!
 //! A new answer cuts off the oldest one. It does not wait, because a dead connection would then
-//! lock out its bouncer.
+//! lock out its client.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, Weak};
 
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use cybermesh_service::process::lock;
 use futures::stream;
 
 /// A connection takes 64 KiB of an answer at a time. An answer of one piece is not counted.
 const PIECE_BYTES: usize = 64 * 1024;
-/// A key has at most 2 large answers on their way.
-const ANSWERS_MAX: usize = 2;
 
-/// The large answers of one key, oldest first. Each belongs to its body, and is empty once it is
-/// cut off.
+/// At most `MAX` large answers that are still in use, oldest first.
 #[derive(Default)]
-pub(super) struct Unread(Mutex<VecDeque<Weak<Mutex<Vec<u8>>>>>);
+pub(super) struct Unread<const MAX: usize>(Mutex<VecDeque<Weak<Mutex<Bytes>>>>);
 
-impl Unread {
-    /// Returns the body of a new answer.
-    pub fn body(&self, bytes: Vec<u8>) -> Body {
-        let length = bytes.len();
-        if length <= PIECE_BYTES {
-            return bytes.into();
+/// An answer that several responses may share.
+#[derive(Clone, Default)]
+pub(super) struct Answer {
+    /// The text, which is empty once it is cut off.
+    bytes: Arc<Mutex<Bytes>>,
+    pub length: usize,
+}
+
+impl<const MAX: usize> Unread<MAX> {
+    pub fn add(&self, bytes: Bytes) -> Answer {
+        let answer = Answer {
+            length: bytes.len(),
+            bytes: Arc::new(Mutex::new(bytes)),
+        };
+        if answer.length <= PIECE_BYTES {
+            return answer;
         }
 
-        let answer = Arc::new(Mutex::new(bytes));
         let mut answers = lock(&self.0);
         answers.retain(|answer| answer.strong_count() > 0);
-        if answers.len() >= ANSWERS_MAX
+        if answers.len() >= MAX
             && let Some(oldest) = answers.pop_front().as_ref().and_then(Weak::upgrade)
         {
-            *lock(&oldest) = Vec::new();
+            *lock(&oldest) = Bytes::new();
+        }
+        answers.push_back(Arc::downgrade(&answer.bytes));
+        answer
+    }
+}
+
+impl Answer {
+    pub fn into_body(self) -> Body {
+        let Self { bytes, length } = self;
+        if length <= PIECE_BYTES {
+            return lock(&bytes).clone().into();
         }
 
-        answers.push_back(Arc::downgrade(&answer));
-        Body::from_stream(stream::iter((0..length).step_by(PIECE_BYTES).map(
-            move |start| {
-                let bytes = lock(&answer);
-                let piece = bytes.get(start..length.min(start + PIECE_BYTES));
-                piece
-                    .map(<[u8]>::to_vec)
-                    .ok_or("newer answers have replaced this one")
-            },
-        )))
+        // Each piece is a copy, because a slice would keep the whole answer.
+        let piece_at = move |start: usize| {
+            let bytes = lock(&bytes);
+            let piece = bytes.get(start..length.min(start + PIECE_BYTES));
+            piece
+                .map(<[u8]>::to_vec)
+                .ok_or("newer answers have replaced this one")
+        };
+        Body::from_stream(stream::iter((0..length).step_by(PIECE_BYTES).map(piece_at)))
     }
 }
