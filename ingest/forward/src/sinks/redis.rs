@@ -25,9 +25,9 @@ use crate::sink::{
 
 /// The prefix of the sinks' position keys.
 const POSITION_PREFIX: &str = "cybermesh:forward:";
-/// The prefixes of all keys that store positions. A stream with such a name would block a sink or a
-/// gateway.
-const RESERVED: [&str; 2] = [POSITION_PREFIX, "cybermesh:gateway:"];
+/// The prefixes of all keys that store positions or persons. A stream with such a name would block a
+/// sink, a gateway or an erasure.
+const RESERVED: [&str; 3] = [POSITION_PREFIX, "cybermesh:gateway:", "cybermesh:persons:"];
 
 /// The sink for Redis Streams.
 pub struct RedisSink {
@@ -371,6 +371,7 @@ mod tests {
             ("a", ""),
             ("c", ""),
             ("b", ""),
+            ("cybermesh:persons:expiries", ""),
         ]);
         let batch = SinkBatch {
             after: None,
@@ -382,7 +383,7 @@ mod tests {
             ["WATCH", "GET", "TYPE", "TYPE", "TYPE", "MULTI"]
         );
         let replies = replies(&["+OK", "$-1", "+none", "+hash", "+stream", "+OK"]);
-        assert_eq!(refused(sink().check(&batch, &replies)), [0, 1, 4]);
+        assert_eq!(refused(sink().check(&batch, &replies)), [0, 1, 4, 5]);
     }
 
     #[test]
