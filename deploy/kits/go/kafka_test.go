@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -324,5 +325,35 @@ func TestBrokerThatAnnouncesARecordAndNeverServesItIsAnError(t *testing.T) {
 	}
 	if failure == nil || !strings.Contains(failure.Error(), "does not serve control.commits.v1/0 from offset 0") {
 		t.Errorf("the scan ends with %v", failure)
+	}
+}
+
+func TestQueuedRecordsKeepNoKeys(t *testing.T) {
+	_, kafka := startBroker(t)
+	ctx, client := limited(t), must(kgo.NewClient(kafka...))
+	defer client.Close()
+	// The keys are compressed, so the broker in this process keeps little.
+	record := kgo.Record{Topic: commitsPartition.topic, Key: make([]byte, 900_000), Value: []byte{1}}
+	for range 100 {
+		written := record
+		must(0, client.ProduceSync(ctx, &written).FirstErr())
+	}
+
+	reader := must(newPartitions(kafka))
+	defer reader.client.Close()
+	reader.seek(commitsPartition, 0)
+	for len(reader.queues[commitsPartition].entries) < 100 {
+		must(0, ctx.Err())
+		must(0, reader.fetch(ctx))
+	}
+
+	var memory runtime.MemStats
+	// The second collection empties the pools of buffers.
+	runtime.GC()
+	runtime.GC()
+	runtime.ReadMemStats(&memory)
+	runtime.KeepAlive(reader)
+	if memory.HeapAlloc > 48<<20 {
+		t.Errorf("the heap has %d MiB", memory.HeapAlloc>>20)
 	}
 }

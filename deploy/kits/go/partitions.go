@@ -166,7 +166,9 @@ func (p *partitions) fetch(ctx context.Context) error {
 		}
 
 		if q.reached = record.Offset + 1; !record.Attrs.IsControl() {
-			q.entries, q.size = append(q.entries, entry{record.Offset, record.Value, time.Now()}), q.size+len(record.Value)
+			// The value lies in the buffer of its fetch, and would keep all keys and headers alive.
+			value := slices.Clone(record.Value)
+			q.entries, q.size = append(q.entries, entry{record.Offset, value, time.Now()}), q.size+len(value)
 		}
 		if q.jumpedAt != nil {
 			p.fetchFrom(at, q.reached)
