@@ -20,28 +20,21 @@ use cybermesh_keys::Fast;
 use cybermesh_mempool::Input as BatchInput;
 use cybermesh_metrics::clamped;
 use cybermesh_model::rows::{Space, keys};
+use cybermesh_proto::BlockId;
 use cybermesh_proto::consensus::{Batch, BatchRef, Block};
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_proto::{BlockId, Code};
 use cybermesh_state::{Commit, Horizon, StateError, StateStore};
 
 use crate::clock;
 use crate::error::EngineError;
 use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, MempoolMsg};
+use crate::repeats::{OrderedBatches, is_repeat};
 use crate::shared::Shared;
 use crate::timed::TimedBlock;
 
 /// The thread prunes after the next commit, or after 5 ms without a message.
 const PRUNE_PAUSE: Duration = Duration::from_millis(5);
-/// The outcomes of an item that was decided before.
-const REPLAYS: [Code; 5] = [
-    Code::EventSeqUsed,
-    Code::GovernanceRepeated,
-    Code::RedriveRepeated,
-    Code::EvidenceRepeated,
-    Code::AgentRepeated,
-];
 
 /// The state of the `apply` thread.
 pub(crate) struct Applier {
@@ -53,6 +46,7 @@ pub(crate) struct Applier {
     result: Option<Executed>,
     /// The horizon that pruning has not reached yet.
     horizon: Option<Horizon>,
+    ordered: OrderedBatches,
 }
 
 /// A block with its batches and its result.
@@ -66,6 +60,7 @@ struct Executed {
 impl Applier {
     pub(crate) fn new(shared: Arc<Shared>, store: StateStore) -> Self {
         Self {
+            ordered: OrderedBatches::new(shared.genesis.genesis().limits.registry_lag),
             shared,
             store,
             next: None,
@@ -291,7 +286,7 @@ impl Applier {
         self.prune();
     }
 
-    fn update_metrics(&self, block: &Block, applied: &Applied) {
+    fn update_metrics(&mut self, block: &Block, applied: &Applied) {
         // Only events with their first final outcome have search keys.
         let events = applied
             .items
@@ -301,36 +296,33 @@ impl Applier {
 
         let metrics = &self.shared.metrics;
         metrics.applied.set(clamped(applied.decision.height.get()));
-        self.count_replays(block, applied);
         metrics.items.inc_by(applied.items.len() as u64);
         metrics.events.inc_by(events as u64);
         metrics.evicted.inc_by(applied.evicted);
         metrics.evicted_early.inc_by(applied.evicted_early);
         metrics.left_out.inc_by(applied.left_out);
         metrics.gaps.inc_by(applied.gaps);
+        self.count_replays(block, applied);
     }
 
-    /// Counts the repeated items of a block for the author of each batch.
-    fn count_replays(&self, block: &Block, applied: &Applied) {
-        let replays = REPLAYS.map(Code::number);
+    /// Counts the repeated items of a block for the validator that answers for each batch.
+    fn count_replays(&mut self, block: &Block, applied: &Applied) {
+        let blamed = self.ordered.blame(&block.batches, block.header.proposer);
         for items in applied
             .items
             .chunk_by(|item, next| item.batch == next.batch)
         {
             let Some(first) = items.first() else { continue };
-            let Some(batch) = block.batches.get(first.batch as usize) else {
+            let Some(validator) = blamed.get(first.batch as usize) else {
                 continue;
             };
 
             // A count of 0 is added too, so that an author's series begins with its first batch.
-            let count = items
-                .iter()
-                .filter(|item| replays.contains(&item.outcome))
-                .count();
+            let count = items.iter().filter(|item| is_repeat(item.outcome)).count();
             self.shared
                 .metrics
                 .replayed
-                .with_label_values(&[&batch.author.to_string()])
+                .with_label_values(&[&validator.to_string()])
                 .inc_by(count as u64);
         }
     }

@@ -64,6 +64,7 @@ mod readiness;
 mod recent;
 mod recovery;
 mod registry;
+mod repeats;
 mod replay;
 mod retention;
 mod serve;

@@ -20,7 +20,7 @@ cybermesh_metrics::metrics! {
         items: IntCounter = "items_total", "Items decided and applied";
         events: IntCounter = "events_total", "Events with a final outcome, without duplicates";
         replayed: IntCounterVec = "replayed_total" by ["author"],
-            "Items that were decided before, by the author of their batch";
+            "Items that were decided before, by the author of their batch, or by the leader that ordered the batch again";
         evicted: IntCounter = "scores_evicted_total", "Scores deleted because their tenant had too many, or too many bytes of them";
         evicted_early: IntCounter = "scores_evicted_early_total", "Evicted scores that had changed within the last hour";
         left_out: IntCounter = "rules_left_out_total", "Automatic rules for which their scope had no room";
