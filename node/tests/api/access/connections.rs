@@ -20,7 +20,9 @@ use tokio::task::yield_now;
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
-use crate::api::access::client::{BAD_TOKEN, Client, Grpc, NO_CREDENTIAL, OK, TIMEOUT, answer};
+use crate::api::access::client::{
+    BAD_KEY, BAD_TOKEN, Client, Grpc, NO_CREDENTIAL, OK, TIMEOUT, answer,
+};
 use crate::api::access::server::{Authority, frozen, serve, serve_with, settings};
 use crate::api::test_node::Node;
 use crate::api::test_node::rights::{grant, principal, revoke};
@@ -207,24 +209,35 @@ async fn replay_of_cached_heights_yields_to_other_tasks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn watcher_that_stops_reading_holds_up_no_other_watcher() {
-    let (mut node, key) = node_with_readers();
-    for nth in 0..10 {
-        node.decide(vec![node.bundle_with(20 * nth + 1..=20 * nth + 20, |_| {})]);
+    let mut node = Node::new();
+    // With one event in each height, a chunk ends with a page, and the next begins with a read.
+    for seq in 1..=250 {
+        node.decide(vec![node.event(seq)]);
     }
     let local = serve(node.engine.clone(), settings()).await;
-    let from_start = pb::WatchRequest {
-        after: "1-0".into(),
+    let after = |height: u64| pb::WatchRequest {
+        after: format!("{height}-0"),
         ..Default::default()
     };
 
-    let address = Endpoint::from_shared(format!("http://{}", local.grpc)).unwrap();
-    let channel = address.initial_stream_window_size(0).connect().await;
-    let mut stalled = QueryClient::new(local.with_token(&key).over(channel.unwrap()));
-    let _unread = stalled.watch_events(from_start.clone()).await.unwrap();
+    // A window must end with the last frame of a chunk, after which the stream begins its next read.
+    let mut unread = Vec::new();
+    for (window, height) in [(0, 10), (1, 100)] {
+        let address = Endpoint::from_shared(format!("http://{}", local.grpc)).unwrap();
+        let channel = address.initial_stream_window_size(window).connect().await;
+        let mut stalled = QueryClient::new(channel.unwrap());
+        unread.push(stalled.watch_events(after(height)).await.unwrap());
+    }
 
-    let answer = local.queries().await.watch_events(from_start).await;
+    // The other server has its own cache. Its replay gives both watchers time to get stuck.
+    let mut replay = local.get("/v1/events/stream?from=start").await;
+    for _ in 0..250 {
+        replay.message().await.unwrap();
+    }
+
+    let answer = local.queries().await.watch_events(after(1)).await;
     let mut events = answer.unwrap().into_inner();
-    for _ in 0..200 {
+    for _ in 0..250 {
         let next = timeout(TIMEOUT, events.message()).await.unwrap();
         assert!(next.unwrap().unwrap().event.is_some());
     }
@@ -249,12 +262,12 @@ async fn calls_with_several_reads_do_not_all_begin_at_once() {
         .collect();
 
     // The first read of a call fixes the height of its answer.
-    let first = calls.next().await.unwrap();
-    assert!(first.rules[0].cause.is_some());
+    for _ in 0..50 {
+        assert!(calls.next().await.unwrap().rules[0].cause.is_some());
+    }
     node.certify(&next);
     let heights: Vec<_> = calls.map(|list| list.as_of.unwrap().height).collect().await;
-    let early = heights.iter().filter(|height| **height < next.height.get());
-    assert!(early.count() < 100, "{heights:?}");
+    assert!(heights.contains(&2), "{heights:?}");
 }
 
 /// Sends `count` requests at once on one connection, and returns the answers until it is closed.
@@ -275,26 +288,27 @@ async fn pipelined(client: &Client, request: &str, count: usize) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread")]
 async fn stranger_gets_a_limited_number_of_answers_on_a_connection() {
     let node = Node::new();
-    let stranger = serve(node.engine.clone(), settings())
-        .await
-        .with_token("forged");
-    for (path, status) in [("/v1/status", 401), ("/console/console.css", 200)] {
+    let local = serve(node.engine.clone(), settings()).await;
+    for (path, token, status, count) in [
+        ("/v1/status", "cmk_0_unknown", 401, 16),
+        ("/v1/status", "forged", 401, 1),
+        ("/console/console.css", "forged", 200, 16),
+    ] {
         let request = format!(
-            "HEAD {path} HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer forged\r\n\r\n"
+            "HEAD {path} HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\n\r\n"
         );
-        let answers = String::from_utf8(pipelined(&stranger, &request, 20).await).unwrap();
-        assert_eq!(answers.matches(&format!("HTTP/1.1 {status}")).count(), 16);
+        let answers = String::from_utf8(pipelined(&local, &request, 20).await).unwrap();
+        assert_eq!(
+            answers.matches(&format!("HTTP/1.1 {status}")).count(),
+            count
+        );
     }
 
-    let mut grpc = stranger.grpc().await;
-    for _ in 1..128 {
-        assert_eq!(
-            answer(&grpc.genesis(pb::GenesisRequest {}).await),
-            BAD_TOKEN
-        );
+    for (token, refusal, count) in [("cmk_0_unknown", BAD_KEY, 128), ("forged", BAD_TOKEN, 8)] {
+        let mut grpc = local.with_token(token).grpc().await;
+        for _ in 1..count {
+            assert_eq!(answer(&grpc.genesis(pb::GenesisRequest {}).await), refusal);
+        }
+        assert_ne!(answer(&grpc.genesis(pb::GenesisRequest {}).await), refusal);
     }
-    assert_ne!(
-        answer(&grpc.genesis(pb::GenesisRequest {}).await),
-        BAD_TOKEN
-    );
 }

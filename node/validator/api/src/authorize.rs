@@ -33,6 +33,9 @@ use crate::transport::connection::ConnectionInfo;
 
 /// A proxy adds one of these headers. Its clients are not local, although its connection is.
 const PROXY_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "via"];
+/// The refusal of a token counts as 16 answers. The node has parsed the token and may have checked its
+/// signature, while HTTP/2 repeats a header in one byte.
+const FALSE_TOKEN_WEIGHT: usize = 16;
 /// The audit log's name for a path that [`needs`] does not list.
 const UNKNOWN: &str = "unknown";
 
@@ -58,15 +61,20 @@ pub(crate) async fn authorize(
         Protocol::Grpc => request.map(|body| connection.backlog.watch(body)),
         Protocol::Http => request,
     };
-    let mut response = authorizer
-        .run(&connection, request, next)
-        .await
-        .unwrap_or_else(|refusal| match protocol {
-            Protocol::Grpc => status::from_refusal(&refusal).into_http(),
-            Protocol::Http => Problem::from(refusal).into_response(),
-        });
+    let result = authorizer.run(&connection, request, next).await;
+    let weight = match &result {
+        Err(refusal) if refusal.code == Code::AuthnDenyToken => FALSE_TOKEN_WEIGHT,
+        _ => 1,
+    };
+    let mut response = result.unwrap_or_else(|refusal| match protocol {
+        Protocol::Grpc => status::from_refusal(&refusal).into_http(),
+        Protocol::Http => Problem::from(refusal).into_response(),
+    });
 
-    if connection.slots.is_last_answer(connection.registration.id) {
+    if connection
+        .slots
+        .is_last_answer(connection.registration.id, weight)
+    {
         match protocol {
             Protocol::Grpc => connection.registration.close(),
             Protocol::Http => {

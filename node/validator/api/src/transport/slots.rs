@@ -128,13 +128,14 @@ impl Slots {
         });
     }
 
-    /// Counts an answer, and returns whether it is the last one that a pending connection gets.
-    pub(crate) fn is_last_answer(&self, id: u64) -> bool {
+    /// Counts an answer as `weight` answers, and returns whether it is the last one that a pending
+    /// connection gets.
+    pub(crate) fn is_last_answer(&self, id: u64, weight: usize) -> bool {
         let mut all = lock(&self.connections);
         let Some((entry, _)) = all.pending.get_mut(&id) else {
             return false;
         };
-        entry.answers = entry.answers.saturating_add(1);
+        entry.answers = entry.answers.saturating_add(weight);
         entry.answers >= self.limits.pending_answers
     }
 
