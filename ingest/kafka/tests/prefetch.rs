@@ -20,7 +20,7 @@ impl ConsumerContext for Prefetched {}
 impl ClientContext for Prefetched {
     fn stats(&self, statistics: Statistics) {
         if let Some(topic) = statistics.topics.get(TOPIC) {
-            self.0.try_send(topic.partitions[&0].fetchq_cnt).ok();
+            self.0.try_send(topic.partitions[&0].fetchq_cnt).unwrap();
         }
     }
 }
@@ -44,7 +44,7 @@ fn records_without_a_value_do_not_pile_up_in_a_reader_that_is_busy() {
         bootstrap: broker.bootstrap_servers(),
         ..Connection::default()
     };
-    let (reports, reported) = sync_channel(64);
+    let (reports, reported) = sync_channel(4096);
     let mut config = connection.consumer("test", false);
     config.set("statistics.interval.ms", "100");
     let consumer: Arc<BaseConsumer<_>> =

@@ -278,10 +278,12 @@ async fn pipelined(client: &Client, request: &str, count: usize) -> Vec<u8> {
         .await
         .unwrap();
     let mut answers = Vec::new();
-    timeout(TIMEOUT, socket.read_to_end(&mut answers))
-        .await
-        .unwrap()
-        .ok();
+    // The node resets a connection whose further requests it has not read.
+    drop(
+        timeout(TIMEOUT, socket.read_to_end(&mut answers))
+            .await
+            .unwrap(),
+    );
     answers
 }
 
