@@ -5,22 +5,28 @@
 
 use std::path::Path;
 
-use axum::body::Body;
-use axum::http::{HeaderMap, StatusCode};
+use axum::body::{Body, Bytes};
+use axum::http::{HeaderMap, StatusCode, header};
 use cybermesh_proto::{Code, Digest};
 use cybermesh_service::credentials::{Secret, read_text};
+use cybermesh_service::process::blocking;
 use cybermesh_service::time::{now_ms, utc_from_ms};
 use cybermesh_service::{Failure, files};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tokio::sync::Mutex;
 
 use super::body::{inflate, receive};
 use super::rejection::Rejection;
 
 /// A login has at most 256 KiB, enough for the names of some thousand scenarios.
 const LOGIN_BYTES_MAX: usize = 256 * 1024;
+/// A compressed login has at most 32 KiB. So many bytes of empty blocks take 50 ms to inflate.
+const COMPRESSED_BYTES_MAX: usize = 32 * 1024;
 /// A watcher logs in again after an hour, as it does with CrowdSec's own server.
 const LOGIN_MS: u64 = 3_600_000;
+
+static INFLATING: Mutex<()> = Mutex::const_new(());
 
 /// Returns the password in a watcher's credentials file, which gets a random one if it is missing.
 pub(super) fn password(file: &Path, url: &str) -> Result<String, Failure> {
@@ -56,11 +62,11 @@ pub(super) async fn login(
     headers: &HeaderMap,
     body: Body,
 ) -> Result<Value, Rejection> {
-    let body = inflate(
-        headers,
-        receive(body, LOGIN_BYTES_MAX).await?,
-        LOGIN_BYTES_MAX,
-    )?;
+    let body = if headers.contains_key(header::CONTENT_ENCODING) {
+        inflate_in_turn(headers.clone(), receive(body, COMPRESSED_BYTES_MAX).await?).await?
+    } else {
+        receive(body, LOGIN_BYTES_MAX).await?
+    };
     match serde_json::from_slice::<Login>(&body) {
         Ok(login) if Secret::new(login.password.as_bytes()).equals(password) => {
             let expire = utc_from_ms(now_ms().saturating_add(LOGIN_MS));
@@ -77,6 +83,19 @@ pub(super) async fn login(
     }
 }
 
+/// Inflates the body of a stranger. All such bodies share one thread, beside the runtime.
+async fn inflate_in_turn(headers: HeaderMap, body: Bytes) -> Result<Bytes, Rejection> {
+    let turn = INFLATING.lock().await;
+    // The job outlives a client that hangs up, so it holds the turn itself.
+    let inflated = blocking(move || {
+        let _turn = turn;
+        inflate(&headers, body, LOGIN_BYTES_MAX)
+    });
+    inflated
+        .await
+        .map_err(|_| Rejection::unavailable("the gateway is stopping"))?
+}
+
 /// Returns the answer to a route that only keeps a watcher content.
 pub(super) fn fixed_answer(route: &str) -> Option<(StatusCode, Value)> {
     match route {
@@ -84,5 +103,34 @@ pub(super) fn fixed_answer(route: &str) -> Option<(StatusCode, Value)> {
         "usage-metrics" => Some((StatusCode::CREATED, json!({}))),
         "allowlists" => Some((StatusCode::OK, json!([]))),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read as _;
+    use std::pin::pin;
+
+    use flate2::Compression;
+    use flate2::read::GzEncoder;
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn compressed_login_is_small_and_waits_for_its_turn() {
+        let password = Secret::new(b"secret");
+        let headers = HeaderMap::from_iter([(header::CONTENT_ENCODING, "gzip".parse().unwrap())]);
+        let large = login(&password, &headers, vec![0; 33_000].into()).await;
+        assert_eq!(large.err().unwrap().status, StatusCode::PAYLOAD_TOO_LARGE);
+
+        let mut body = Vec::new();
+        let mut encoder = GzEncoder::new(&br#"{"password":"secret"}"#[..], Compression::fast());
+        encoder.read_to_end(&mut body).unwrap();
+        let turn = INFLATING.lock().await;
+        let mut answer = pin!(login(&password, &headers, body.into()));
+        assert!(answer.as_mut().now_or_never().is_none());
+        drop(turn);
+        assert_eq!(answer.await.ok().unwrap()["token"], "secret");
     }
 }
