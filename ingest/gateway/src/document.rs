@@ -20,7 +20,7 @@ use crate::bad_setting;
 use crate::rules::MappingRules;
 
 /// A record has at most 1 MiB, the broker's default limit. The parsed JSON is about ten times
-/// larger.
+/// larger, and 140 times if it consists of tiny objects.
 pub(crate) const RECORD_BYTES_MAX: usize = 1024 * 1024;
 /// A long string keeps 2 KiB at each end, so that its length cannot exhaust the budget of an
 /// expression.
