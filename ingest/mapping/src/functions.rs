@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde_json::{Number, Value};
-use time::UtcDateTime;
+use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::error::Fault;
@@ -134,7 +134,7 @@ impl Unary {
             (Self::Round, _) if value.is_i64() => value.clone(),
             (Self::Round, _) => finite(double(value)?.round())?,
             (Self::UnixMillis, _) => {
-                let time = UtcDateTime::parse(string(value)?, &Rfc3339)
+                let time = OffsetDateTime::parse(string(value)?, &Rfc3339)
                     .map_err(|_| unfit("a time of RFC 3339"))?;
                 (time.unix_timestamp() * 1000 + i64::from(time.millisecond())).into()
             }

@@ -63,6 +63,10 @@ fn additions_to_the_standard_have_their_documented_values() {
         ),
         ("'nothing' in record", json!(false)),
         ("unixMillis('1970-01-02T00:00:00.250Z')", json!(86_400_250)),
+        (
+            "unixMillis('9999-12-31T23:59:59-01:00')",
+            json!(253_402_304_399_000_i64),
+        ),
         ("record.absent.orValue(2)", json!(2)),
         ("record.n * 0.5", json!(1.5)),
         ("{'3': 'x'}[record.n] + {3: 'y'}['3']", json!("xy")),

@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use time::UtcDateTime;
 use time::format_description::well_known::Rfc3339;
+use time::{OffsetDateTime, UtcDateTime};
 
 /// Protobuf's times end with the year 9999, but a producer may sign a later one.
 const MS_MAX: u64 = 253_402_300_799_999;
@@ -68,8 +68,8 @@ impl Serialize for Timestamp {
 
 impl<'de> Deserialize<'de> for Timestamp {
     fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
-        let time =
-            UtcDateTime::parse(&String::deserialize(input)?, &Rfc3339).map_err(D::Error::custom)?;
+        let time = OffsetDateTime::parse(&String::deserialize(input)?, &Rfc3339)
+            .map_err(D::Error::custom)?;
         Ok(Self {
             seconds: time.unix_timestamp(),
             nanos: time.nanosecond() as i32,
