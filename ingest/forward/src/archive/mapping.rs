@@ -161,14 +161,21 @@ fn transaction(decision: &Decision, validators: &ValidatorSet, leaf: &TxLeaf) ->
 /// Adds clear payloads and names to the rows of events, whose signed bytes stay. Fails if the store
 /// does not answer.
 pub(crate) fn decrypt(rows: &mut [TransactionRow], decryptor: &Decryptor) -> Result<(), Failure> {
+    let mut events = Vec::new();
+    for row in rows {
+        if decryptor.is_active()
+            && row.title.is_some()
+            && let Ok(event) = pb::Event::decode(row.payload.as_slice())
+        {
+            events.push((row, event));
+        }
+    }
+
+    // A height is never divided, so a request for each event could exceed the time limit for good.
     let mut names = decryptor.names();
-    for row in rows
-        .iter_mut()
-        .filter(|row| decryptor.is_active() && row.title.is_some())
-    {
-        let Ok(event) = pb::Event::decode(row.payload.as_slice()) else {
-            continue;
-        };
+    names.read_ahead(events.iter().flat_map(|(_, event)| personal_texts(event)))?;
+
+    for (row, event) in events {
         (row.decryption, row.plaintext) = match decryptor.payload(&event, &mut names)? {
             Payload::Unchanged => (None, None),
             Payload::Clear(clear) => (Some("decrypted".to_owned()), Some(clear)),
@@ -196,6 +203,14 @@ pub(crate) fn decrypt(rows: &mut [TransactionRow], decryptor: &Decryptor) -> Res
         row.labels = Some(texts[1].to_string().into_bytes());
     }
     Ok(())
+}
+
+/// Lists the texts of an event that can name a person, each with the event's tenant.
+fn personal_texts(event: &pb::Event) -> impl Iterator<Item = (&str, &str)> {
+    let labels = event.labels.iter().map(|label| &label.value);
+    let person = event.encryption.iter().map(|encryption| &encryption.person);
+    let texts = labels.chain(person).chain([&event.title]);
+    texts.map(|text| (event.tenant.as_str(), text.as_str()))
 }
 
 /// Splits an event, a governance transaction or a redrive into its content and the rest of its

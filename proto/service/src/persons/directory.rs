@@ -192,6 +192,10 @@ impl Backend for DirectoryBackend {
         self.check().map(|()| entry)
     }
 
+    fn get_all(&self, keys: &[String]) -> BackendResult<Vec<Option<Entry>>> {
+        keys.iter().map(|key| self.get(key)).collect()
+    }
+
     fn erase(&self, tenant: &str, name: Option<&str>) -> BackendResult<Vec<String>> {
         let lock = self.lock()?;
         let prefix = key('e', tenant, "");

@@ -88,6 +88,8 @@ pub(super) trait Backend: Send + Sync {
     /// Reads an entry. A store that no gateway has written is an error, or else all its persons
     /// would seem erased.
     fn get(&self, key: &str) -> BackendResult<Option<Entry>>;
+    /// Reads the entries of some pseudonyms like [`Self::get`], in one request.
+    fn get_all(&self, keys: &[String]) -> BackendResult<Vec<Option<Entry>>>;
     /// Notes a name's pseudonym, destroys the entries of all noted pseudonyms, and returns these
     /// pseudonyms.
     fn erase(&self, tenant: &str, name: Option<&str>) -> BackendResult<Vec<String>>;

@@ -12,7 +12,8 @@ mod shared;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
@@ -35,6 +36,8 @@ use entry::{Backend, BackendResult, Entry, key};
 const NAME_BYTES_MAX: usize = 256;
 /// The length of a pseudonym: `p-` and 24 hex digits.
 const PSEUDONYM_BYTES: usize = 26;
+/// One request reads at most 1,024 entries, so that it does not hold up Redis's other clients.
+const REQUEST_KEYS_MAX: usize = 1024;
 /// A gateway destroys the expired entries of a directory every hour.
 const SWEEP_PERIOD: Duration = Duration::from_secs(3600);
 /// A gateway tries every second to mark a Redis database as a store, until it succeeds.
@@ -294,6 +297,7 @@ fn invalid_store(why: impl std::fmt::Display) -> Failure {
 /// The persons of one batch or page. A value that lived longer would outlast an erasure.
 pub struct Names<'a> {
     store: Option<&'a PersonStore>,
+    /// The entries that were read, by their keys in the store.
     known: HashMap<String, Option<Person>>,
 }
 
@@ -307,62 +311,86 @@ impl<'a> Names<'a> {
         }
     }
 
+    /// Reads the persons that these texts name. Each text follows its tenant.
+    ///
+    /// A producer can fill its events with invented pseudonyms, so one request reads many of them.
+    pub fn read_ahead<'t>(
+        &mut self,
+        texts: impl IntoIterator<Item = (&'t str, &'t str)>,
+    ) -> Result<(), Failure> {
+        let Some(store) = self.store else {
+            return Ok(());
+        };
+
+        let mut wanted = BTreeSet::new();
+        for (tenant, text) in texts {
+            for (_, pseudonym) in pseudonyms(text) {
+                let key = key('p', tenant, pseudonym);
+                if !self.known.contains_key(&key) {
+                    wanted.insert(key);
+                }
+            }
+        }
+
+        for keys in Vec::from_iter(wanted).chunks(REQUEST_KEYS_MAX) {
+            let entries = store.checked(store.backend.get_all(keys))?;
+            for (key, entry) in keys.iter().zip(entries) {
+                self.known
+                    .insert(key.clone(), entry.map(|entry| entry.person));
+            }
+        }
+        Ok(())
+    }
+
     /// Finds a person by pseudonym.
     pub fn person(&mut self, tenant: &str, pseudonym: &str) -> Result<Option<&Person>, Failure> {
-        let key = format!("{pseudonym}{tenant}");
-        if let Some(store) = self.store
-            && !self.known.contains_key(&key)
-        {
-            self.known
-                .insert(key.clone(), store.by_pseudonym(tenant, pseudonym)?);
-        }
-        Ok(self.known.get(&key).and_then(Option::as_ref))
+        self.read_ahead([(tenant, pseudonym)])?;
+        let known = self.known.get(&key('p', tenant, pseudonym));
+        Ok(known.and_then(Option::as_ref))
     }
 
     /// Puts names in place of the known pseudonyms in all texts, except in `data`, which must agree
     /// with its payload.
     pub fn restore(&mut self, tenant: &str, value: &mut Value) -> Result<(), Failure> {
-        match value {
-            Value::Array(elements) => {
-                for element in elements {
-                    self.restore(tenant, element)?;
+        let texts = texts_with_pseudonyms(value);
+        self.read_ahead(texts.iter().map(|text| (tenant, text.as_str())))?;
+
+        // An attacker chooses the name, which must neither break a line nor hide or reorder text.
+        let is_invisible = |letter: char| !text_is_clean(letter.encode_utf8(&mut [0; 4]), 1, 4);
+        for text in texts {
+            let original = text.clone();
+            for (range, pseudonym) in pseudonyms(&original) {
+                if let Some(person) = self.person(tenant, pseudonym)? {
+                    text.replace_range(range, &person.name.replace(is_invisible, "?"));
                 }
             }
-            Value::Object(members) => {
-                for (_, member) in members
-                    .iter_mut()
-                    .filter(|(key, member)| *key != "data" || member.is_string())
-                {
-                    self.restore(tenant, member)?;
-                }
-            }
-            Value::String(text) => {
-                // The search runs backwards, so that it never enters a restored name.
-                let starts: Vec<_> = text.rmatch_indices("p-").map(|(start, _)| start).collect();
-                let original = if starts.is_empty() {
-                    String::new()
-                } else {
-                    text.clone()
-                };
-                for range in starts
-                    .into_iter()
-                    .map(|start| start..start + PSEUDONYM_BYTES)
-                {
-                    if let Some(pseudonym) = original
-                        .get(range.clone())
-                        .filter(|found| is_pseudonym(found))
-                        && let Some(person) = self.person(tenant, pseudonym)?
-                    {
-                        // An attacker chooses the name, which must neither break a line nor hide or
-                        // reorder text.
-                        let is_invisible =
-                            |letter: char| !text_is_clean(letter.encode_utf8(&mut [0; 4]), 1, 4);
-                        text.replace_range(range, &person.name.replace(is_invisible, "?"));
-                    }
-                }
-            }
-            _ => {}
         }
         Ok(())
+    }
+}
+
+/// Finds the pseudonyms of a text. The last one comes first, so that a replacement does not move
+/// the others.
+fn pseudonyms(text: &str) -> impl Iterator<Item = (Range<usize>, &str)> {
+    text.rmatch_indices("p-").filter_map(|(start, _)| {
+        let range = start..start + PSEUDONYM_BYTES;
+        let found = text.get(range.clone())?;
+        is_pseudonym(found).then_some((range, found))
+    })
+}
+
+fn texts_with_pseudonyms(value: &mut Value) -> Vec<&mut String> {
+    match value {
+        Value::Array(elements) => elements
+            .iter_mut()
+            .flat_map(texts_with_pseudonyms)
+            .collect(),
+        Value::Object(members) => members
+            .iter_mut()
+            .filter(|(key, member)| *key != "data" || member.is_string())
+            .flat_map(|(_, member)| texts_with_pseudonyms(member))
+            .collect(),
+        Value::String(text) if pseudonyms(text).next().is_some() => vec![text],
+        _ => Vec::new(),
     }
 }

@@ -48,10 +48,20 @@ impl Shared {
     }
 }
 
-fn read(redis: &mut Connection, key: &str) -> BackendResult<Option<Entry>> {
-    let (mark, mut value): (Option<String>, Option<Vec<u8>>) =
-        cmd("MGET").arg(MARK).arg(prefixed(key)).query(redis)?;
+/// Reads one value for each key, and checks the mark of the store in the same request.
+fn values(redis: &mut Connection, keys: &[String]) -> BackendResult<Vec<Option<Vec<u8>>>> {
+    let keys: Vec<_> = keys.iter().map(|key| prefixed(key)).collect();
+    let mut values: Vec<Option<Vec<u8>>> = cmd("MGET").arg(&keys).arg(MARK).query(redis)?;
+    let mark = values.pop().flatten();
     mark.ok_or("no gateway has opened this database as its store")?;
+    if values.len() != keys.len() {
+        return Err("Redis did not answer with one value for each key".into());
+    }
+    Ok(values)
+}
+
+fn read(redis: &mut Connection, key: &str) -> BackendResult<Option<Entry>> {
+    let mut value = values(redis, &[key.to_owned()])?.pop().flatten();
     if key.starts_with('n') && value.is_some() {
         value = cmd("GET").arg(value).query(redis)?;
     }
@@ -122,6 +132,14 @@ impl Backend for Shared {
 
     fn get(&self, key: &str) -> BackendResult<Option<Entry>> {
         self.with(|redis| read(redis, key))
+    }
+
+    fn get_all(&self, keys: &[String]) -> BackendResult<Vec<Option<Entry>>> {
+        let values = self.with(|redis| values(redis, keys))?;
+        Ok(values
+            .iter()
+            .map(|value| value.as_deref().and_then(Entry::decode))
+            .collect())
     }
 
     fn erase(&self, tenant: &str, name: Option<&str>) -> BackendResult<Vec<String>> {

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::sync::Mutex;
 
 use serde_json::json;
 use tempfile::TempDir;
@@ -255,4 +256,59 @@ fn restored_name_has_no_invisible_character_and_is_not_translated_again() {
         record,
         json!({ "title": [format!("a???{alice} and alice, {unknown}")], "data": { "user": alice } })
     );
+}
+
+/// A directory that records the number of keys in each read.
+struct Recording {
+    directory: DirectoryBackend,
+    reads: Mutex<Vec<usize>>,
+}
+
+impl Backend for Recording {
+    fn obtain(
+        &self,
+        candidates: Vec<Entry>,
+        keep_ms: u64,
+        limit: u64,
+    ) -> BackendResult<Vec<Option<Entry>>> {
+        self.directory.obtain(candidates, keep_ms, limit)
+    }
+
+    fn get(&self, key: &str) -> BackendResult<Option<Entry>> {
+        self.reads.lock().unwrap().push(1);
+        self.directory.get(key)
+    }
+
+    fn get_all(&self, keys: &[String]) -> BackendResult<Vec<Option<Entry>>> {
+        self.reads.lock().unwrap().push(keys.len());
+        self.directory.get_all(keys)
+    }
+
+    fn erase(&self, tenant: &str, name: Option<&str>) -> BackendResult<Vec<String>> {
+        self.directory.erase(tenant, name)
+    }
+
+    fn remove_note(&self, tenant: &str, pseudonym: &str) -> BackendResult<()> {
+        self.directory.remove_note(tenant, pseudonym)
+    }
+}
+
+#[test]
+fn thousands_of_invented_pseudonyms_take_few_requests() {
+    let mut local = Local::new(10);
+    let alice = local.pseudonym("alice").unwrap();
+    let recording = Arc::new(Recording {
+        directory: DirectoryBackend(local.path.clone()),
+        reads: Mutex::default(),
+    });
+    local.store.backend = recording.clone();
+
+    let invented: Vec<_> = (0..2500).map(|number| format!("p-{number:024x}")).collect();
+    let mut record = json!([alice, invented, invented.join(" ")]);
+    Names::new(Some(&local.store))
+        .restore("acme", &mut record)
+        .unwrap();
+
+    assert_eq!(record, json!(["alice", invented, invented.join(" ")]));
+    assert_eq!(*recording.reads.lock().unwrap(), [1024, 1024, 453]);
 }
