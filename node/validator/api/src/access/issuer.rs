@@ -44,8 +44,8 @@ struct KeyCache {
     keys: Keys,
     fetched: Option<Instant>,
     attempted: Option<Instant>,
-    /// Whether the newest finished fetch has failed.
-    is_failing: bool,
+    /// The end of the newest finished fetch, if that has failed.
+    failed: Option<Instant>,
 }
 
 impl KeyCache {
@@ -62,8 +62,9 @@ impl KeyCache {
     /// Returns whether a token must wait for a running fetch, because its key is unknown or may be
     /// withdrawn.
     fn awaits_fetch(&self, kid: &str, now: Instant) -> bool {
-        self.key(kid, now).is_err()
-            || (!self.is_failing && is_older(self.fetched, 2 * REFRESH_AFTER, now))
+        // An old failure says nothing: the issuer may have returned, and withdrawn the key.
+        let is_down = !is_older(self.failed, REFRESH_AFTER, now);
+        self.key(kid, now).is_err() || (!is_down && is_older(self.fetched, 2 * REFRESH_AFTER, now))
     }
 
     fn key(&self, kid: &str, now: Instant) -> Result<DecodingKey, Refusal> {
@@ -138,10 +139,10 @@ impl Issuer {
                 let mut cache = lock(&self.cache);
                 cache.keys = keys;
                 cache.fetched = Some(Instant::now());
-                cache.is_failing = false;
+                cache.failed = None;
             }
             Err(error) => {
-                lock(&self.cache).is_failing = true;
+                lock(&self.cache).failed = Some(Instant::now());
                 let cause = error.to_string();
                 let remedy = "check access.issuers and access.issuer_ca; known keys serve for 24 h";
                 tracing::warn!(
@@ -199,7 +200,7 @@ mod tests {
             keys,
             fetched: Some(start),
             attempted: Some(start),
-            is_failing: false,
+            failed: None,
         };
         let tokens = [
             ("b", 9),
@@ -229,10 +230,14 @@ mod tests {
             [599, 600].map(|seconds| cache.awaits_fetch("a", at(seconds))),
             [false, true]
         );
-        cache.is_failing = true;
+        cache.failed = Some(at(301));
         assert!(
             !cache.awaits_fetch("a", at(600)),
             "an issuer that is down must not delay known keys"
+        );
+        assert!(
+            cache.awaits_fetch("a", at(601)),
+            "an old failure must not admit a key that may be withdrawn"
         );
     }
 }
