@@ -96,4 +96,5 @@ pub mod tree;
 pub use context::{administrators_at, is_executing_item};
 pub use events::event::charged_bytes;
 pub use events::replay;
+pub use governance::alone::has_room_without_quorum;
 pub use governance::log_report::LOG_REPORT_INTERVAL_MIN_MS;

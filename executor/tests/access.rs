@@ -208,6 +208,79 @@ fn revocation_by_one_administrator_ends_no_suspension() {
     assert!(row.suspended);
 }
 
+/// Lets one administrator revoke 10,000 names, in transactions that are valid until `until_ms`.
+fn revoke_ten_thousand(chain: &mut TestChain, until_ms: u64, name: fn(u64) -> String) {
+    let id = chain.chain.id;
+    let revocation = |number| {
+        let action = revoke_principal(&name(number));
+        governance(id, until_ms, number, action, &["admin-3"])
+    };
+    for block in 0..10 {
+        let items = (block * 1000..(block + 1) * 1000).map(revocation).collect();
+        let outcomes = chain.block(NOW + block, items);
+        assert_eq!(outcomes, [Code::GovernanceApplied; 1000]);
+    }
+}
+
+fn alone(chain: &mut TestChain, action: Action) -> Code {
+    codes(&decide(chain, action, &["admin-3"]))[0]
+}
+
+#[test]
+fn one_administrator_cannot_add_replay_markers_without_end() {
+    let mut chain = chain();
+    let until_ms = chain.until_ms();
+    revoke_ten_thousand(&mut chain, until_ms, |_| "user:sso/eve".to_owned());
+
+    assert_eq!(
+        alone(&mut chain, revoke_principal("key:ci")),
+        Code::GovernanceQuorumLost
+    );
+    assert_eq!(chain.rows(Space::Seen).len(), 10_000);
+    assert_eq!(
+        act(&mut chain, revoke_principal("key:ci")),
+        Code::GovernanceApplied
+    );
+}
+
+#[test]
+fn one_administrator_cannot_add_principals_without_end_but_still_revokes_known_ones() {
+    let mut chain = chain();
+    revoke_ten_thousand(&mut chain, NOW + 9, |number| format!("user:sso/{number}"));
+    // This block prunes expired markers, so only the principals have no room.
+    chain.block(NOW + 10, Vec::new());
+
+    assert_eq!(
+        alone(&mut chain, revoke_principal("user:sso/eve")),
+        Code::GovernanceQuorumLost
+    );
+    assert_eq!(principal(&chain, "user:sso/eve"), None);
+    assert_eq!(
+        alone(&mut chain, revoke_principal("key:ci")),
+        Code::GovernanceApplied
+    );
+    assert_eq!(
+        act(&mut chain, revoke_principal("user:sso/eve")),
+        Code::GovernanceApplied
+    );
+}
+
+#[test]
+fn one_administrator_cannot_leave_a_marker_that_outlasts_ninety_days() {
+    let mut chain = chain();
+    let id = chain.chain.id;
+    let last_ms = NOW + 90 * 86_400_000;
+    let revocation =
+        |until_ms| governance(id, until_ms, 0, revoke_principal("key:ci"), &["admin-3"]);
+
+    let outcomes = chain.block(NOW, vec![revocation(last_ms + 1), revocation(last_ms)]);
+    assert_eq!(
+        outcomes,
+        [Code::GovernanceQuorumLost, Code::GovernanceApplied]
+    );
+    assert_eq!(chain.rows(Space::Seen).len(), 1);
+}
+
 /// Sets roles without permissions of their own, each given as name, revision and inherited roles.
 fn inherit(chain: &mut TestChain, roles: &[(&str, u64, &[&str])]) -> Code {
     let roles = roles

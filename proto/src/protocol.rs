@@ -58,6 +58,9 @@ pub struct Protocol {
     /// The number of obsolete transaction ids, offenses and validator sets that one step deletes,
     /// each.
     pub pruned_max: usize,
+    /// The number of replay markers, and of principals, from which only a quorum of administrators
+    /// adds more.
+    pub rows_without_quorum_max: u64,
 }
 
 const VERSION_1: Protocol = Protocol {
@@ -76,6 +79,7 @@ const VERSION_1: Protocol = Protocol {
     deadlines_max: 1024,
     scores_per_change: 2,
     pruned_max: 64,
+    rows_without_quorum_max: 10_000,
 };
 
 impl Protocol {

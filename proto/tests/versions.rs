@@ -13,15 +13,15 @@ fn table_of_each_version_is_frozen() {
     for (version, hash) in [
         (
             1,
-            "f49e74ca6734310a2297ac436b562c9413fb942466c04f0d471aab99a345b3fa",
+            "e0907ddc14050de80e863b0216032d165a41c701d2d83430bfadebf4043d45bf",
         ),
         (
             2,
-            "10316ef4a30db8ad30b9d064a96c89899ae4a25721e55dd6f5d2cf1a1ca5db49",
+            "ad2cc2599e5ee41d8a0cd428fe32c92c951154f1504bc78bd280a72331d1dd46",
         ),
         (
             3,
-            "694cfa33193f1a9bd61f781eccbf7f51cf212237b3227bff62aa38aced27061d",
+            "178e1b5cf34b94870bf6b16c300bb05914483418291810a8bc02439ea3ee77fe",
         ),
     ] {
         let table = format!("{:?}", Protocol::of(version).unwrap());

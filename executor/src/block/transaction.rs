@@ -87,7 +87,7 @@ fn execute(
     let completed = ctx.run_atomically(|ctx| match (&item.content, transaction.event) {
         (Content::Bundle(_), Some(decoded)) => event::apply(ctx, sender, decoded),
         (Content::Bundle(_), None) => Err(ViewError::Fault("a bundle has no event".into())),
-        (Content::Governance(signed), _) => code_of(governance::apply(ctx, signed)),
+        (Content::Governance(signed), _) => code_of(governance::apply(ctx, tree, signed)),
         (Content::Evidence(evidence), _) => {
             members::apply_evidence(ctx, evidence, item.raw.bytes())
         }

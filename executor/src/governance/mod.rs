@@ -4,6 +4,7 @@
 //! See `docs/spec/governance.md`.
 
 pub(crate) mod access;
+pub(crate) mod alone;
 pub(crate) mod log_report;
 pub(crate) mod members;
 mod reader;
@@ -27,9 +28,14 @@ use crate::context::{BlockContext, Checked, ensure};
 use crate::registry;
 use crate::registry::agent;
 use crate::rules::policy_change;
+use crate::tree::Tree;
 
-/// Applies a transaction.
-pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> Checked<Code> {
+/// Applies a transaction. `tree` is the state before the block.
+pub(crate) fn apply(
+    ctx: &mut BlockContext<'_>,
+    tree: &Tree,
+    signed: &SignedGovernance,
+) -> Checked<Code> {
     let transaction = signed.transaction();
     let until_ms = transaction.valid_until_ms;
     let replay_marker = keys::seen(until_ms, &signed.id());
@@ -41,7 +47,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> Ch
         !ctx.state.has::<SeenTransaction>(&replay_marker)?,
         Code::GovernanceRepeated,
     )?;
-    ensure(has_quorum(ctx, signed)?, Code::GovernanceQuorumLost)?;
+    ensure(has_quorum(ctx, tree, signed)?, Code::GovernanceQuorumLost)?;
 
     // The outcome is final from here on: a refused transaction must not succeed when it is replayed
     // on a later state.
@@ -70,7 +76,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> Ch
 
 /// Returns whether the signers are a quorum of the current administrators. Voters verified the
 /// signatures at the batch's registry height, and the administrators may have changed since.
-fn has_quorum(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> Result<bool> {
+fn has_quorum(ctx: &mut BlockContext<'_>, tree: &Tree, signed: &SignedGovernance) -> Result<bool> {
     let administrators = ctx.administrators()?;
     let signers = signed.signers();
     let are_administrators = signers.iter().all(|kid| {
@@ -79,7 +85,12 @@ fn has_quorum(ctx: &mut BlockContext<'_>, signed: &SignedGovernance) -> Result<b
             .iter()
             .any(|key_list| key_list.kid() == *kid)
     });
-    Ok(are_administrators && signers.len() >= signed.threshold(administrators.threshold.into()))
+    let threshold = usize::from(administrators.threshold);
+    if !are_administrators || signers.len() < signed.threshold(threshold) {
+        return Ok(false);
+    }
+    Ok(signers.len() >= threshold
+        || alone::has_room_without_quorum(tree, ctx.protocol, ctx.now_ms, signed.transaction()))
 }
 
 /// Deletes the ids of expired transactions and the offenses of lapsed epochs.

@@ -208,7 +208,10 @@ fn is_permanent_refusal<T>(attempt: &Result<T>) -> bool {
 pub(crate) fn is_permanent(code: Code) -> bool {
     matches!(
         code,
-        Code::EventSeqUsed | Code::EventTooManyStreams | Code::ConfigUnsafe
+        Code::EventSeqUsed
+            | Code::EventTooManyStreams
+            | Code::ConfigUnsafe
+            | Code::GovernanceQuorumLost
     ) || code.name().starts_with("auth")
         || (code.class() == Class::NotInBlock && !code.name().starts_with("mempool"))
 }

@@ -3,6 +3,7 @@
 
 use std::fs;
 
+use cybermesh_client::motion::Motion;
 use cybermesh_harness::{Cli, Dev};
 use insta::assert_snapshot;
 use serde_json::Value;
@@ -39,6 +40,22 @@ fn every_change_is_submitted_once_its_signatures_suffice() {
     signature_is_saved_although_no_node_answers(&dev);
     key_is_revoked_by_the_start_of_its_id(&dev);
     client_begins_without_rights(&dev);
+    revocation_without_room_waits_for_a_quorum(&dev);
+}
+
+/// A motion that outlasts 90 days has no room, like every motion in a full state.
+fn revocation_without_room_waits_for_a_quorum(dev: &Dev) {
+    let unsigned = on_first_node(dev, "auth revoke user:sso/eve --motion eve.gov").json_exits(8);
+    assert_eq!(unsigned["agreement"], "0 of 1 required signatures");
+    let usual = Motion::read(&dev.path("eve.gov")).unwrap();
+    let transaction = usual.signed.transaction().clone();
+    let until_ms = transaction.valid_until_ms + 100 * 86_400_000;
+    let lasting =
+        Motion::new(usual.chain(), until_ms, "test", transaction.action.unwrap()).unwrap();
+    fs::write(dev.path("eve.gov"), lasting.bytes).unwrap();
+
+    let alone = on_first_node(dev, format!("gov sign eve.gov {FIRST}")).json_exits(8);
+    assert_eq!(alone["agreement"], "1 of 2 required signatures");
 }
 
 fn last_signature_submits_the_motion(dev: &Dev) {

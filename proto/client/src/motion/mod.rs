@@ -183,7 +183,21 @@ impl Motion {
         if signers.len() < needed {
             return Ok(Stage::NeedsSignatures(needed));
         }
-        self.submit(cluster, within_s).await
+
+        // A single administrator suffices only while the state has room for such changes.
+        let result = self.submit(cluster, within_s).await;
+        let has_no_room = match &result {
+            Ok(Stage::Decided(sent)) => sent.proven.verified.outcome == Code::GovernanceQuorumLost,
+            Ok(Stage::Undecided(failure)) | Err(failure) => {
+                failure.refusal_code() == Some(Code::GovernanceQuorumLost)
+            }
+            Ok(_) => false,
+        };
+        let quorum = usize::from(administrators.threshold);
+        if has_no_room && signers.len() < quorum {
+            return Ok(Stage::NeedsSignatures(quorum));
+        }
+        result
     }
 
     /// Asks all nodes, because a single one could refuse, or hide the current administrators or the

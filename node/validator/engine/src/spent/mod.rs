@@ -14,6 +14,8 @@ use std::collections::BTreeMap;
 
 use cybermesh_executor::registry::agent;
 use cybermesh_executor::registry::agent::Moment;
+use cybermesh_executor::tree::TreeView as _;
+use cybermesh_executor::{administrators_at, has_room_without_quorum};
 use cybermesh_keys::Fast;
 use cybermesh_mempool::CheckedItem;
 use cybermesh_model::parameters::Parameters;
@@ -25,7 +27,7 @@ use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event::Bundle;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::{SignedGovernance, SignedRedrive};
-use cybermesh_proto::{ChainId, Code, Digest, Height, Kid, Refusal};
+use cybermesh_proto::{ChainId, Code, Digest, Height, Kid, Protocol, Refusal};
 use cybermesh_state::{StateError, StateReader, is_final};
 
 use crate::clock;
@@ -150,7 +152,7 @@ fn predict(
     }
 
     let code = match item.item() {
-        Item::Governance(bytes) => governance_outcome(state, bytes.as_slice())?,
+        Item::Governance(bytes) => governance_outcome(state, bytes.as_slice(), now_ms)?,
         Item::Redrive(bytes) => redrive_outcome(state, bytes.as_slice())?,
         // Bundles were handled above, and only this node submits the other kinds.
         Item::Event(_) | Item::Evidence(_) | Item::Report(_) => None,
@@ -165,7 +167,9 @@ fn recent(state: &StateReader) -> Height {
 
 /// Explains why the transaction at `index` of an item can have no effect.
 fn explain(code: Code, item: &CheckedItem, index: u8) -> String {
-    if item.agent_event().is_some() || code == Code::EventWindowFull {
+    if item.agent_event().is_some()
+        || matches!(code, Code::EventWindowFull | Code::GovernanceQuorumLost)
+    {
         return code.meaning().into();
     }
     if code == Code::EventTooManyStreams {
@@ -193,8 +197,13 @@ fn explain(code: Code, item: &CheckedItem, index: u8) -> String {
     }
 }
 
-/// Returns the outcome of a governance transaction that has expired or was decided before.
-fn governance_outcome(state: &StateReader, bytes: &[u8]) -> Result<Option<Code>, StateError> {
+/// Returns the outcome of a governance transaction that has expired, was decided before, or has no
+/// room without a quorum.
+fn governance_outcome(
+    state: &StateReader,
+    bytes: &[u8],
+    now_ms: u64,
+) -> Result<Option<Code>, StateError> {
     let Ok(signed) = SignedGovernance::decode(bytes) else {
         return Ok(None);
     };
@@ -203,16 +212,33 @@ fn governance_outcome(state: &StateReader, bytes: &[u8]) -> Result<Option<Code>,
     // The settled time is never later than the time of the next block, so the transaction would
     // have expired there too.
     let newest = read::<RecentRoots>(state, &keys::recent(state.newest().height))?;
-    if newest.is_some_and(|roots| until_ms < roots.settled_ms) {
+    let settled_ms = newest.map_or(0, |roots| roots.settled_ms);
+    if until_ms < settled_ms {
         return Ok(Some(Code::GovernanceExpired));
     }
 
     let seen = read::<SeenTransaction>(state, &keys::seen(until_ms, &signed.id()))?;
-    Ok(if seen.is_some() {
-        Some(Code::GovernanceRepeated)
-    } else {
-        None
-    })
+    if seen.is_some() {
+        return Ok(Some(Code::GovernanceRepeated));
+    }
+
+    // A transaction's id omits its signatures. In the mempool, a copy that must fail would thus keep
+    // out the copy with a quorum.
+    let rows = state.current();
+    let lacks_quorum = administrators_at(&rows, rows.height())?
+        .is_some_and(|set| signed.signers().len() < usize::from(set.threshold));
+    let now_ms = now_ms.max(settled_ms);
+    if lacks_quorum
+        && !has_room_without_quorum(
+            rows.tree(),
+            &Protocol::RELEASED,
+            now_ms,
+            signed.transaction(),
+        )
+    {
+        return Ok(Some(Code::GovernanceQuorumLost));
+    }
+    Ok(None)
 }
 
 /// Returns the outcome of a redrive that can have no effect.

@@ -1,14 +1,19 @@
 //! Tests of the replay protection, with a real state store.
 
 use cybermesh_blocks::{BlockShape, TestBlock, block_with_state};
-use cybermesh_executor::tree::TreeView as _;
 use cybermesh_fixtures::events::{anomaly, bundle, signed, signed_redrive};
+use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_keys::Signer as _;
+use cybermesh_model::rows::PrincipalRow;
 use cybermesh_model::view::Writes;
 use cybermesh_proto::consensus::ItemKind;
-use cybermesh_proto::message::pb::control::v1::{GapProof, Redrive};
+use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
+use cybermesh_proto::message::pb::control::v1::{
+    self as control, GapProof, GovernanceTransaction, Redrive, RevokePrincipal,
+};
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::wire::encode_canonical;
+use prost::Message as _;
 
 use super::*;
 use crate::test_node::TestNode;
@@ -100,6 +105,52 @@ fn jump_is_admitted_and_a_stream_beyond_the_limit_is_not() {
     assert_eq!(
         answer(&node, event(&node, 64, 1 << 40)),
         "event.too_many_streams"
+    );
+}
+
+/// Returns the revocation of an unknown user, which these administrators have signed.
+fn revocation(node: &TestNode, signers: &[&str]) -> Item {
+    let transaction = GovernanceTransaction {
+        chain: node.shared.genesis.chain().0.as_bytes().to_vec(),
+        valid_until_ms: clock::now().ms() + 86_400_000,
+        nonce: vec![0; 16],
+        reason: "stolen".into(),
+        action: Some(Action::RevokePrincipal(RevokePrincipal {
+            name: "user:sso/eve".into(),
+        })),
+    };
+    let mut bytes = control::SignedGovernance {
+        transaction: transaction.encode_to_vec(),
+        signatures: Vec::new(),
+    }
+    .encode_to_vec();
+    for name in signers {
+        let signer = NamedSigner::validator(name);
+        let motion = SignedGovernance::decode_proposed(&bytes).unwrap();
+        let signatures = signer.sign(&motion.signing_bytes()).unwrap();
+        bytes = motion.signed_by(signer.key_list().kid(), signatures);
+    }
+    ItemKind::Governance.item(bytes).unwrap()
+}
+
+#[test]
+fn revocation_without_room_is_admitted_only_with_a_quorum() {
+    let mut node = TestNode::new();
+    assert_eq!(answer(&node, revocation(&node, &["admin-1"])), "admitted");
+
+    let principals = (0..10_000).map(|number| {
+        let key = keys::by_name(Space::Principals, &format!("user:sso/{number:05}"));
+        (key, Some(encode_canonical(&PrincipalRow::default())))
+    });
+    write_rows(&mut node, principals.collect());
+
+    assert_eq!(
+        answer(&node, revocation(&node, &["admin-1"])),
+        "governance.quorum_lost"
+    );
+    assert_eq!(
+        answer(&node, revocation(&node, &["admin-1", "admin-2"])),
+        "admitted"
     );
 }
 
