@@ -2,7 +2,7 @@
 # `make install` copies `cybermesh` to $PREFIX/bin, and RocksDB to $PREFIX/lib/cybermesh. The default, /usr/local/bin,
 # is on the path of `sudo`. Run the target without sudo: the script asks for it when it copies.
 #
-# The default PROFILE is that of `make demo`, whose build is reused. PROFILE=release compiles for about 25 minutes on
+# The default PROFILE is that of `make demo`, whose build is reused. PROFILE=release compiles for about 20 minutes on
 # 2 cores, and gives the faster binary that lasting clusters and busy logs need.
 . "$(dirname "$0")/steps.sh"
 profile=${PROFILE:-dev}
@@ -25,7 +25,7 @@ copy() {
     $sudo mkdir -p "$directory" && $sudo install "$staged/bin/cybermesh" "$directory/" && rm -r "$staged" && "$directory/cybermesh" --version
 }
 
-if [ "$profile" = dev ]; then announce trial/cybermesh 8; else announce dist/release/cybermesh 25; fi
+if [ "$profile" = dev ]; then announce trial/cybermesh 8; else announce dist/release/cybermesh 20; fi
 begin install install
 build_binary "$profile" || finish
 step copy copy || finish
