@@ -39,8 +39,8 @@ enum Command {
     List(fleet::List),
     /// Remove an agent and revoke its key, or withdraw a ticket.
     ///
-    /// One administrator suffices. The host keeps each of its rules until that rule expires.
-    /// Another agent can then take the path.
+    /// One administrator usually suffices. The host keeps each of its rules until that rule
+    /// expires. Another agent can then take the path.
     Remove(fleet::Remove),
 }
 

@@ -53,7 +53,7 @@ enum Command {
     /// until they expire, so run `auth revoke` first if a key was stolen. A new API key ends a
     /// suspension, and needs a quorum.
     Renew(Renew),
-    /// Refuse all current credentials of a principal. One administrator suffices.
+    /// Refuse all current credentials of a principal. One administrator usually suffices.
     ///
     /// The grants stay, and apply to later credentials, such as the token of a user's next login.
     /// API keys stay revoked until `auth renew` replaces them or `auth resume` restores them.
