@@ -110,6 +110,9 @@ impl<'a> Fleet<'a> {
             attacker.dropped += u64::from(is_dropped);
         }
 
+        // Encoding an event costs as much as applying it, so both rehearsals share that work.
+        let signed = self.together.sign(event)?;
+
         // Once one host has stopped the subject, its further events cannot change that answer.
         if !attacker.is_stopped_alone
             && let Some(host) = host
@@ -117,7 +120,7 @@ impl<'a> Fleet<'a> {
             && let Some(alone) = rehearsals.get_mut(host)
         {
             self.rows_alone -= alone.rows;
-            let fits = alone.event(event.clone()).is_ok();
+            let fits = alone.apply(&signed).is_ok();
             self.rows_alone += alone.rows;
             attacker.is_stopped_alone = alone.blocks_of(&subject).is_some();
 
@@ -129,7 +132,7 @@ impl<'a> Fleet<'a> {
 
         // A host that drops the packets logs nothing, so the policies would not see this event.
         if !is_dropped {
-            self.together.event(event)?;
+            self.together.apply(&signed)?;
         }
         Ok(())
     }

@@ -60,6 +60,8 @@ pub struct Rehearsal<'a> {
     pub(crate) rows: usize,
     /// The keys, beginning with that of the next event.
     kids: Vec<Kid>,
+    /// The sequence number of the last signed event.
+    last_seq: u64,
     now_ms: u64,
     /// The number of events until the next compaction.
     until_compaction: usize,
@@ -100,6 +102,7 @@ impl<'a> Rehearsal<'a> {
             replay,
             rows: 0,
             kids,
+            last_seq: 0,
             now_ms: 0,
             until_compaction: 0,
         })
@@ -107,25 +110,37 @@ impl<'a> Rehearsal<'a> {
 
     /// Applies an event in a block of its own, and returns its outcome. The clock never goes back.
     pub fn event(&mut self, event: Event) -> Result<Code, WhatIfError> {
+        let signed = self.sign(event)?;
+        self.apply(&signed)
+    }
+
+    /// Gives an event the next number and the next key. Every rehearsal with the same keys can
+    /// apply the result.
+    pub(crate) fn sign(&mut self, event: Event) -> Result<SignedEvent, Refusal> {
+        self.last_seq += 1;
+        let signed = blank_signed(event, self.kids[0], self.last_seq)?;
+        // The keys take turns.
+        self.kids.rotate_left(1);
+        Ok(signed)
+    }
+
+    /// Applies a signed event like [`Self::event`].
+    pub(crate) fn apply(&mut self, signed: &SignedEvent) -> Result<Code, WhatIfError> {
         self.events += 1;
         self.compact_if_due()?;
 
-        let event_ms = event.created_at_ms;
-        let title = event.title.clone();
+        let event_ms = signed.event().created_at_ms;
         self.late += u64::from(event_ms < self.now_ms);
         self.now_ms = self.now_ms.max(event_ms);
         self.replay.advance(Height::new(self.events), event_ms)?;
         // The event has not caused the expiries that were due, so their changes are discarded.
         self.replay.take_changes();
 
-        // The keys take turns.
-        let signed = blank_signed(event, self.kids[0], self.events)?;
-        let (code, _) = self.replay.event(&signed)?;
-        self.kids.rotate_left(1);
+        let (code, _) = self.replay.event(signed)?;
         self.denied += u64::from(code == Code::PolicyDenied);
 
         for change in self.replay.take_changes().history {
-            self.note(change, event_ms, &title);
+            self.note(change, event_ms, &signed.event().title);
         }
         Ok(code)
     }

@@ -30,6 +30,16 @@ use crate::rules::due;
 /// A state in memory.
 pub struct Replay<'a> {
     ctx: BlockContext<'a>,
+    /// The policies of the last event's key, which usually sends the next event too.
+    last_key: Option<LastKey>,
+}
+
+/// No event changes a policy or the groups of a key, so the lookup holds for all events of these
+/// terms.
+struct LastKey {
+    kid: Kid,
+    terms_from: Height,
+    policies: KeyPolicies,
 }
 
 /// What has happened since the last call of [`Replay::take_changes`].
@@ -78,6 +88,7 @@ impl<'a> Replay<'a> {
 
         Ok(Self {
             ctx: BlockContext::of_state(chain, signatures, state)?,
+            last_key: None,
         })
     }
 
@@ -93,6 +104,8 @@ impl<'a> Replay<'a> {
 
     /// Frees the memory of deleted rows, and returns the number of the remaining rows.
     pub fn compact(&mut self) -> usize {
+        // The policies name their rows by slot, and the compaction moves all slots.
+        self.last_key = None;
         self.ctx.state.compact()
     }
 
@@ -109,17 +122,26 @@ impl<'a> Replay<'a> {
         let Some(terms) = terms_at_height.or(row.terms.first()) else {
             return Ok((Code::AuthnDenyRevoked, None));
         };
+        let terms_from = terms.from;
         let producer = ProducerEntry::new(kid, row, terms);
+        let key = match self.last_key.take() {
+            Some(last) if last.kid == kid && last.terms_from == terms_from => last,
+            _ => LastKey {
+                kid,
+                terms_from,
+                policies: KeyPolicies::look_up(&mut self.ctx, &producer)?,
+            },
+        };
+        let policies = &self.last_key.insert(key).policies;
 
         let subject = subject_of(signed);
         let decoded = DecodedEvent {
             signed,
             subject: subject.as_ref(),
         };
-        let policies = KeyPolicies::look_up(&mut self.ctx, &producer)?;
         match self
             .ctx
-            .run_atomically(|ctx| event::apply_effect(ctx, decoded, &producer, &policies))?
+            .run_atomically(|ctx| event::apply_effect(ctx, decoded, &producer, policies))?
         {
             Some(outcome) => Ok((outcome.code, outcome.denial)),
             None => Ok((Code::ExecutorFault, None)),

@@ -233,16 +233,21 @@ impl<R: Row> RowCache<R> {
     pub(super) fn compact(&mut self) -> usize {
         let mut old = std::mem::take(self);
         self.changes = old.changes;
-        for (key, index) in old.indices {
-            if let Some(row) = old.slots.get_mut(index).and_then(|slot| slot.now.take()) {
-                self.indices.insert(key, self.slots.len());
-                self.slots.push(Slot {
-                    now: Some(row),
-                    stored: None,
-                    changed: true,
-                });
-            }
-        }
+
+        // The keys stay in their map, because a new map would have to compare them all again.
+        old.indices.retain(|_, index| {
+            let Some(row) = old.slots.get_mut(*index).and_then(|slot| slot.now.take()) else {
+                return false;
+            };
+            *index = self.slots.len();
+            self.slots.push(Slot {
+                now: Some(row),
+                stored: None,
+                changed: true,
+            });
+            true
+        });
+        self.indices = old.indices;
         self.slots.len()
     }
 
