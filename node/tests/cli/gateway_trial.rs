@@ -317,6 +317,21 @@ fn log_in_reverse_order_gives_the_same_blocks() {
     );
 }
 
+/// The events pass between two threads in batches, and the rehearsals are compacted twice.
+#[test]
+fn each_event_of_a_long_log_counts_once() {
+    let mut log = String::new();
+    for number in 0..500 {
+        let address = format!("44.0.{}.{}", number / 256, number % 256);
+        log += &failures("web-1", 0, &address, number..number + 5);
+    }
+
+    let report = check("--sshd log --limit 1000", &[("log", &log)]);
+
+    assert_eq!(report["attempts"], 2500);
+    assert_eq!(blocked(&report).len(), 500);
+}
+
 #[test]
 fn millions_of_blank_lines_do_not_stall_the_check() {
     let log = "\n".repeat(2_000_000) + &failures("web-1", 0, LOUD, 0..5);

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
+use std::sync::Arc;
 
 /// A directory remembers 256 devices. More than one already show that it is a log server's.
 const DEVICES_MAX: usize = 256;
@@ -18,21 +18,21 @@ pub(super) struct Hosts(BTreeMap<PathBuf, DirectoryHosts>);
 #[derive(Default)]
 struct DirectoryHosts {
     /// The hosts that records have named.
-    devices: BTreeSet<Rc<str>>,
+    devices: BTreeSet<Arc<str>>,
     /// The logs whose records name no host, without the suffixes of a rotation.
-    unnamed: BTreeSet<Rc<str>>,
+    unnamed: BTreeSet<Arc<str>>,
 }
 
 impl Hosts {
     /// Notes that a record of this log names a device, and returns the name.
-    pub(super) fn note_device(&mut self, log: &Path, device: &str) -> Rc<str> {
+    pub(super) fn note_device(&mut self, log: &Path, device: &str) -> Arc<str> {
         let devices = &mut self.directory(log).devices;
         if let Some(known) = devices.get(device) {
-            return Rc::clone(known);
+            return Arc::clone(known);
         }
-        let name: Rc<str> = device.into();
+        let name: Arc<str> = device.into();
         if devices.len() < DEVICES_MAX {
-            devices.insert(Rc::clone(&name));
+            devices.insert(Arc::clone(&name));
         }
         name
     }
@@ -46,14 +46,14 @@ impl Hosts {
 
     /// Returns the device for the name of an unnamed log, if its directory has one of each. Any
     /// other name stays.
-    pub(super) fn resolve(&self, host: Rc<str>) -> Rc<str> {
+    pub(super) fn resolve(&self, host: Arc<str>) -> Arc<str> {
         let Some(DirectoryHosts { devices, unnamed }) = self.0.get(parent_of(Path::new(&*host)))
         else {
             return host;
         };
         match devices.first() {
             Some(device) if devices.len() == 1 && unnamed.len() == 1 && unnamed.contains(&host) => {
-                Rc::clone(device)
+                Arc::clone(device)
             }
             _ => host,
         }

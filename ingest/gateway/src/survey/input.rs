@@ -29,10 +29,10 @@ const UNPACKERS: [(&[u8], &str); 3] = [
     (b"BZh", "bzip2"),
 ];
 
-pub(super) type Records = Box<dyn Iterator<Item = io::Result<Vec<u8>>>>;
+pub(super) type Records = Box<dyn Iterator<Item = io::Result<Vec<u8>>> + Send>;
 
 /// Returns the records of `input`, which has the content of `path`.
-pub(super) fn records(path: &Path, input: Box<dyn Read>) -> io::Result<Records> {
+pub(super) fn records(path: &Path, input: Box<dyn Read + Send>) -> io::Result<Records> {
     let mut input = BufReader::new(unpacked(path, input)?);
 
     // Many logs are open at once, so only a log that may be one JSON value is read ahead.
@@ -74,7 +74,7 @@ fn may_begin_document(first_line: &[u8]) -> bool {
     }
 }
 
-fn unpacked(path: &Path, mut input: Box<dyn Read>) -> io::Result<Box<dyn Read>> {
+fn unpacked(path: &Path, mut input: Box<dyn Read + Send>) -> io::Result<Box<dyn Read + Send>> {
     let mut start = Vec::new();
     input
         .by_ref()

@@ -11,7 +11,7 @@ mod input;
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::PathBuf;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use cybermesh_client::UnsignedEvent;
@@ -37,7 +37,7 @@ struct Log<'a> {
     mapping: &'a Mapping,
     records: Records,
     /// The host of the records that name none.
-    host: Rc<str>,
+    host: Arc<str>,
     reads_device: bool,
     /// The number of the last read record, from 1.
     number: u64,
@@ -54,7 +54,7 @@ pub struct Sighting {
     /// The event, without its payload.
     pub event: Event,
     /// The name of the host, or else the path of its log without the suffixes of a rotation.
-    pub host: Rc<str>,
+    pub host: Arc<str>,
     /// Whether another log has the same attempt. The jail `sshd` finds its failures in sshd's own
     /// log.
     pub is_echo: bool,
@@ -119,7 +119,7 @@ pub struct Survey<'a> {
 
 impl<'a> Survey<'a> {
     /// Adds a log, which may be compressed.
-    pub fn add(&mut self, path: PathBuf, mapping: &'a Mapping, input: Box<dyn Read>) {
+    pub fn add(&mut self, path: PathBuf, mapping: &'a Mapping, input: Box<dyn Read + Send>) {
         self.mappings.push(mapping);
         let records = match records(&path, input) {
             Ok(records) => records,
@@ -316,7 +316,7 @@ impl<'a> Survey<'a> {
         let host = if names_host {
             self.hosts.note_device(&log.path, &event.device_id)
         } else {
-            Rc::clone(&log.host)
+            Arc::clone(&log.host)
         };
         let is_echo = watches_sshd(label(&event, "jail"))
             && self

@@ -2,6 +2,7 @@
 //! `docs/reference/presets.md`.
 
 mod logs;
+mod replay;
 mod report;
 
 use std::collections::BTreeSet;
@@ -9,7 +10,7 @@ use std::path::PathBuf;
 
 use clap::{Arg, Args};
 use cybermesh_answers::policy_text;
-use cybermesh_gateway::{CONFIG_REMEDY, Settings, Sighting};
+use cybermesh_gateway::{CONFIG_REMEDY, Settings};
 use cybermesh_model::chain::Chain;
 use cybermesh_model::policy::Policy;
 use cybermesh_model::rows::{Groups, KeyRow};
@@ -20,16 +21,13 @@ use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::wire::Text;
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
-use cybermesh_service::time::now_ms;
 
 use self::report::Report;
 use super::sources::SourceArgs;
 use crate::shared::first_changes::named_policies;
 use crate::shared::nodes::NodeArgs;
-use crate::terminal::{Answer, progress};
+use crate::terminal::Answer;
 
-/// The progress is told after every 1,000 steps, because a text for each would slow the replay.
-const PROGRESS_STEPS: u64 = 1000;
 /// The options whose values are logs.
 const LOG_OPTIONS: [&str; 7] = [
     "suricata", "zeek", "wazuh", "falco", "sshd", "fail2ban", "ocsf",
@@ -110,29 +108,7 @@ pub(super) fn run(arguments: &Check) -> Result<Answer, Failure> {
     let mut fleet =
         Fleet::new(&chain, policies, key(arguments, &settings)?).map_err(replay_failure)?;
 
-    let started_ms = now_ms();
-    let mut period_ms = None;
-    let mut steps = 0_u64;
-    while !survey.is_finished() {
-        if let Some(Sighting {
-            event,
-            host,
-            is_echo,
-        }) = survey.step(started_ms)
-        {
-            let time_ms = event.created_at_ms;
-            let (first_ms, last_ms) = period_ms.unwrap_or((time_ms, time_ms));
-            period_ms = Some((first_ms.min(time_ms), last_ms.max(time_ms)));
-            fleet.event(event, &host, is_echo).map_err(replay_failure)?;
-        }
-        steps += 1;
-        if steps.is_multiple_of(PROGRESS_STEPS) {
-            progress::say(format!(
-                "{} records read, {} events replayed",
-                survey.records, fleet.together.events
-            ));
-        }
-    }
+    let period_ms = replay::run(&mut survey, &mut fleet).map_err(replay_failure)?;
 
     let report = Report {
         arguments,
