@@ -91,7 +91,7 @@ provide() {
         root) logged unshare --pid --fork --mount-proc --net true || echo 'run as root, with the right to make namespaces' ;;
         install | age | faketime | softhsm | java | delay | guides | journal | plots | packages) ;;
         # scripts/suites.sh builds these.
-        demo | earlier | optimised | simulator) ;;
+        demo | earlier | optimised | planted | simulator) ;;
         *) die "$1 is not a need" 'look at the names in scripts/needs.sh' ;;
     esac
 }

@@ -86,6 +86,9 @@ provide_needs() {
     if is_provided earlier && step 'earlier binary' bash scripts/earlier.sh; then
         EARLIER_BINARIES=$(tail -n 1 "$LOGS/earlier binary.log") && export EARLIER_BINARIES
     fi
+    if is_provided planted && step 'planted faults' bash scripts/planted.sh; then
+        export PLANTED_BINARIES=$CARGO_TARGET_DIR/planted/debug
+    fi
     if is_provided simulator; then
         step 'optimised simulator' cargo build --release -p cybermesh-sim -p cybermesh-checker $LOCKED || finish
     fi

@@ -18,7 +18,7 @@ step verifier sh scripts/wasm.sh || finish
 [ "$profile" != gate ] || check_all
 if [[ $profile =~ ^(quick|test)$ && -z ${ONLY:-} ]]; then
     crates=("${EVERYDAY[@]}") binaries=''
-    epilogue='`make gate` adds the lints, the other tests with node processes, planted faults, flipped bits, the model check,
+    epilogue='`make gate` adds the lints, the other tests with node processes, flipped bits, the model check,
 Python, Go, Apache Kafka, a browser, nftables, a split network and the guides. Run it before you land a change.'
 fi
 choose --profile "$profile" ${ONLY:+--ignore-default-filter}

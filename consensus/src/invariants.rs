@@ -60,7 +60,6 @@
 use core::cmp::Ordering;
 
 use cybermesh_proto::consensus::{AttestationStatement, Header, Qc, Signed, Slotted, Tc};
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{Height, TimeUs, View};
 
 use crate::record::SafetyRecord;
@@ -84,9 +83,7 @@ pub(crate) fn extends(header: &Header, qc: &Qc) -> bool {
     let header_names_qc = header.qc_hash == qc.hash(header.chain);
     let qc_is_of_earlier_view = qc.epoch == header.epoch && qc.view < header.view;
 
-    qc_is_of_earlier_view
-        && header_names_qc
-        && (qc_certifies_parent || planted(Fault::ParentUntied))
+    qc_is_of_earlier_view && header_names_qc && qc_certifies_parent
 }
 
 /// R2: a block needs the previous view's QC, or the previous view's TC with no claim above the
@@ -99,14 +96,14 @@ pub(crate) fn follows(header: &Header, qc: &Qc, tc: Option<&Tc>) -> bool {
 
     // R2: no honest timeout claims less than its author's lock, so this comparison enforces the
     // locks of the other validators. A block on an older QC could abandon a decided block.
-    let qc_covers_claims = qc.view >= tc.highest_claim() || planted(Fault::IgnoreTcQc);
+    let qc_covers_claims = qc.view >= tc.highest_claim();
     tc_is_of_previous_view && qc_covers_claims
 }
 
 /// R2: a validator votes at most once per view, and never after its timeout.
 pub(crate) fn not_voted(record: &SafetyRecord, view: View) -> bool {
     // R2: a timeout raises `last_voted_view` too, so one comparison checks both conditions.
-    view > record.last_voted_view || planted(Fault::ForgetLastVoted)
+    view > record.last_voted_view
 }
 
 /// R3: the lock after a vote.
@@ -122,8 +119,7 @@ pub(crate) fn may_time_out(record: &SafetyRecord, view: View) -> bool {
     let has_no_later_vote = view >= record.last_voted_view;
     // R4: the timeout will claim `high_qc`. A claim below the lock could let the next leader
     // abandon a block that this validator has helped to decide.
-    let claim_covers_lock =
-        record.high_qc.view >= record.lock_view || planted(Fault::TimeoutSkipsLock);
+    let claim_covers_lock = record.high_qc.view >= record.lock_view;
 
     is_first_timeout && has_no_later_vote && is_justified(record, view) && claim_covers_lock
 }
@@ -141,16 +137,15 @@ pub(crate) fn may_attest(
 
     // R17: after its timeout, a validator attests only decided blocks. It could otherwise help to
     // decide the block, while its timeout helps to certify a sibling.
-    let before_timeout =
-        statement.view > record.highest_timeout_view || planted(Fault::AttestAfterTimeout);
-    before_timeout || (decided && !planted(Fault::DecidedNotAttestedAfterTimeout))
+    let before_timeout = statement.view > record.highest_timeout_view;
+    before_timeout || decided
 }
 
 /// R7: a certified child decides its certified parent if their views are consecutive.
 pub(crate) fn decides(parent: &BlockInfo, child: &BlockInfo) -> bool {
     // R7: consecutive heights are not enough. A view between the two blocks may have certified a
     // competing block, on which a later leader could build.
-    parent.view.next() == child.view || planted(Fault::DecideOnHeight)
+    parent.view.next() == child.view
 }
 
 /// R9: checks the lower bound of a timestamp. The core applies this check once, when the header
@@ -158,7 +153,6 @@ pub(crate) fn decides(parent: &BlockInfo, child: &BlockInfo) -> bool {
 pub(crate) fn is_recent(header: &Header, clock: TimeUs, tolerance_us: u64) -> bool {
     // R9: without a lower bound, a Byzantine leader could hold block time back.
     header.time_us.get() >= clock.get().saturating_sub(tolerance_us)
-        || planted(Fault::NoLowerTimeBound)
 }
 
 /// R9: returns the µs by which a timestamp exceeds the upper bound. A timestamp one µs after the
@@ -177,8 +171,7 @@ pub(crate) fn early_by(header: &Header, parent: TimeUs, clock: TimeUs, drift_us:
 
 /// R14: whether a voter accepts payload at this height above this anchor.
 pub(crate) fn payload_fits(height: Height, anchor: Height, lag: u64) -> bool {
-    // R14
-    height.get() <= anchor.get().saturating_add(lag) || planted(Fault::OrderingUnbounded)
+    height.get() <= anchor.get().saturating_add(lag)
 }
 
 /// R15: returns whether the record covers a statement that carries this node's signature.
@@ -209,8 +202,7 @@ pub(crate) fn covers<S: Slotted>(record: &SafetyRecord, shown: &S, newest: Optio
 
 /// R11: returns whether one author signed two different statements for one slot.
 pub(crate) fn equivocates<S: Slotted>(first: &Signed<S>, second: &Signed<S>) -> bool {
-    let same_epoch =
-        first.statement.epoch() == second.statement.epoch() || planted(Fault::EpochlessStatements);
+    let same_epoch = first.statement.epoch() == second.statement.epoch();
     let same_slot = first.author == second.author
         && first.statement.chain() == second.statement.chain()
         && same_epoch
@@ -218,8 +210,7 @@ pub(crate) fn equivocates<S: Slotted>(first: &Signed<S>, second: &Signed<S>) -> 
 
     // R11: different signatures over equal content are not evidence. ML-DSA signing is randomised,
     // so an honest validator that signs a statement again produces other bytes.
-    let differ = first.statement.content() != second.statement.content()
-        || (planted(Fault::CompareSignatures) && first.signature != second.signature);
+    let differ = first.statement.content() != second.statement.content();
     same_slot && differ
 }
 

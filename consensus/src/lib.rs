@@ -249,6 +249,7 @@
 pub mod codec;
 mod config;
 mod core;
+pub mod coverage;
 mod effect;
 mod input;
 mod invariants;
@@ -270,3 +271,9 @@ pub use pace::Load;
 pub use record::{Generation, RecordState, SafetyRecord};
 pub use rotation::Quarantine;
 pub use watermark::AttestationWatermark;
+
+/// The features for tests with which this crate was compiled. A default build has none.
+pub const TEST_HOOKS: &[&str] = &[
+    #[cfg(feature = "simulation")]
+    "simulation",
+];

@@ -6,10 +6,10 @@
 use core::time::Duration;
 use std::collections::BTreeSet;
 
-use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::{Epoch, ValidatorIndex, View};
 
 use crate::config::Config;
+use crate::coverage::reached;
 use crate::effect::Effect;
 use crate::input::Timer;
 
@@ -105,7 +105,7 @@ impl Pacemaker {
         demand: Option<BlockDemand>,
     ) -> Option<Effect> {
         // R13: the core calls this after every input, and must not restart a running timer.
-        if demand == self.demand || (demand < self.demand && planted(Fault::TimersDoNotLookAgain)) {
+        if demand == self.demand {
             return None;
         }
         self.demand = demand;

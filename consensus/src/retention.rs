@@ -17,7 +17,6 @@
 
 use std::time::Duration;
 
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{Height, TimeUs};
 
 use crate::config::micros;
@@ -181,11 +180,7 @@ impl Retention {
             .saturating_mul(WINDOWS_KEPT + 1)
             .saturating_add(1);
 
-        let heights = if planted(Fault::PruneIgnoresConsensus) {
-            0
-        } else {
-            for_batches.max(for_leaders)
-        };
+        let heights = for_batches.max(for_leaders);
         Height::new(
             kept.settled
                 .get()

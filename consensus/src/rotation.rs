@@ -17,8 +17,9 @@
 use core::cmp::Reverse;
 
 use cybermesh_proto::consensus::{Header, IndexSet, faults};
-use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::{Height, ValidatorIndex, View};
+
+use crate::coverage::reached;
 
 /// The distance from the current window to the oldest assessed window.
 const OLDEST: u64 = 9;
@@ -101,11 +102,7 @@ pub(crate) fn left_out(
     quarantines: &[Quarantine],
 ) -> IndexSet {
     // R12: at most f validators are left out, so honest leaders keep more than half of the turns.
-    let left_out_max = if planted(Fault::ExclusionUncapped) {
-        n.saturating_sub(1)
-    } else {
-        faults(n)
-    };
+    let left_out_max = faults(n);
     let quarantined = quarantined(n, window, chain, root, quarantines);
     let inactive = inactive(n, window, chain);
 

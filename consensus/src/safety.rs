@@ -19,10 +19,10 @@ use cybermesh_proto::consensus::{
     TimeoutStatement, Vote, VoteStatement,
 };
 use cybermesh_proto::keys::ValidatorSignature;
-use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::wire::Blob;
 use cybermesh_proto::{Epoch, Height, View};
 
+use crate::coverage::reached;
 use crate::effect::{Effect, ToSign};
 use crate::input::SignedStatement;
 use crate::invariants;
@@ -91,6 +91,11 @@ impl Safety {
 
     pub(crate) fn record(&self) -> &SafetyRecord {
         &self.record
+    }
+
+    #[cfg(feature = "simulation")]
+    pub(crate) fn record_mut(&mut self) -> &mut SafetyRecord {
+        &mut self.record
     }
 
     /// Raises `high_qc`, and returns whether `qc` was newer.
@@ -177,12 +182,7 @@ impl Safety {
         self.record.last_voted_view = self.record.last_voted_view.max(view);
 
         let record = &self.record;
-        let skips_lock = planted(Fault::TimeoutSkipsLock) && record.high_tc.is_some();
-        let hqc_view = if skips_lock {
-            View::ZERO
-        } else {
-            record.high_qc.view
-        };
+        let hqc_view = record.high_qc.view;
         let hqc_block = record.high_qc.block;
         let statement = TimeoutStatement {
             chain: record.chain,
@@ -387,11 +387,7 @@ impl Safety {
     /// R15: sets the fence. `reported` is m, the highest view in the recovery reports.
     pub(crate) fn fence(&mut self, reported: View) -> Effect {
         // R15: this node may have signed in any view up to m + 1.
-        let fence = if planted(Fault::RejoinVotesAtOnce) {
-            View::ZERO
-        } else {
-            reported.next()
-        };
+        let fence = reported.next();
         self.record.state = RecordState::Fenced;
         self.record.fence = fence;
 

@@ -15,7 +15,6 @@ use cybermesh_proto::consensus::{
     Attestation, Claim, Committee, Evidence, Pair, ProposalStatement, Qc, QuorumSignatures, Signed,
     Slotted, Tc, TimeoutStatement, Vote, VoteStatement,
 };
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{Epoch, ItemId, ValidatorIndex, View};
 
@@ -143,9 +142,7 @@ impl Tally {
         // R5: a timeout counts only once a QC at least as new as its claim is known. Otherwise a
         // liar could claim a QC that does not exist, and no leader could satisfy the TC (R2).
         let covered: Vec<_> = of_view(&self.timeouts, view)
-            .filter(|timeout| {
-                timeout.statement.hqc_view <= high_qc.view || planted(Fault::TcWithoutQc)
-            })
+            .filter(|timeout| timeout.statement.hqc_view <= high_qc.view)
             .collect();
         let quorum = committee.quorum();
         if covered.len() < quorum {
@@ -215,11 +212,7 @@ fn count<S: Slotted + Clone>(
     if equivocates(first, &signed) {
         return Counted::Equivocation(Box::new(evidence(Pair::new(first.clone(), signed))));
     }
-    if planted(Fault::DuplicateSigner) {
-        Counted::New
-    } else {
-        Counted::Known
-    }
+    Counted::Known
 }
 
 fn of_view<S>(slots: &Slots<S>, view: View) -> impl Iterator<Item = &Signed<S>> {

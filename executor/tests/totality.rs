@@ -9,7 +9,7 @@ use cybermesh_effects::items::{event, governance, signed, transactions};
 use cybermesh_effects::policies::{TRUSTED, compiled};
 use cybermesh_effects::scenario::Scenario;
 use cybermesh_effects::system_items::{log_report, set_policy, two_votes};
-use cybermesh_effects::{Account, Setup, TestChain, codes};
+use cybermesh_effects::{Account, Setup, TestChain, codes, trap};
 use cybermesh_executor::context::applied::Applied;
 use cybermesh_model::chain::Topic;
 use cybermesh_model::history::ChangedRule;
@@ -25,7 +25,6 @@ use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::message::pb::control::v1::RuleRecord;
 use cybermesh_proto::message::pb::event::v1::Event;
-use cybermesh_proto::planted::{Fault, plant, planted};
 use cybermesh_proto::wire::decode_canonical;
 
 use crate::audit_entries;
@@ -37,21 +36,21 @@ const DATE_MAX_MS: u64 = (1 << 53) - 1;
 
 fn panicking(account: &Account, seq: u64) -> Event {
     Event {
-        r#type: "Planted.Panic.v1".into(),
+        r#type: trap::EVENT_TYPE.into(),
         severity_id: FATAL,
         ..event(account, 0, seq, NOW, "user", "mallory")
     }
 }
 
-/// Runs `work` with the panic fault planted. In this thread, the panic hook then tolerates only
-/// panics inside items.
-fn with_planted_panics<T>(work: impl FnOnce() -> T) -> T {
+/// Makes the events of [`panicking`] panic, and checks that the executor announces each such panic.
+/// A node's panic hook would otherwise abort the process.
+fn set_trap(fixture: &mut TestChain, now_ms: u64) {
     // The hook belongs to the process, in which other tests run too.
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let report = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            if planted(Fault::ReducerPanics) {
+            if info.payload_as_str() == Some(trap::MESSAGE) {
                 assert!(
                     cybermesh_executor::is_executing_item(),
                     "a panic outside of any item: {info}"
@@ -62,31 +61,27 @@ fn with_planted_panics<T>(work: impl FnOnce() -> T) -> T {
         }));
     });
 
-    plant(Some(Fault::ReducerPanics));
-    let result = work();
-    plant(None);
-    result
+    fixture.set_trap(now_ms);
 }
 
 #[test]
 fn panicking_event_is_rolled_back_and_consumes_its_seq() {
     let det = Account::producer("det-1", "acme");
-    let fixture = TestChain::new(&Setup {
+    let mut fixture = TestChain::new(&Setup {
         accounts: vec![det.clone()],
         ..Setup::default()
     });
+    set_trap(&mut fixture, NOW);
     let normal = |seq| signed(&det, &event(&det, 0, seq, NOW, "user", "mallory"));
     let (mut faulty, mut healthy) = (fixture.clone(), fixture);
-    let applied = with_planted_panics(|| {
-        faulty.batches(
-            NOW,
-            vec![vec![
-                normal(1),
-                signed(&det, &panicking(&det, 2)),
-                normal(3),
-            ]],
-        )
-    });
+    let applied = faulty.batches(
+        NOW,
+        vec![vec![
+            normal(1),
+            signed(&det, &panicking(&det, 2)),
+            normal(3),
+        ]],
+    );
     assert_eq!(
         codes(&applied),
         [Code::EventApplied, Code::ExecutorFault, Code::EventApplied]
@@ -118,9 +113,7 @@ fn panicking_event_is_rolled_back_and_consumes_its_seq() {
         healthy.row::<SubjectRow>(&key)
     );
 
-    let again = with_planted_panics(|| {
-        faulty.block(NOW + 1, vec![signed(&det, &panicking(&det, 2)), normal(4)])
-    });
+    let again = faulty.block(NOW + 1, vec![signed(&det, &panicking(&det, 2)), normal(4)]);
     assert_eq!(
         again,
         [Code::EventSeqUsed, Code::EventApplied],
@@ -139,13 +132,14 @@ fn panic_in_a_bundle_spares_its_neighbours() {
         fixture.set_policy(NOW, TRUSTED, Mode::Enabled),
         Code::GovernanceApplied
     );
+    set_trap(&mut fixture, NOW);
     let mut events = [1, 2, 3].map(|seq| Event {
         severity_id: FATAL,
         ..event(&det, 0, seq, NOW, "user", "mallory")
     });
     events[1] = panicking(&det, 2);
     let item = cybermesh_effects::items::bundle(&det, &events);
-    let outcomes = with_planted_panics(|| fixture.block(NOW, vec![item.clone()]));
+    let outcomes = fixture.block(NOW, vec![item.clone()]);
     assert_eq!(
         outcomes,
         [Code::EventApplied, Code::ExecutorFault, Code::EventApplied]
@@ -168,6 +162,7 @@ fn scores(applied: &Applied) -> Writes {
 #[test]
 fn run_with_savepoints_has_the_effects_of_the_run_without() {
     let (mut scenario, mut fixture) = Scenario::new(3);
+    set_trap(&mut fixture, scenario.now_ms);
     let mut faults = 0;
     for number in 0..60 {
         let mut items = scenario.block(&fixture, 60);
@@ -178,7 +173,7 @@ fn run_with_savepoints_has_the_effects_of_the_run_without() {
             ..panicking(&det, 500_000 + number)
         };
         items.push(signed(&det, &last));
-        let applied = with_planted_panics(|| fixture.batches(scenario.now_ms, vec![items]));
+        let applied = fixture.batches(scenario.now_ms, vec![items]);
         if codes(&applied).last() == Some(&Code::ExecutorFault) {
             faults += 1;
             assert_eq!(applied.items[..expected.items.len()], expected.items);
@@ -196,10 +191,11 @@ fn a_block_full_of_panics_is_applied() {
         accounts: vec![det.clone()],
         ..Setup::default()
     });
+    set_trap(&mut fixture, NOW);
     let items = (1..=500)
         .map(|seq| signed(&det, &panicking(&det, seq)))
         .collect();
-    let codes = with_planted_panics(|| fixture.block(NOW, items));
+    let codes = fixture.block(NOW, items);
     assert_eq!(codes, [Code::ExecutorFault; 500]);
 }
 

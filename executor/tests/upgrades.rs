@@ -16,9 +16,8 @@ use cybermesh_model::{policy, redrive, score};
 use cybermesh_proto::audit::{AuditEntry, AuditLeaf};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
-use cybermesh_proto::planted::{Fault, plant};
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_proto::{Code, Supported};
+use cybermesh_proto::{Code, Protocol, Supported};
 
 use crate::by_quorum;
 
@@ -383,7 +382,7 @@ fn old_row_keeps_its_lifetime_and_a_new_row_gets_that_of_its_version() {
 }
 
 #[test]
-fn random_blocks_have_one_result_in_every_binary_unless_a_rule_is_read_from_the_build() {
+fn random_blocks_have_one_result_in_every_binary() {
     let run = |max| {
         let (mut scenario, mut chain) = Scenario::new(5);
         chain.chain.supported = Supported::up_to(max);
@@ -397,14 +396,15 @@ fn random_blocks_have_one_result_in_every_binary_unless_a_rule_is_read_from_the_
                 .iter()
                 .all(|code| seen.contains(code))
         );
+        assert!(!chain.rows(Space::Markers).is_empty());
         chain.parent
     };
-    let expected = run(1);
-    assert_eq!(run(3), expected);
-    plant(Some(Fault::RuleFromBuild));
-    let faulty = run(3);
-    plant(None);
-    assert_ne!(faulty, expected);
+
+    // The blocks leave markers, whose lifetime depends on the version. A rule that is read from the
+    // build, and not from the epoch, would therefore change the root.
+    let marker_ms = |version| Protocol::of(version).unwrap().marker_ms;
+    assert_ne!(marker_ms(3), marker_ms(1));
+    assert_eq!(run(3), run(1));
 }
 
 /// A change of one of these constants changes the results of old blocks. Move it into the table of

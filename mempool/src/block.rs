@@ -21,7 +21,6 @@ use cybermesh_proto::consensus::{Batch, BatchRef};
 use cybermesh_proto::event::Bundle;
 use cybermesh_proto::genesis::Limits;
 use cybermesh_proto::limits::BLOCK_BATCHES_MAX;
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{BatchId, Code, Epoch, Height, ItemId, Refusal, ValidatorIndex};
 
 use crate::index::{BatchIndex, IndexEntry, Status};
@@ -253,7 +252,7 @@ pub(crate) fn validate(
 
         // The available batches can prove the block too large before the others are fetched.
         size = size.plus(Size::of_batch(header));
-        if !size.fits(Size::block_max(limits)) && !planted(Fault::PayloadUnbounded) {
+        if !size.fits(Size::block_max(limits)) {
             return refused("the batches exceed the bytes or the transactions of a block");
         }
     }

@@ -8,7 +8,6 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{BatchId, Class, Code, Epoch, Height, ItemId, Refusal, TimeUs};
 
 use crate::checked::{BatchKind, CheckedBatch, CheckedItem, Lane};
@@ -192,9 +191,7 @@ impl OwnItems {
         let mut items = Vec::new();
         let mut free = max;
         while max.minus(free).weighted_bytes() < enough {
-            let mixes_kinds = planted(Fault::SystemItemsBehindEvents) && !items.is_empty();
-            let source = if mixes_kinds { Lanes::Events } else { lanes };
-            let Some(queued) = self.queue.pop(source, free) else {
+            let Some(queued) = self.queue.pop(lanes, free) else {
                 break;
             };
 

@@ -10,7 +10,6 @@ use std::time::Duration;
 use cybermesh_proto::consensus::{BatchHeader, BatchRef};
 use cybermesh_proto::event_type::SOURCE_REPORT;
 use cybermesh_proto::genesis::Limits;
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{BatchId, Code, Epoch, Height, Kid, Refusal, ValidatorIndex};
 
 use crate::allowance::Undecided;
@@ -365,7 +364,7 @@ impl UnorderedBatches {
             .copied()
             .unwrap_or_default();
         let quota = u64::from(self.limits.block_bytes).saturating_mul(DISK_QUOTA_BLOCKS);
-        used.saturating_add(usage.bytes) <= quota || planted(Fault::DiskQuotaIgnored)
+        used.saturating_add(usage.bytes) <= quota
     }
 
     /// Returns whether the counted batches of a block already exceed the size of a block.

@@ -54,7 +54,6 @@ pub mod message;
 pub mod network;
 pub mod pae;
 pub mod peer;
-pub mod planted;
 mod protobuf;
 pub mod protocol;
 pub mod reader;
@@ -77,8 +76,6 @@ pub use refusal::Refusal;
 
 /// The features for tests with which this crate was compiled. A default build has none.
 pub const TEST_HOOKS: &[&str] = &[
-    #[cfg(feature = "planted-faults")]
-    "planted-faults",
     #[cfg(feature = "test-versions")]
     "test-versions",
 ];

@@ -22,11 +22,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use cybermesh_proto::consensus::{
     Attestation, AttestationStatement, Decision, DecisionCertificate, IndexSet, QuorumSignatures,
 };
-use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::wire::List;
 use cybermesh_proto::{DecisionHash, Digest, Height, ValidatorIndex, View};
 
 use super::Core;
+use crate::coverage::reached;
 use crate::effect::{Alarm, Effect, Halt, Outbound};
 use crate::input::Peer;
 use crate::invariants::may_attest;
@@ -263,10 +263,7 @@ impl Core {
 
     /// R17: requests the attestation of each uncertified result that the record permits.
     pub(super) fn try_attest(&mut self) {
-        if self.halted
-            || self.me.is_none()
-            || (planted(Fault::AttestOnlyLive) && self.fetch.is_behind())
-        {
+        if self.halted || self.me.is_none() {
             return;
         }
 
@@ -287,8 +284,7 @@ impl Core {
             if *height > self.window_end() {
                 break;
             }
-            let is_permitted = check.permits(*height) || planted(Fault::WatermarkIgnored);
-            if is_permitted && self.is_due(&result.statement) {
+            if check.permits(*height) && self.is_due(&result.statement) {
                 due.push((result.statement.clone(), self.vouched_by(result)));
             }
         }

@@ -13,10 +13,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_proto::consensus::{CatchUpResponse, Position};
-use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::{Epoch, Height, ValidatorIndex, View};
 
 use super::Core;
+use crate::coverage::reached;
 use crate::effect::{Effect, Outbound, Recipient};
 use crate::input::{Peer, Timer};
 
@@ -247,9 +247,7 @@ impl Core {
         // R16: the rate limit follows this node's position, so a peer gets another response in this
         // tick only after this node has made progress.
         let position = self.position();
-        if planted(Fault::LaggardsUnanswered)
-            || !self.may_answer(to, ResponseKind::Statement, position)
-        {
+        if !self.may_answer(to, ResponseKind::Statement, position) {
             return;
         }
 
@@ -271,9 +269,7 @@ impl Core {
             view: View::ZERO,
             height: Height::ZERO,
         };
-        if !planted(Fault::LaggardsUnanswered)
-            && self.may_answer(to, ResponseKind::EpochChange, start)
-        {
+        if self.may_answer(to, ResponseKind::EpochChange, start) {
             self.push(Effect::ServeEpochChange(to, epoch));
         }
     }

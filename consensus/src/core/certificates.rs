@@ -14,7 +14,6 @@ use std::sync::Arc;
 use cybermesh_proto::consensus::{
     Attestation, AttestationStatement, Decision, DecisionCertificate,
 };
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{ChainId, DecisionHash, Height, ValidatorIndex};
 
 use super::Core;
@@ -186,7 +185,7 @@ impl Core {
 
         // The certificate waits until this node has applied its height. An older certificate stays
         // in `next`, because a lagging node would never reach a target that keeps moving.
-        if self.certificates.next.is_none() || planted(Fault::NewestAwaited) {
+        if self.certificates.next.is_none() {
             self.certificates.next = Some(Arc::clone(&certified));
         }
         self.certificates.target = Some(certified);
@@ -195,16 +194,13 @@ impl Core {
 
     /// Returns this node's result of an applied height, if it still has that result.
     fn applied_result(&self, height: Height) -> Option<DecisionHash> {
-        let uncertified = self.attestations.result(height).map(Decision::hash);
-        if planted(Fault::ResultsComparedByHeight) {
-            return uncertified;
-        }
-
         // An early result of this height may belong to another block, so it does not count.
         if height > self.ledger.applied() {
             return None;
         }
+
         // The ledger forgets the heights below the anchor, also those without a certificate.
+        let uncertified = self.attestations.result(height).map(Decision::hash);
         self.ledger.decision(height).or(uncertified)
     }
 

@@ -13,10 +13,10 @@
 use std::collections::BTreeMap;
 
 use cybermesh_proto::consensus::{Anchor, Decision, Header};
-use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::{BlockId, DecisionHash, Height, TimeUs};
 
 use super::Core;
+use crate::coverage::reached;
 use crate::effect::Effect;
 use crate::invariants;
 use crate::tree::{BlockInfo, Decided};
@@ -152,11 +152,7 @@ impl Core {
     fn decide_anchor_of(&mut self, block: &BlockInfo) {
         // R7: an honest voter had decided the anchor. All nodes may have lost its certificate in a
         // power cut, and no leader can build on this block before it has applied the anchor.
-        let height = if planted(Fault::QcIsDecision) {
-            block.height
-        } else {
-            block.anchor.height
-        };
+        let height = block.anchor.height;
         let Some(undecided) = self.tree.branch(block.id) else {
             return;
         };

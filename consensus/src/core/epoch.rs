@@ -13,7 +13,6 @@
 use std::sync::Arc;
 
 use cybermesh_proto::consensus::{Anchor, Decision, EpochChange, ValidatorSet};
-use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Epoch, Height, ValidatorIndex, View};
 
@@ -22,6 +21,7 @@ use super::certificates::CertifiedDecision;
 use super::fetch::Fetch;
 use super::propose::Proposing;
 use super::{Core, view_of};
+use crate::coverage::reached;
 use crate::effect::{Effect, Halt};
 use crate::input::{Input, Message, Peer, Timer};
 use crate::pacemaker::Pacemaker;
@@ -136,9 +136,7 @@ impl Core {
         self.tree = Tree::new(root, last.height, &[]);
         self.links.enter_epoch(&self.committee.set, &committee.set);
         self.committee = committee.clone();
-        if !planted(Fault::EpochlessStatements) {
-            self.tally = Tally::default();
-        }
+        self.tally = Tally::default();
 
         // Views and validator indexes change their meaning with the epoch.
         self.attestations = Attestations::default();

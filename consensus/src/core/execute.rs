@@ -18,7 +18,6 @@ use std::sync::Arc;
 
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Block;
-use cybermesh_proto::planted::{Fault, planted};
 
 use super::Core;
 use crate::effect::{Effect, Halt};
@@ -72,7 +71,7 @@ impl Core {
         };
 
         // R7: a sibling of the executed block may have been decided in its place.
-        if decided.header != executed.header && !planted(Fault::AnyEarlyResultCommitted) {
+        if decided.header != executed.header {
             return;
         }
 
@@ -127,10 +126,6 @@ impl Core {
             });
         }
 
-        if planted(Fault::EarlyResultTakesEffect) {
-            self.follow(&execution);
-        }
-
         // R17: the result takes effect only in `commit`, because its block may never be decided.
         self.pace.execution = duration;
         self.add_result(decision.clone());
@@ -174,7 +169,7 @@ impl Core {
     /// its record.
     fn end_fence(&mut self, block: &Block) {
         let record = self.safety.record();
-        let is_above_fence = block.header.view > record.fence || planted(Fault::MarkDroppedEarly);
+        let is_above_fence = block.header.view > record.fence;
         if record.state == RecordState::Fenced
             && block.header.epoch == record.epoch
             && is_above_fence

@@ -28,7 +28,6 @@ use std::sync::Arc;
 
 use cybermesh_proto::consensus::{Block, Branch};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{BlockId, Height};
 
@@ -428,9 +427,7 @@ impl Core {
 
             // R16: any peer can build a block on a certified parent. A block therefore needs the QC
             // in its child, or the certificate that caused the request.
-            let is_certified = certified_by_child.contains(&id)
-                || self.is_wanted(id)
-                || planted(Fault::SyncUnverified);
+            let is_certified = certified_by_child.contains(&id) || self.is_wanted(id);
             if !is_certified {
                 continue;
             }

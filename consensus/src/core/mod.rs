@@ -29,7 +29,6 @@ use std::sync::Arc;
 use cybermesh_proto::consensus::{
     AttestationStatement, Block, Committee, Evidence, IndexSet, Proposal, VoteStatement,
 };
-use cybermesh_proto::planted::reached;
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{BlockId, Epoch, Height, TimeUs, ValidatorIndex, View};
 
@@ -46,6 +45,7 @@ use self::pruned::ReportedFloors;
 use self::signer_recovery::SignerRecovery;
 use self::vote::Candidate;
 use crate::config::Config;
+use crate::coverage::reached;
 use crate::effect::{Effect, Halt, Misbehaviour, Outbound, Recipient};
 use crate::input::{Input, Message, Peer, SignedStatement, Timer};
 use crate::pace::Pace;
@@ -305,6 +305,12 @@ impl Core {
     #[must_use]
     pub fn committee(&self) -> &Arc<Committee> {
         &self.committee
+    }
+
+    /// Lets the simulator's Byzantine validators tamper with their own safety record.
+    #[cfg(feature = "simulation")]
+    pub fn record_mut(&mut self) -> &mut SafetyRecord {
+        self.safety.record_mut()
     }
 
     /// Returns the current view.

@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use cybermesh_proto::consensus::{Anchor, BatchRef, Header, IndexSet, Proposal};
 use cybermesh_proto::keys::ValidatorSignature;
-use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::wire::{Blob, List};
 use cybermesh_proto::{BlockId, Count, Epoch, TimeUs, View};
 
 use super::Core;
 use super::vote::Age;
+use crate::coverage::reached;
 use crate::effect::{Build, Effect, Misbehaviour, Outbound, Recipient};
 use crate::input::Timer;
 use crate::tree::BlockInfo;
@@ -186,11 +186,6 @@ impl Core {
         if pause == self.proposing.pause {
             return;
         }
-        if planted(Fault::TimersDoNotLookAgain)
-            && self.proposing.pause == Some(self.config.busy_block)
-        {
-            return;
-        }
 
         self.proposing.pause = pause;
         if let Some(pause) = pause {
@@ -331,7 +326,7 @@ impl Core {
             return false;
         }
         // The leader keeps proposing until a block at or after the due time is decided.
-        self.tree.root().time < due || planted(Fault::DueUnbounded)
+        self.tree.root().time < due
     }
 
     /// R1: builds the proposal and requests its signature.

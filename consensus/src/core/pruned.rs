@@ -26,7 +26,6 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{Height, TimeUs};
 
@@ -120,12 +119,7 @@ impl Core {
         self.expire_reports();
 
         // R16: only more than f reports include that of an honest validator.
-        let liars = if planted(Fault::OnePeerForcesSnapshot) {
-            0
-        } else {
-            self.committee.set.f()
-        };
-        if self.floors.reported.len() <= liars {
+        if self.floors.reported.len() <= self.committee.set.f() {
             self.floors.speed_test = None;
             return;
         }
@@ -147,11 +141,7 @@ impl Core {
 
         // Mere progress is not enough, or a liar could prevent the snapshot by trickling blocks.
         let elapsed_us = micros(self.config.heartbeat).saturating_mul(SPEED_TEST_HEARTBEATS);
-        let required_us = if planted(Fault::TrickleDelaysSnapshot) {
-            1
-        } else {
-            elapsed_us.saturating_mul(SPEED_MIN)
-        };
+        let required_us = elapsed_us.saturating_mul(SPEED_MIN);
         if replayed_us < required_us {
             self.push(Effect::NeedSnapshot(self.ledger.applied()));
         }

@@ -27,12 +27,12 @@ use cybermesh_proto::consensus::{
     RecoveryReportStatement, RecoveryRequest, Signed,
 };
 use cybermesh_proto::hash::sha256;
-use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{ValidatorIndex, View};
 
 use super::Core;
 use super::catch_up::ResponseKind;
+use crate::coverage::reached;
 use crate::effect::{Alarm, Effect, Outbound, Recipient, ToSign};
 use crate::input::Peer;
 use crate::record::{Generation, RecordState};
@@ -513,7 +513,7 @@ impl Core {
     /// R15: marks the record as lost, because it does not cover a statement signed with this node's
     /// key.
     pub(super) fn on_unknown_own_signature(&mut self) {
-        if planted(Fault::RejoinVotesAtOnce) || self.safety.record().state == RecordState::Lost {
+        if self.safety.record().state == RecordState::Lost {
             return;
         }
 

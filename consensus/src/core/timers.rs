@@ -8,7 +8,6 @@ use core::time::Duration;
 use cybermesh_proto::DecisionHash;
 use cybermesh_proto::consensus::{Heartbeat, HeartbeatStatement};
 use cybermesh_proto::hash::Digest;
-use cybermesh_proto::planted::{Fault, planted};
 
 use super::Core;
 use super::vote::Candidate;
@@ -24,10 +23,6 @@ const STEADY_LAG_HEIGHTS: u64 = 2;
 impl Core {
     /// R13: runs the short view timer while work is pending.
     pub(super) fn arm_busy_timer(&mut self) {
-        if planted(Fault::NoIdleTimer) && !self.has_payload {
-            return;
-        }
-
         let demand = self.demand();
         let base = self.pace.view_timeout(&self.config);
         if let Some(timer) = self.pacemaker.demand(&self.config, base, demand) {

@@ -4,12 +4,12 @@
 //! unknown block or a wrong leader therefore never keeps a node in a finished view.
 
 use cybermesh_proto::consensus::{Signed, Tc, Timeout, TimeoutStatement};
-use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::{Epoch, View};
 
 use super::Core;
 use super::catch_up::is_retry_tick;
 use super::propose::Proposing;
+use crate::coverage::reached;
 use crate::effect::{Outbound, Recipient};
 use crate::input::Peer;
 use crate::tally::Counted;
@@ -24,9 +24,7 @@ impl Core {
         self.check_own_timeout_in_tc(tc);
         // R5: the TC carries a QC that covers all its claims, and the next block must extend a QC
         // at least that new (R2).
-        if !planted(Fault::IgnoreTcQc) {
-            self.adopt_qc(&tc.high_qc, from);
-        }
+        self.adopt_qc(&tc.high_qc, from);
         self.safety.raise_tc(tc);
         self.enter_view(tc.view.next());
     }
@@ -158,7 +156,7 @@ impl Core {
         let Some(timeout) = self.stored_timeout() else {
             return false;
         };
-        if !self.may_sign() || planted(Fault::TimeoutSentOnce) {
+        if !self.may_sign() {
             return false;
         }
 

@@ -14,12 +14,12 @@ use std::sync::Arc;
 
 use cybermesh_proto::consensus::{Block, Header, IndexSet, Proposal, Qc, Vote, VoteStatement};
 use cybermesh_proto::limits::RESPONSE_BLOCKS_MAX;
-use cybermesh_proto::planted::{Fault, planted, reached};
 use cybermesh_proto::{BlockId, ValidatorIndex};
 
 use super::Core;
 use super::decide::AnchorCheck;
 use crate::config::micros;
+use crate::coverage::reached;
 use crate::effect::{Effect, Misbehaviour, Outbound, Recipient};
 use crate::input::{Peer, Timer};
 use crate::invariants;
@@ -217,7 +217,7 @@ impl Core {
         };
 
         // R2: the block must be the child of the block that its QC certifies.
-        let is_next_height = header.height == parent.height.next() || planted(Fault::ParentUntied);
+        let is_next_height = header.height == parent.height.next();
         if !invariants::extends(header, &proposal.qc) || !is_next_height {
             return Validation::Refuse(Misbehaviour::Parent);
         }
@@ -299,8 +299,7 @@ impl Core {
 
         // R2: a vote promises that this node can serve the block and its batches, also after a
         // crash.
-        let available = node.is_available() || planted(Fault::PayloadNotDurable);
-        if !available || !self.may_sign() {
+        if !node.is_available() || !self.may_sign() {
             return Progress::Waiting;
         }
 
@@ -399,9 +398,6 @@ impl Core {
         }
 
         self.check_own_vote_in_qc(qc);
-        if planted(Fault::IgnoreLateQc) && qc.view.next() < self.view() {
-            return;
-        }
 
         // R6: a late QC of a timed-out view still raises `high_qc`.
         let is_newest = self.safety.raise_qc(qc);

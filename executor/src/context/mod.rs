@@ -33,7 +33,6 @@ use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::pb::event::v1::Tlp;
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::{Blob, Text};
 use cybermesh_proto::{Code, Epoch, Height, ItemId, Kid, Protocol, TimeUs};
 use secret::{Purpose, Secret};
@@ -491,12 +490,7 @@ fn protocol_of(state: &mut State<'_>, chain: &Chain, epoch: Epoch) -> Result<&'s
         .ok_or_else(|| not_current(epoch))?
         .protocol;
     let supported = chain.supported;
-    let executed_version = if planted(Fault::RuleFromBuild) {
-        supported.max
-    } else {
-        version
-    };
-    match Protocol::of(executed_version) {
+    match Protocol::of(version) {
         Some(protocol) if supported.contains(version) => Ok(protocol),
         _ => Err(ViewError::Fault(format!(
             "epoch {epoch} has protocol version {version}, but this binary supports {supported}"

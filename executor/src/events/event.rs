@@ -12,7 +12,6 @@ use cybermesh_model::view::Result;
 use cybermesh_proto::event::{Demand, SignedEvent};
 use cybermesh_proto::event_type::{is_evidence, is_exempt, is_reserved, is_unnumbered};
 use cybermesh_proto::genesis::Role;
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{Class, Code};
 
 use super::policy_effect::KeyPolicies;
@@ -143,9 +142,9 @@ pub(crate) fn apply(
     }
 
     match sender.claim(ctx, signed)? {
-        SeqClaim::Used if !planted(Fault::SeqUsedAgain) => return Ok(Code::EventSeqUsed),
+        SeqClaim::Used => return Ok(Code::EventSeqUsed),
         SeqClaim::UsedByAnother => return Ok(Code::EventSeqTaken),
-        SeqClaim::Granted | SeqClaim::Used => {}
+        SeqClaim::Granted => {}
         SeqClaim::WindowFull => return Ok(Code::EventWindowFull),
         SeqClaim::TooManyStreams => return Ok(Code::EventTooManyStreams),
     }
@@ -270,23 +269,11 @@ pub(crate) fn apply_effect(
         }
     }
 
-    if planted(Fault::ReducerPanics) && event.r#type == "Planted.Panic.v1" {
-        planted_panic();
-    }
-
     let is_late = age_ms > ctx.parameters.max_age_ms;
     if code == Code::EventApplied && is_late {
         return Ok(Code::EventAppliedLate.into());
     }
     Ok(code.into())
-}
-
-#[allow(
-    clippy::panic,
-    reason = "a planted fault, which shipped builds never enable"
-)]
-fn planted_panic() {
-    panic!("planted");
 }
 
 /// Returns whether the event's bundle carries a signature for each key of the producer's key list.

@@ -3,9 +3,8 @@
 
 use cybermesh_model::history::{ChangeKind, ChangedRule};
 use cybermesh_model::rows::{Budget, Due, Offer, PendingRule, RuleRow, Space, keys};
-use cybermesh_model::view::{Result, ViewError};
+use cybermesh_model::view::Result;
 use cybermesh_proto::message::pb::control::v1::RuleEnding;
-use cybermesh_proto::planted;
 
 use super::{command, pending, rule, shared};
 use crate::context::BlockContext;
@@ -50,13 +49,6 @@ fn expire(ctx: &mut BlockContext<'_>, key: &[u8]) -> Result<()> {
                 Some(expired.held),
             ));
             pending::delete(ctx, &expired.rule)
-        }
-        // The scenario `all-halt` plants a fault by changing this text in a copy of the tests'
-        // binary.
-        _ if planted::COMPILED
-            && std::hint::black_box("planted expiry fault: 0").ends_with('1') =>
-        {
-            Err(ViewError::Bound("a planted fault"))
         }
         _ => {
             let row = ctx.state.get_required::<RuleRow>(key)?.clone();

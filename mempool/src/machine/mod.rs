@@ -22,7 +22,6 @@ use std::sync::Arc;
 
 use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::consensus::{Block, Committee, Evidence};
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::Fixed;
 use cybermesh_proto::{
     BatchId, BatchSeq, BlockId, Epoch, Height, ItemId, Refusal, TimeUs, ValidatorIndex,
@@ -196,11 +195,7 @@ impl BatchMachine {
             machine.reload(header.id());
         }
 
-        machine.last_number = if planted(Fault::BatchNumberNotRecovered) {
-            BatchSeq::ZERO
-        } else {
-            own_highest
-        };
+        machine.last_number = own_highest;
         let effects = std::mem::take(&mut machine.effects);
         (machine, effects)
     }
@@ -476,11 +471,9 @@ impl BatchMachine {
             .applied(self.now, block.height, &block.batches, outcomes);
 
         // An ordered batch must stay on disk, so it leaves the batches that can expire.
-        if !planted(Fault::DecidedBatchesDeleted) {
-            for batch in &block.batches {
-                self.unordered.remove(&batch.id);
-                self.own_unordered.remove(&batch.id);
-            }
+        for batch in &block.batches {
+            self.unordered.remove(&batch.id);
+            self.own_unordered.remove(&batch.id);
         }
         let expired = self.unordered.take_expired(block.height);
         self.delete(expired);

@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_model::view::{View, ViewError};
 use cybermesh_proto::consensus::{Batch, BatchRef, Evidence};
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{
     BatchId, BlockId, Class, Code, Epoch, Height, ItemId, Refusal, TimeUs, ValidatorIndex,
@@ -347,9 +346,6 @@ impl Pool {
 
         for batch in batches {
             self.decided.remove(&batch.id);
-            if planted(Fault::OrderedForgotten) {
-                continue;
-            }
             self.own.decided(&batch.id, now, pace_us);
             self.ordered.insert(batch.id);
             self.index.close(&batch.id);

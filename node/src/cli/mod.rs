@@ -29,8 +29,10 @@ use crate::terminal::answer::{OWES_NOTE, print_failure};
 use crate::terminal::{Answer, Format, progress};
 
 /// The answer to `--version`.
-static VERSION: LazyLock<String> =
-    LazyLock::new(|| cybermesh_service::process::version_with_hooks(cybermesh_state::TEST_HOOKS));
+static VERSION: LazyLock<String> = LazyLock::new(|| {
+    let hooks = [cybermesh_consensus::TEST_HOOKS, cybermesh_state::TEST_HOOKS].concat();
+    cybermesh_service::process::version_with_hooks(&hooks)
+});
 
 /// Decides what to block, so that no single server can forge or hide a decision.
 #[derive(Parser)]

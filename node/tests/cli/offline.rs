@@ -502,7 +502,7 @@ fn version_names_the_test_hooks_of_this_build() {
         format!("cybermesh {}", cybermesh_service::process::VERSION)
     );
     assert_snapshot!(warning, @"
-    test hooks: planted-faults, test-versions, failpoints, fixtures
+    test hooks: test-versions, simulation, failpoints, fixtures
     This binary was built for tests. Do not deploy it; `cargo build --release` builds one without hooks.
     ");
 }

@@ -14,7 +14,6 @@ use crate::keys::SignatureCheck;
 use crate::limits::{
     BLOCK_BATCHES_MAX, EPOCH_CHANGE_BYTES_MAX, GOSSIP_BYTES_MAX, RESPONSE_BLOCKS_MAX,
 };
-use crate::planted::{Fault, planted};
 use crate::refusal::ensure;
 use crate::wire::{List, Wire, union};
 use crate::{BatchId, BlockId, ChainId, Code, Epoch, Height, Refusal, View};
@@ -131,9 +130,6 @@ impl Checked for Block {
     /// Verifies the QC of the parent. Only a later QC can show that this block is certified.
     fn check(&self, committee: &Committee, signatures: &dyn SignatureCheck) -> Result<(), Refusal> {
         committee.check_chain_and_epoch(self.header.chain, self.header.epoch)?;
-        if planted(Fault::SyncUnverified) {
-            return Ok(());
-        }
         self.qc.check(committee, signatures)
     }
 }

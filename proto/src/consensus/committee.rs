@@ -3,7 +3,6 @@
 
 use super::{Decision, ValidatorSet, quorum};
 use crate::keys::{Scheme, SignatureCheck};
-use crate::planted::{Fault, planted};
 use crate::refusal::ensure_with;
 use crate::wire::{Decoded, Verified, Wire};
 use crate::{BlockId, ChainId, Code, Digest, Epoch, Height, Refusal};
@@ -69,7 +68,7 @@ impl Committee {
     /// The number of signatures of a certificate.
     #[must_use]
     pub fn quorum(&self) -> usize {
-        quorum(self.set.n()).saturating_sub(usize::from(planted(Fault::QuorumTooSmall)))
+        quorum(self.set.n())
     }
 
     /// Returns the committee of the next epoch, given the decision that ends this epoch.

@@ -14,7 +14,6 @@ use crate::hash::tagged;
 use crate::keys::{SignatureCheck, ValidatorSignature};
 use crate::limits::{BLOCK_BATCHES_MAX, GOSSIP_BYTES_MAX};
 use crate::merkle::BlockTree;
-use crate::planted::{Fault, planted};
 use crate::refusal::ensure;
 use crate::wire::{List, Wire, encode_canonical};
 use crate::{BlockId, ChainId, Code, Count, Digest, Epoch, Height, Refusal, View};
@@ -157,8 +156,8 @@ pub(super) fn check_block(header: &Header, qc: &Qc, batches: &[BatchRef]) -> Res
     )?;
     let certified = qc.epoch == header.epoch
         && qc.view < header.view
-        && ((qc.block == header.parent && qc.height.next() == header.height)
-            || planted(Fault::ParentUntied))
+        && qc.block == header.parent
+        && qc.height.next() == header.height
         && qc.hash(header.chain) == header.qc_hash;
     ensure(
         certified,

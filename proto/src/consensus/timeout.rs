@@ -7,7 +7,6 @@ use super::{Checked, Committee, IndexSet, Qc, Signed, Slotted, Statement, impl_s
 use crate::domain::Domain;
 use crate::keys::{SignatureCheck, ValidatorSignature};
 use crate::limits::{GOSSIP_BYTES_MAX, TC_BYTES_MAX, VALIDATORS_MAX};
-use crate::planted::{Fault, planted};
 use crate::refusal::ensure;
 use crate::wire::{List, Wire};
 use crate::{BlockId, ChainId, Code, Epoch, Refusal, ValidatorIndex, View};
@@ -133,7 +132,7 @@ impl Wire for Timeout {
         let timeout = &self.timeout.statement;
         timeout.check_shape()?;
         self.high_qc.check_shape()?;
-        let newest = self.high_qc.view >= timeout.hqc_view || planted(Fault::TcWithoutQc);
+        let newest = self.high_qc.view >= timeout.hqc_view;
         let proves = self.high_qc.epoch == timeout.epoch && newest;
         ensure(
             proves,
@@ -183,9 +182,7 @@ impl Wire for Tc {
 
     fn check_shape(&self) -> Result<(), Refusal> {
         self.high_qc.check_shape()?;
-        let twice = planted(Fault::DuplicateSigner);
-        let follows = |a: &Claim, b: &Claim| a.author < b.author || (twice && a.author == b.author);
-        let ascending = self.claims.is_sorted_by(follows);
+        let ascending = self.claims.is_sorted_by(|a, b| a.author < b.author);
         ensure(
             ascending,
             Code::CertificateSigners,
@@ -199,7 +196,7 @@ impl Wire for Tc {
             Code::CertificateClaim,
             "a claimed QC is not older than the view that timed out",
         )?;
-        let newest = self.high_qc.view >= highest || planted(Fault::TcWithoutQc);
+        let newest = self.high_qc.view >= highest;
         let proven = self.high_qc.epoch == self.epoch && newest;
         ensure(
             proven,
@@ -213,9 +210,7 @@ impl Checked for Tc {
     fn check_form(&self, committee: &Committee) -> Result<(), Refusal> {
         committee.check_epoch(self.epoch)?;
         let authors: IndexSet = self.claims.iter().map(|claim| claim.author).collect();
-        if !planted(Fault::DuplicateSigner) || self.claims.len() != committee.quorum() {
-            check_signer_count(committee, authors)?;
-        }
+        check_signer_count(committee, authors)?;
         for claim in self.claims.iter() {
             claim.signature.check_length(committee.scheme)?;
         }

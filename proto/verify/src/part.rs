@@ -22,7 +22,6 @@
 
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::limits::STATE_RANGE_SHAPE_MAX;
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::snapshot::{PART_BYTES, PART_ROWS_MAX, PartRequest, SnapshotPart, TreeName};
 use cybermesh_proto::state_proof::{Entry, StateLeaf};
 use cybermesh_proto::{Digest, Refusal};
@@ -77,19 +76,17 @@ impl WantedPart {
         }
 
         let rest = request.rest_after(&part.range.to);
-        if !planted(Fault::SnapshotPartUnverified) {
-            let leaves = check_state_range(&part.range, &self.root)?;
-            if !pairs(&part)
-                .map(|(key, value)| StateLeaf::of(key, value))
-                .eq(leaves)
-            {
-                return Err(false_piece("the rows of a part do not match its proof"));
-            }
-            // Without this rule, a sender could answer for ever with true parts that contain no
-            // row.
-            if rest.is_some() && !is_large(&part) {
-                return Err(false_piece("the part ends early although it is not full"));
-            }
+        let leaves = check_state_range(&part.range, &self.root)?;
+        if !pairs(&part)
+            .map(|(key, value)| StateLeaf::of(key, value))
+            .eq(leaves)
+        {
+            return Err(false_piece("the rows of a part do not match its proof"));
+        }
+        // Without this rule, a sender could answer for ever with true parts that contain no
+        // row.
+        if rest.is_some() && !is_large(&part) {
+            return Err(false_piece("the part ends early although it is not full"));
         }
 
         let rows = self.rows.saturating_sub(part.rows.len() as u64);

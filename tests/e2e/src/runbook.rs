@@ -92,17 +92,22 @@ pub(crate) fn home(cluster: &TestCluster, index: usize) -> PathBuf {
 pub(crate) fn with_releases(plan: &Plan, directory: &Path) -> Result<Plan, TestError> {
     let wrapper = directory.join("installed-release");
     let script = format!(
-        "#!/bin/sh\nfor word in \"$@\" \"$CYBERMESH_HOME\"; do \
+        "for word in \"$@\" \"$CYBERMESH_HOME\"; do \
          [ ! -f \"$word/{INSTALLED}\" ] || . \"$word/{INSTALLED}\"; done\n\
          [ \"$1\" = start ] || export CYBERMESH_TEST_PROTOCOL_MAX={NEWEST}\nexec '{}' \"$@\"\n",
         plan.binary.display()
     );
-    fs::write(&wrapper, script)?;
-    fs::set_permissions(&wrapper, Permissions::from_mode(0o755))?;
+    write_script(&wrapper, &script)?;
     Ok(Plan {
         binary: wrapper,
         ..plan.clone()
     })
+}
+
+/// Writes an executable shell script.
+pub(crate) fn write_script(file: &Path, commands: &str) -> Result<(), TestError> {
+    fs::write(file, format!("#!/bin/sh\n{commands}"))?;
+    Ok(fs::set_permissions(file, Permissions::from_mode(0o755))?)
 }
 
 /// Returns the last block of commands below a heading of the guide.

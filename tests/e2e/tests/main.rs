@@ -266,9 +266,12 @@ fn upgrades() -> Vec<Test> {
         )
         .needing(&[Need::Earlier]),
     );
-    tests.push(scenario(&[Cluster, Debug], "all-halt", async |plan| {
-        all_halt::run(&plan).await
-    }));
+    tests.push(
+        scenario(&[Cluster, Debug], "all-halt", async |plan| {
+            all_halt::run(&plan, &binary::planted()).await
+        })
+        .needing(&[Need::Planted]),
+    );
     for (suffix, difference) in [("", Difference::Common), ("-rare", Difference::Rare)] {
         for nodes in 1..=3 {
             tests.push(scenario(

@@ -39,15 +39,7 @@ fn simulator() -> Vec<Test> {
     let mut tests = vec![
         sim("plans", &format!("{sweep} --seeds {}", size(5, 250))),
         sim("twins", "twins --depth 1"),
-        // The simulator's own tests find each fault with its plan. This test also counts the finds
-        // of generic plans.
-        sim(
-            "faults",
-            size(
-                "faults --seeds 16 --fault VoteBeforePersist",
-                "faults --seeds 16",
-            ),
-        ),
+        sim("faults", r#"faults "$PLANTED_BINARIES""#).needing(&[Need::Planted]),
         suite(
             &[Sim],
             "model",

@@ -51,6 +51,15 @@ pub fn earlier() -> PathBuf {
     Path::new(&directory).join("cybermesh")
 }
 
+/// Returns the `cybermesh` with the planted faults, which the runner builds for
+/// [`Need::Planted`](crate::Need::Planted).
+#[must_use]
+pub fn planted() -> PathBuf {
+    let directory = env::var_os("PLANTED_BINARIES")
+        .expect("the planted build is missing; see the step that builds it in `make test`");
+    Path::new(&directory).join("cybermesh")
+}
+
 /// Returns the `cybermesh` of `make demo`, which the runner builds for
 /// [`Need::Demo`](crate::Need::Demo).
 #[must_use]

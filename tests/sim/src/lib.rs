@@ -11,7 +11,7 @@
 //! | [`plan`] | the description of a run |
 //! | [`world`] | the event loop, fault injection and clients |
 //! | [`mod@env`], [`committees`] | the clock, the event queue, the trace and the other state that all nodes share |
-//! | [`planted`], [`fault_search`] | deliberate bugs, and the plans that detect them |
+//! | [`fault_search`] | the search for the planted faults of `faults.toml` |
 //! | [`net`], [`disk`] | the simulated network and storage |
 //! | [`node`] | the driver of one node |
 //! | [`byzantine`], [`twins`] | Byzantine behaviours |
@@ -34,7 +34,6 @@ pub mod ledger;
 pub mod net;
 pub mod node;
 pub mod plan;
-pub mod planted;
 pub mod properties;
 mod random_faults;
 pub mod run;

@@ -1,14 +1,14 @@
 //! The command line of `cybermesh-sim`.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
-use cybermesh_proto::planted::RULES;
+use cybermesh_consensus::coverage::RULES;
 use cybermesh_sim::costs;
-use cybermesh_sim::fault_search::{TARGETS, search};
+use cybermesh_sim::fault_search::{first_violation, plant, search};
 use cybermesh_sim::keys::Keys;
 use cybermesh_sim::plan::{Plan, all, named};
-use cybermesh_sim::planted::Fault;
 use cybermesh_sim::properties::RunStatus;
 use cybermesh_sim::run::{Options, Outcome, run};
 use cybermesh_sim::sweep::{Row, sweep};
@@ -25,9 +25,6 @@ struct Arguments {
 /// The options that modify a plan's runs.
 #[derive(Args)]
 struct RunArgs {
-    /// Enable the planted fault with this name.
-    #[arg(long)]
-    fault: Option<String>,
     /// Sign with Ed25519 and ML-DSA-65: a run takes about a hundred times as long.
     #[arg(long)]
     real_keys: bool,
@@ -37,30 +34,22 @@ struct RunArgs {
 }
 
 impl RunArgs {
-    fn options(&self, readable: bool) -> Result<Options, String> {
+    fn options(&self, readable: bool) -> Options {
         let keys = if self.real_keys {
             Keys::Real
         } else {
             Keys::Hashed
         };
-        Ok(Options {
-            readable,
-            keys,
-            fault: self.fault.as_deref().map(planted_fault).transpose()?,
-        })
+        Options { readable, keys }
     }
 
     /// Formats the options for a replay command.
     fn arguments(&self) -> String {
-        let fault = self
-            .fault
-            .as_ref()
-            .map_or_else(String::new, |fault| format!(" --fault {fault}"));
         let nodes = self
             .nodes
             .map_or_else(String::new, |nodes| format!(" --nodes {nodes}"));
         format!(
-            "{fault}{}{nodes}",
+            "{}{nodes}",
             if self.real_keys { " --real-keys" } else { "" }
         )
     }
@@ -110,10 +99,29 @@ enum Command {
         #[command(flatten)]
         args: RunArgs,
     },
-    /// Enable each planted fault in turn, and report the first plan that detects it.
-    Faults {
+    /// Run plans until one violates a property, and print the plan, the seed and the property.
+    Find {
+        /// The names of the plans, separated by commas.
+        #[arg(long, value_delimiter = ',', required = true)]
+        plans: Vec<String>,
         /// The maximum number of seeds per plan.
-        #[arg(long, default_value_t = 1000)]
+        #[arg(long)]
+        seeds: u64,
+        /// Ignore the violations of other properties.
+        #[arg(long)]
+        property: Option<String>,
+    },
+    /// Apply the planted faults to a copy of the sources.
+    Plant {
+        /// The directory of the copy.
+        copy: PathBuf,
+    },
+    /// Switch each planted fault on in turn, and report which tests find it.
+    Faults {
+        /// The directory with the binaries of `scripts/planted.sh`.
+        binaries: PathBuf,
+        /// The maximum number of seeds per generic plan.
+        #[arg(long, default_value_t = 16)]
         seeds: u64,
         /// Search only for this fault.
         #[arg(long)]
@@ -155,7 +163,17 @@ fn main() -> ExitCode {
             plan,
             args,
         } => run_sweep(plan.as_deref(), first, seeds, &args),
-        Command::Faults { seeds, fault } => faults(seeds, fault.as_deref()),
+        Command::Find {
+            plans,
+            seeds,
+            property,
+        } => find(&plans, seeds, property.as_deref()),
+        Command::Plant { copy } => plant(&copy).map(|()| true),
+        Command::Faults {
+            binaries,
+            seeds,
+            fault,
+        } => search(&binaries, fault.as_deref(), seeds),
         Command::Twins { depth, only, args } => twins(depth, only, &args),
         Command::Costs { write } => print_costs(write),
         Command::Plans => list(),
@@ -170,44 +188,11 @@ fn main() -> ExitCode {
     }
 }
 
-fn planted_fault(name: &str) -> Result<Fault, String> {
-    let mut faults = TARGETS.into_iter().map(|(fault, ..)| fault);
-    faults
-        .find(|fault| fault.to_string() == name)
-        .ok_or_else(|| format!("unknown planted fault {name}"))
-}
-
-fn faults(seeds: u64, only: Option<&str>) -> Result<bool, String> {
-    let plans = all()?;
-    let only = only.map(planted_fault).transpose()?;
-    println!(
-        "{:<26} {:<28} {:>5}  {:<36} found by generic plan",
-        "planted fault", "found first by plan", "seed", "violated property"
-    );
-    let (mut missed, mut generic, mut total) = (Vec::new(), 0, 0);
-    for (fault, ..) in TARGETS
-        .into_iter()
-        .filter(|(fault, ..)| only.is_none_or(|only| only == *fault))
-    {
-        let search = search(&plans, fault, seeds);
-        println!("{search}");
-        total += 1;
-        generic += u64::from(search.generic.is_some());
-        if search.first.is_none() {
-            missed.push(fault.to_string());
-        }
-    }
-    println!("{generic} of {total} found by generic plans");
-    let good = missed.is_empty() && generic * 2 >= total;
-    if good {
-        println!("result: pass faults: every planted fault is found");
-    } else {
-        println!(
-            "result: fail faults: missed {}, {generic} found blindly",
-            missed.join(", ")
-        );
-    }
-    Ok(good)
+fn find(names: &[String], seeds: u64, property: Option<&str>) -> Result<bool, String> {
+    let plans: Result<Vec<_>, _> = names.iter().map(|name| named(name)).collect();
+    let found = first_violation(&plans?, seeds, property);
+    println!("{}", found.as_deref().unwrap_or("no violation"));
+    Ok(found.is_some())
 }
 
 fn print_costs(write: bool) -> Result<bool, String> {
@@ -234,7 +219,7 @@ fn list() -> Result<bool, String> {
 fn run_one(plan: &str, seed: u64, trace: bool, args: &RunArgs) -> Result<bool, String> {
     let plan = args.shape(named(plan)?);
     println!("seed {seed}");
-    let outcome = run(&plan, seed, args.options(trace)?);
+    let outcome = run(&plan, seed, args.options(trace));
     for line in &outcome.lines {
         println!("{line}");
     }
@@ -275,7 +260,7 @@ fn run_sweep(plan: Option<&str>, first: u64, seeds: u64, args: &RunArgs) -> Resu
     );
     let (mut failed, mut rows, mut sum) = (Vec::new(), Vec::new(), Row::default());
     for plan in &plans {
-        let row = sweep(plan, first, seeds, args.options(false)?);
+        let row = sweep(plan, first, seeds, args.options(false));
         print_row(&row);
         sum.add(&row);
         for outcome in row.failures.iter().take(3) {
@@ -302,7 +287,7 @@ fn run_sweep(plan: Option<&str>, first: u64, seeds: u64, args: &RunArgs) -> Resu
 fn twins(depth: u64, only: Option<u64>, args: &RunArgs) -> Result<bool, String> {
     let (plan, schedules) = exhaustive(named("twins-all")?, depth)?;
     if let Some(number) = only {
-        let outcome = run(&plan, number, args.options(true)?);
+        let outcome = run(&plan, number, args.options(true));
         for line in &outcome.lines {
             println!("{line}");
         }
@@ -312,7 +297,7 @@ fn twins(depth: u64, only: Option<u64>, args: &RunArgs) -> Result<bool, String> 
         );
         return Ok(outcome.status == RunStatus::Pass);
     }
-    let row = sweep(&plan, 0, schedules, args.options(false)?);
+    let row = sweep(&plan, 0, schedules, args.options(false));
     print_row(&row);
     for outcome in row.failures.iter().take(3) {
         explain(&plan, outcome, args);

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use cybermesh_consensus::coverage::{RULES, take_reached};
 use cybermesh_proto::Digest;
-use cybermesh_proto::planted::{RULES, take_reached};
 
 use crate::plan::Plan;
-use crate::planted::plant;
 use crate::properties::{RunStatus, Violation};
 pub use crate::world::Options;
 use crate::world::World;
@@ -48,12 +47,10 @@ pub struct Outcome {
 /// Runs a plan with a seed, in this thread.
 #[must_use]
 pub fn run(plan: &Plan, seed: u64, options: Options) -> Outcome {
-    plant(options.fault);
     take_reached();
     let mut world = World::new(plan, seed, options);
     // A panic in the code under test becomes a violation, so that its seed is reported.
     let ended = catch_unwind(AssertUnwindSafe(|| world.run()));
-    plant(None);
     if let Err(panic) = ended {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));

@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
-use cybermesh_proto::planted::RULES;
+use cybermesh_consensus::coverage::RULES;
 
 use crate::plan::Plan;
 use crate::properties::RunStatus;

@@ -1,11 +1,6 @@
-//! Tests that runs are deterministic, that the regression seeds pass, and that planted faults are
-//! detected.
+//! Tests that runs are deterministic, and that the regression seeds pass.
 
-use std::collections::BTreeSet;
-
-use cybermesh_sim::fault_search::TARGETS;
 use cybermesh_sim::plan::named;
-use cybermesh_sim::planted::{Fault, Switch};
 use cybermesh_sim::properties::RunStatus;
 use cybermesh_sim::run::{Options, Outcome, run};
 
@@ -114,32 +109,4 @@ fn regression_seeds_pass() {
     for (name, seed) in REGRESSION_SEEDS {
         must_pass(&run(&named(name).unwrap(), *seed, Options::default()), name);
     }
-}
-
-#[test]
-fn every_switch_has_one_target() {
-    let faults = BTreeSet::from(TARGETS.map(|(fault, ..)| fault));
-    assert_eq!(faults.len(), TARGETS.len());
-    // The conformance tests detect the last switch.
-    let switches = faults
-        .iter()
-        .filter(|fault| matches!(fault, Fault::Product(_)));
-    assert_eq!(switches.count(), Switch::ReducerPanics as usize);
-}
-
-#[test]
-fn a_planted_fault_breaks_the_property_it_is_about() {
-    let mut missed = Vec::new();
-    for (fault, name, property) in TARGETS {
-        let plan = named(name).unwrap();
-        let options = Options {
-            fault: Some(fault),
-            ..Options::default()
-        };
-        let mut violations = (0..64).filter_map(|seed| run(&plan, seed, options).violation);
-        if !violations.any(|violation| violation.property == property) {
-            missed.push((fault, name, property));
-        }
-    }
-    assert!(missed.is_empty(), "{missed:#?}");
 }

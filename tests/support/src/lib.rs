@@ -3,6 +3,7 @@
 
 pub mod mmdb;
 mod needs;
+pub mod planted;
 pub mod raw_kafka;
 
 use std::env;

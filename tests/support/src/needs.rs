@@ -69,6 +69,8 @@ pub enum Need {
     Optimised,
     /// The tools that check and install packages.
     Packages,
+    /// A build with the planted faults. `PLANTED_BINARIES` names its directory.
+    Planted,
     /// Prometheus.
     Prometheus,
     /// Python with the kit and the oracles. `PY` names the interpreter.

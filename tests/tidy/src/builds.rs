@@ -64,15 +64,12 @@ fn our_crates_have_the_same_features_in_cargo_test_and_make_test() {
 }
 
 #[test]
-fn demo_has_neither_jemalloc_nor_planted_faults_and_tests_have_no_aws_sink() {
-    for package in tree(DEMO) {
-        assert!(!package.name.contains("jemalloc"));
-        assert!(
-            !package.features.contains(&"planted-faults".into()),
-            "{}",
-            package.name
-        );
-    }
+fn demo_has_no_jemalloc_and_tests_have_no_aws_sink() {
+    assert!(
+        tree(DEMO)
+            .iter()
+            .all(|package| !package.name.contains("jemalloc"))
+    );
     assert!(
         tree(TESTS)
             .iter()

@@ -20,6 +20,7 @@ mod libraries;
 mod links;
 mod lints;
 mod manifest;
+mod planted;
 mod rules;
 mod shipped;
 mod targets;

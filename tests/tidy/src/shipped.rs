@@ -80,6 +80,8 @@ fn no_test_hook_is_in_a_default_build_or_in_a_release() {
     // Without options, cargo builds the default members together.
     for selection in [
         "",
+        // `make demo` and `make install`.
+        "-p cybermesh -p cybermesh-features --no-default-features",
         "-p cybermesh -p cybermesh-agent --features cybermesh/aws",
     ] {
         assert_no_findings(
@@ -94,8 +96,7 @@ fn no_test_hook_is_in_a_default_build_or_in_a_release() {
 fn version_can_name_every_hook_of_the_workspace() {
     let hooks = hooks_in("--workspace", "normal,build,dev");
     let expected = [
-        "cybermesh-consensus/planted-faults",
-        "cybermesh-proto/planted-faults",
+        "cybermesh-consensus/simulation",
         "cybermesh-proto/test-versions",
         "cybermesh-state/failpoints",
         "cybermesh-state/fixtures",

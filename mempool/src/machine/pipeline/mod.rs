@@ -31,7 +31,6 @@ use std::sync::Arc;
 
 use cybermesh_proto::consensus::{Batch, BatchHeader, BatchRef, Block};
 use cybermesh_proto::network::Peer;
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{BatchId, BlockId, Height, TimeUs, ValidatorIndex};
 
@@ -145,7 +144,7 @@ impl BatchMachine {
 
     /// Starts the check of a batch, or skips it if a decided block names the batch.
     fn check(&mut self, id: BatchId, batch: Arc<Verified<Batch>>) {
-        if self.is_decided(&id) && !planted(Fault::DecidedBatchesChecked) {
+        if self.is_decided(&id) {
             return self.write_unchecked(id, batch);
         }
 
@@ -353,9 +352,7 @@ impl BatchMachine {
     /// Counts a batch against its author's quota and schedules its deletion. A stored batch is
     /// exempt: either it is counted already, or a block has ordered it and it must stay.
     fn track_disk_usage(&mut self, id: &BatchId, header: &BatchHeader) {
-        let is_exempt =
-            self.is_stored(id) || (planted(Fault::AbandonedBatchesKept) && self.is_needed(id));
-        if !is_exempt && !self.pool.is_ordered(id) {
+        if !self.is_stored(id) && !self.pool.is_ordered(id) {
             self.unordered.insert(header);
         }
     }
@@ -375,7 +372,6 @@ impl BatchMachine {
         self.pending
             .get(id)
             .is_some_and(|pending| matches!(pending.stage, BatchStage::Writing(_)))
-            && !planted(Fault::VoteBeforeBatchWrite)
     }
 
     fn is_stored(&self, id: &BatchId) -> bool {

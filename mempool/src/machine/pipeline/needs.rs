@@ -6,7 +6,6 @@ use std::sync::Arc;
 use cybermesh_proto::consensus::{BatchRef, Block, IndexSet};
 use cybermesh_proto::limits::VALIDATORS_MAX;
 use cybermesh_proto::network::Peer;
-use cybermesh_proto::planted::{Fault, planted};
 use cybermesh_proto::{BatchId, BlockId, Height};
 
 use super::{BatchStage, Need, Pending, WaitingBlock};
@@ -364,9 +363,6 @@ impl BatchMachine {
     /// Forgets the blocks that are no longer live, and the needs that only they had.
     fn retain_blocks(&mut self, is_live: impl Fn(&BlockId, &Block) -> bool) {
         self.withheld.retain(|id, block| is_live(id, block));
-        if planted(Fault::AbandonedBatchesRequested) {
-            return;
-        }
 
         for pending in self.pending.values_mut() {
             let Some(need) = &mut pending.need else {

@@ -25,6 +25,7 @@ use prost::Message as _;
 
 use crate::accounts::Account;
 use crate::items::{NETWORK, transactions};
+use crate::trap::Trapped;
 
 /// The genesis time of all test chains, in ms (in the year 2026).
 pub const BEGIN_MS: u64 = 1_790_000_000_000;
@@ -124,7 +125,7 @@ impl TestChain {
             .map(|items| decoded(self, items))
             .collect();
         apply(
-            &self.store,
+            &Trapped(&self.store),
             &self.chain,
             &AcceptAll,
             &self.parent,

@@ -18,13 +18,12 @@ use cybermesh_proto::Code;
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::message::pb::control::v1::{GovernanceTransaction, SignedGovernance};
 use cybermesh_proto::message::pb::event::v1::Event;
-use cybermesh_proto::planted::{Fault, plant};
 use prost::Message as _;
 use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint};
 
 use crate::items::{try_bundle_with, with_payload};
 use crate::scenario::Scenario;
-use crate::{TestChain, bundling, codes};
+use crate::{TestChain, bundling, codes, trap};
 
 /// The moments come from 4 scenarios, each of which has 10 moments that are 12 blocks apart.
 const SCENARIOS: u64 = 4;
@@ -51,11 +50,14 @@ struct Moment {
     blocks: Vec<Block>,
 }
 
-static ALL_MOMENTS: LazyLock<Vec<Moment>> =
-    LazyLock::new(|| (1..=SCENARIOS).flat_map(moments).collect());
+static ALL_MOMENTS: LazyLock<Vec<Moment>> = LazyLock::new(|| {
+    (1..=SCENARIOS)
+        .map(Scenario::new)
+        .flat_map(moments)
+        .collect()
+});
 
-fn moments(seed: u64) -> Vec<Moment> {
-    let (mut scenario, mut chain) = Scenario::new(seed);
+fn moments((mut scenario, mut chain): (Scenario, TestChain)) -> Vec<Moment> {
     let mut moments = Vec::new();
     for _ in 0..MOMENTS {
         let mut moment = Moment {
@@ -247,7 +249,13 @@ fn change(blocks: &mut [Block], block: usize, index: usize, change: &Change) {
 /// Executes the changed blocks, and returns all outcomes. A panic within an item has the outcome
 /// `executor.fault`.
 fn outcomes(input: &Input) -> Vec<Code> {
-    let moment = &ALL_MOMENTS[usize::from(input.moment) % ALL_MOMENTS.len()];
+    outcomes_at(
+        &ALL_MOMENTS[usize::from(input.moment) % ALL_MOMENTS.len()],
+        input,
+    )
+}
+
+fn outcomes_at(moment: &Moment, input: &Input) -> Vec<Code> {
     let mut blocks = moment.blocks.clone();
     for (block, index, mutation) in &input.changes {
         let block = usize::from(*block) % BLOCKS;
@@ -280,23 +288,31 @@ fn no_block_makes_the_executor_panic() {
 }
 
 #[test]
-fn changed_field_reaches_a_planted_panic() {
-    LazyLock::force(&ALL_MOMENTS);
+fn changed_field_reaches_a_panic() {
+    let (scenario, mut chain) = Scenario::new(1);
+    chain.set_trap(scenario.now_ms);
+    let moments = moments((scenario, chain));
+
     let rename = |index| {
         let edit = Edit::Splice {
             at: 0,
             remove: u8::MAX,
-            insert: b"Planted.Panic.v1".to_vec(),
+            insert: trap::EVENT_TYPE.into(),
         };
         (0, index, Change::Field(vec![1], edit))
     };
-    let input = Input {
-        moment: 1,
-        bundling_seed: 0,
-        changes: (0..32).map(rename).collect(),
+    let has_fault = |renamed| {
+        let input = Input {
+            moment: 0,
+            bundling_seed: 0,
+            changes: (0..renamed).map(rename).collect(),
+        };
+        let mut outcomes = moments
+            .iter()
+            .flat_map(|moment| outcomes_at(moment, &input));
+        outcomes.any(|code| code == Code::ExecutorFault)
     };
 
-    assert!(!outcomes(&input).contains(&Code::ExecutorFault));
-    plant(Some(Fault::ReducerPanics));
-    assert!(outcomes(&input).contains(&Code::ExecutorFault));
+    assert!(!has_fault(0));
+    assert!(has_fault(32));
 }

@@ -31,6 +31,7 @@ pub mod random_policy;
 pub mod scenario;
 pub mod system_items;
 pub mod trace;
+pub mod trap;
 mod upgrades;
 
 pub mod chain;

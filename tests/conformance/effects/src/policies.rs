@@ -7,6 +7,7 @@ use cybermesh_proto::Code;
 use crate::chain::TestChain;
 use crate::items::governance;
 use crate::system_items::set_policy;
+use crate::trap;
 
 /// A policy under which each strong finding of a key in the group `trusted` makes a rule for an
 /// hour.
@@ -39,6 +40,12 @@ pub fn compiled(yaml: &str) -> Policy {
 }
 
 impl TestChain {
+    /// Decides a block after which every event of [`trap::EVENT_TYPE`] panics.
+    pub fn set_trap(&mut self, now_ms: u64) {
+        let outcome = self.set_policy(now_ms, &trap::policy(), Mode::Enabled);
+        assert_eq!(outcome, Code::GovernanceApplied);
+    }
+
     /// Decides a block that creates or replaces the policy of this file, and returns the outcome.
     pub fn set_policy(&mut self, now_ms: u64, yaml: &str, mode: Mode) -> Code {
         let policy = compiled(yaml);

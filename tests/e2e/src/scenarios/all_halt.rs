@@ -8,9 +8,12 @@
 //! **Limits**: a node executes a block before the decision. If two nodes halt before the others
 //! have the block's QC, those others wait instead.
 
+use std::path::Path;
+
 use cybermesh_api::pb::NodeState;
 use cybermesh_proto::PROTOCOL_VERSION;
 use cybermesh_server::home::ProducerPlan;
+use cybermesh_support::planted::VARIABLE;
 use tempfile::TempDir;
 
 use crate::cluster::TENANT;
@@ -24,8 +27,8 @@ use crate::{Plan, TestCluster, TestError};
 const PACE: (usize, u64) = (200, 100);
 /// The number of events before the fault, and after the repair.
 const EVENTS: u64 = 100;
-/// The text in a debug build, and the replacement that plants the fault.
-const FAULT: (&str, &str) = ("planted expiry fault: 0", "planted expiry fault: 1");
+/// The entry in `tests/sim/faults.toml`.
+const FAULT: &str = "ExpiryFails";
 const RUNBOOK: &str = "upgrades.md#all-nodes-halt-at-one-block";
 const ADDRESS: &str = "203.0.113.7";
 
@@ -36,14 +39,18 @@ struct Halt {
     nodes: usize,
 }
 
-/// Runs the scenario, and returns the lines of the report.
-pub async fn run(plan: &Plan) -> Result<Vec<(&'static str, String)>, TestError> {
+/// Runs the scenario with the binary that has the planted faults, and returns the lines of the
+/// report.
+pub async fn run(plan: &Plan, planted: &Path) -> Result<Vec<(&'static str, String)>, TestError> {
     let directory = TempDir::new()?;
     let fixed = Release::of(&plan.binary, PROTOCOL_VERSION);
-    let faulty = fixed.patched(&directory.path().join("faulty"), FAULT)?;
+    let faulty = directory.path().join("faulty");
+    let script = format!("{VARIABLE}={FAULT} exec '{}' \"$@\"", planted.display());
+    runbook::write_script(&faulty, &script)?;
+
     let keys = vec![ProducerPlan::operator(TENANT)];
     let plan = Plan {
-        binary: faulty.binary,
+        binary: faulty,
         producers: 1,
         keys,
         ..plan.clone()

@@ -5,7 +5,6 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 
 use cybermesh_proto::consensus::Committee;
-use cybermesh_proto::planted::{Fault, plant};
 
 use crate::blocks::Blocks;
 use crate::local::{Event, Local, StepContext};
@@ -24,7 +23,6 @@ pub struct Arena {
     /// The quorum size of the code under test.
     pub quorum: usize,
     committee: Arc<Committee>,
-    fault: Option<Fault>,
     locals: Vec<Arc<Local>>,
     /// The local states by their hash. A core is large, so it is hashed only once.
     numbers: HashMap<u64, Vec<LocalNo>>,
@@ -37,14 +35,11 @@ impl Arena {
     #[must_use]
     pub fn new(setting: &Setting) -> (Self, Vec<LocalNo>) {
         let committee = Arc::new(committee(setting.n));
-        plant(setting.fault);
         let quorum = committee.quorum();
-        plant(None);
         let mut arena = Self {
             blocks: Blocks::new(first_header()),
             quorum,
             committee,
-            fault: setting.fault,
             locals: Vec::new(),
             numbers: HashMap::new(),
             steps: HashMap::new(),
@@ -61,7 +56,6 @@ impl Arena {
         StepContext {
             committee: &self.committee,
             blocks: &mut self.blocks,
-            fault: self.fault,
         }
     }
 

@@ -12,7 +12,6 @@ use cybermesh_consensus::{
 };
 use cybermesh_fixtures::fake::{decision, sign};
 use cybermesh_proto::consensus::{Block, Committee, Proposal, Tc};
-use cybermesh_proto::planted::{Fault, plant};
 use cybermesh_proto::{BlockId, DecisionHash, Epoch, View};
 
 use crate::blocks::{BlockNo, Blocks, TcSummary};
@@ -101,15 +100,12 @@ pub struct StepContext<'a> {
     pub committee: &'a Arc<Committee>,
     /// The table of all blocks.
     pub blocks: &'a mut Blocks,
-    /// The planted fault, if any.
-    pub fault: Option<Fault>,
 }
 
 impl Local {
     /// Starts a validator and completes its startup check (R15).
     #[must_use]
     pub fn first(me: usize, context: &mut StepContext<'_>) -> Self {
-        plant(context.fault);
         let (core, effects) = Core::start(start(context.committee, me));
         let (sent, newest, decided) = (Vec::new(), BlockNo::ROOT, Vec::new());
         let mut local = Self {
@@ -130,7 +126,6 @@ impl Local {
         }
         local.step(Input::Timer(Timer::Retry), context);
         assert!(local.core.is_ready(), "a validator that started is ready");
-        plant(None);
         local
     }
 
@@ -174,7 +169,6 @@ impl Local {
     /// The local state after an event.
     #[must_use]
     pub fn after(&self, event: Event, context: &mut StepContext<'_>) -> Self {
-        plant(context.fault);
         let mut local = self.clone();
         let make = local.builder(context);
         let view = local.core.view();
@@ -208,7 +202,6 @@ impl Local {
         for input in inputs {
             local.step(input, context);
         }
-        plant(None);
         local
     }
 
@@ -239,12 +232,12 @@ impl Local {
 
     /// Performs effects until none remain. Returns whether the core scheduled a retry.
     fn perform(&mut self, effects: Vec<Effect>, context: &mut StepContext<'_>) -> bool {
-        let mut queue = VecDeque::from(reordered(effects, context.fault));
+        let mut queue = VecDeque::from(effects);
         let mut asking = false;
         while let Some(effect) = queue.pop_front() {
             asking |= matches!(effect, Effect::Schedule(Timer::Retry, _));
             if let Some(input) = self.carry_out(effect, context) {
-                queue.extend(reordered(self.core.step(input), context.fault));
+                queue.extend(self.core.step(input));
             }
         }
         asking
@@ -327,18 +320,6 @@ impl Local {
         };
         self.sent.push(sent);
     }
-}
-
-/// Plants the fault that decides the newest ancestor first.
-fn reordered(mut effects: Vec<Effect>, fault: Option<Fault>) -> Vec<Effect> {
-    if fault == Some(Fault::AncestorsOutOfOrder) {
-        let runs =
-            effects.chunk_by_mut(|a, b| matches!((a, b), (Effect::Decide(_), Effect::Decide(_))));
-        for run in runs {
-            run.reverse();
-        }
-    }
-    effects
 }
 
 fn message(message: Message) -> Input {

@@ -4,9 +4,9 @@
 
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{Parser, Subcommand};
 use cybermesh_checker::run::{Outcome, explore};
-use cybermesh_checker::setting::Expected;
+use cybermesh_checker::setting::{Expected, Setting};
 use cybermesh_checker::worlds;
 
 /// Explores every schedule of bounded models of the consensus core.
@@ -19,10 +19,60 @@ struct Arguments {
     /// Check only the models whose name contains this text.
     #[arg(long, default_value = "")]
     only: String,
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Search one model for a violation, which a planted fault should cause.
+    Find {
+        /// The number of validators.
+        #[arg(long, default_value_t = 4)]
+        validators: usize,
+        /// The index of the Byzantine validator.
+        #[arg(long)]
+        byzantine: usize,
+        /// The number of views.
+        #[arg(long)]
+        views: u8,
+        /// Accept only a fork, and no other violation.
+        #[arg(long)]
+        fork: bool,
+    },
 }
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    match arguments.command {
+        Some(Command::Find {
+            validators,
+            byzantine,
+            views,
+            fork,
+        }) => find(&Setting {
+            expected: if fork {
+                Expected::Fork
+            } else {
+                Expected::Broken
+            },
+            ..Setting::new(validators, &[byzantine], views)
+        }),
+        None => check(&arguments),
+    }
+}
+
+fn find(world: &Setting) -> ExitCode {
+    let outcome = explore(world);
+    println!("{}: {}", world.name, outcome.summary());
+    if outcome.passed() && !outcome.schedule.is_empty() {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    }
+}
+
+fn check(arguments: &Arguments) -> ExitCode {
     let all = if arguments.deep {
         worlds::deep()
     } else {

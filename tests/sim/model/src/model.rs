@@ -70,11 +70,11 @@ impl World {
     /// state numbers are comparable.
     #[must_use]
     pub fn with_setting(&self, setting: Setting) -> Self {
-        let same = |setting: &Setting| (setting.n, setting.byzantine.clone(), setting.fault);
+        let same = |setting: &Setting| (setting.n, setting.byzantine.clone());
         assert_eq!(
             same(&setting),
             same(&self.setting),
-            "the settings must have the same validators and fault"
+            "the settings must have the same validators"
         );
         Self {
             setting,

@@ -1,7 +1,5 @@
 //! The parameters of a model: validators, views and search strategy.
 
-use cybermesh_proto::planted::Fault;
-
 /// The maximum number of views. The model stays in the first leader window, where leaders rotate by
 /// index.
 pub const VIEWS_MAX: u8 = 7;
@@ -61,8 +59,6 @@ pub struct Setting {
     pub byzantine: Vec<usize>,
     /// The last view in which validators propose, vote and time out.
     pub views: u8,
-    /// The planted fault, if any.
-    pub fault: Option<Fault>,
     /// The order of steps.
     pub search: Search,
     /// The criterion by which two states count as equal.
@@ -81,7 +77,7 @@ pub struct Setting {
 }
 
 impl Setting {
-    /// Creates a model without planted faults that is explored by view without a depth limit.
+    /// Creates a model that is explored by view without a depth limit.
     #[must_use]
     pub fn new(n: usize, byzantine: &[usize], views: u8) -> Self {
         assert!(
@@ -97,7 +93,6 @@ impl Setting {
             n,
             byzantine: byzantine.to_vec(),
             views,
-            fault: None,
             search: Search::ByView,
             states: States::Short,
             claims: Claims::Every,
@@ -112,14 +107,6 @@ impl Setting {
     #[must_use]
     pub fn named(mut self, name: &str) -> Self {
         name.clone_into(&mut self.name);
-        self
-    }
-
-    /// Plants a fault and sets the result that it must cause.
-    #[must_use]
-    pub fn planted(mut self, fault: Fault, expected: Expected) -> Self {
-        self.name = format!("{}, {fault:?}", self.name);
-        (self.fault, self.expected) = (Some(fault), expected);
         self
     }
 

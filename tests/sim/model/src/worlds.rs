@@ -1,7 +1,5 @@
 //! The models of the short and the deep check.
 
-use cybermesh_proto::planted::Fault;
-
 use crate::setting::{Expected, Setting};
 
 /// Returns models that must be safe. The Byzantine validator leads a different view in each model.
@@ -11,37 +9,13 @@ fn safe(views: u8) -> Vec<Setting> {
         .collect()
 }
 
-/// Returns models that must fork, which shows that the checker can detect a fork.
+/// Returns a model that must fork, which shows that the checker can detect a fork.
 #[must_use]
-pub fn forks() -> Vec<Setting> {
-    let too_many = Setting::new(4, &[1, 2], 2).named("n=4, two Byzantine");
-    let too_few = Setting::new(5, &[2], 3).planted(Fault::QuorumTooSmall, Expected::Fork);
-    vec![
-        Setting {
-            expected: Expected::Fork,
-            ..too_many
-        },
-        too_few.named("n=5, Byzantine [2], a quorum of three"),
-    ]
-}
-
-/// Returns models with a planted fault that the checker must detect.
-#[must_use]
-pub fn planted_faults() -> Vec<Setting> {
-    let three = Setting::new(4, &[1], 3);
-    vec![
-        three
-            .clone()
-            .planted(Fault::ForgetLastVoted, Expected::Broken),
-        three
-            .clone()
-            .planted(Fault::TimeoutSkipsLock, Expected::Broken),
-        three.clone().planted(Fault::IgnoreTcQc, Expected::Broken),
-        three.planted(Fault::QcIsDecision, Expected::Fork),
-        Setting::new(4, &[1], 2).planted(Fault::AttestAfterTimeout, Expected::Fork),
-        Setting::new(4, &[1], 4).planted(Fault::DecideOnHeight, Expected::Fork),
-        Setting::new(4, &[2], 4).planted(Fault::AncestorsOutOfOrder, Expected::Broken),
-    ]
+pub fn too_many_byzantine() -> Setting {
+    Setting {
+        expected: Expected::Fork,
+        ..Setting::new(4, &[1, 2], 2).named("n=4, two Byzantine")
+    }
 }
 
 /// Returns the models of the short check.
@@ -51,8 +25,7 @@ pub fn short() -> Vec<Setting> {
     worlds.push(Setting::new(5, &[2], 3));
     worlds.push(Setting::new(4, &[1], 2).in_any_order(6));
     worlds.push(Setting::new(4, &[2], 3).in_any_order(5));
-    worlds.extend(forks());
-    worlds.extend(planted_faults());
+    worlds.push(too_many_byzantine());
     worlds
 }
 

@@ -42,30 +42,14 @@ fn message_by_message_in_any_order_nothing_breaks() {
 }
 
 #[test]
-fn too_many_byzantine_validators_or_too_small_a_quorum_fork() {
-    for world in worlds::forks() {
-        let outcome = explore(&world);
-        assert!(outcome.passed(), "{}: {}", world.name, outcome.summary());
-        let fork = outcome
-            .schedule
-            .iter()
-            .filter(|line| line.contains("DECIDES"))
-            .count();
-        assert!(fork >= 2, "{}: {:#?}", world.name, outcome.schedule);
-    }
-}
-
-#[test]
-fn planted_faults_are_found() {
-    for world in worlds::planted_faults() {
-        let outcome = explore(&world);
-        assert!(
-            outcome.passed() && !outcome.schedule.is_empty(),
-            "{}: {}",
-            world.name,
-            outcome.summary()
-        );
-    }
+fn too_many_byzantine_validators_fork() {
+    let outcome = explore(&worlds::too_many_byzantine());
+    assert!(outcome.passed(), "{}", outcome.summary());
+    let decisions = outcome
+        .schedule
+        .iter()
+        .filter(|line| line.contains("DECIDES"));
+    assert!(decisions.count() >= 2, "{:#?}", outcome.schedule);
 }
 
 /// A model that records a projection of each visited state.

@@ -9,8 +9,6 @@ use cybermesh_consensus::record::{FILE_BYTES, SlotWrite, Writer};
 use cybermesh_consensus::{Generation, SafetyRecord, StoredRecord};
 use cybermesh_fixtures::rng::Rng;
 
-use crate::planted::{Fault, planted};
-
 /// The newest two safety records, and the writes that follow them.
 #[derive(Clone, Debug)]
 pub struct SafetyFile {
@@ -24,8 +22,6 @@ pub struct SafetyFile {
     writing: Option<Box<SafetyRecord>>,
     /// The record that waits for the current sync. A newer record replaces it.
     waiting: Option<Box<SafetyRecord>>,
-    /// The newest generation whose write was requested.
-    requested: Generation,
     /// The newest generation that was ever synced, which the disk must not lose.
     durable: Generation,
     /// Whether the disk may lack `synced`, because a killed process did not sync its last write.
@@ -63,7 +59,6 @@ impl Default for SafetyFile {
             synced: None,
             writing: None,
             waiting: None,
-            requested: Generation::default(),
             durable: Generation::default(),
             unsynced: false,
             damaged: false,
@@ -84,7 +79,6 @@ impl SafetyFile {
     /// Queues a record, and returns true if its write begins now.
     #[must_use]
     pub fn write(&mut self, record: Box<SafetyRecord>) -> bool {
-        self.requested = record.generation;
         if self.writing.is_some() {
             self.waiting = Some(record);
             return false;
@@ -144,12 +138,6 @@ impl SafetyFile {
             .map_or(Generation::default(), |record| record.generation)
     }
 
-    /// The newest generation whose write was requested.
-    #[must_use]
-    pub fn requested(&self) -> Generation {
-        self.requested
-    }
-
     /// Simulates a killed process. The next process reads the last write even if it has not reached
     /// the disk.
     pub fn kill(&mut self) {
@@ -162,9 +150,7 @@ impl SafetyFile {
 
     /// Opens the file and syncs its content.
     pub fn open(&mut self) {
-        if !planted(Fault::FoundNotSynced) {
-            self.unsynced = false;
-        }
+        self.unsynced = false;
     }
 
     /// Whether a record that was synced is gone.

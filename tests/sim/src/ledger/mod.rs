@@ -26,9 +26,8 @@ use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::wire::decode_canonical;
-use cybermesh_proto::{BatchId, BlockId, Code, DecisionHash, Epoch, Height, Supported};
+use cybermesh_proto::{BatchId, BlockId, DecisionHash, Epoch, Height, Supported};
 
-use crate::planted::{Fault, planted};
 use branch::Branch;
 use registry::{CachedCheck, CheckKey};
 pub use registry::{CheckContext, StateRegistry};
@@ -162,7 +161,7 @@ impl Ledger {
         let branch = branch::at(&before.branch, before.height())?;
         let mut chain = self.chain.clone();
         chain.supported = supported;
-        let mut applied = apply(
+        let applied = apply(
             branch.borrow().store(),
             &chain,
             signatures,
@@ -170,9 +169,6 @@ impl Ledger {
             &block.header,
             &ready,
         )?;
-        if planted(Fault::PartlyUsedBundleSkipped) {
-            skip_partly_used_bundles(batches, &mut applied.items);
-        }
         let execution = execution(&applied);
         let agents = applied
             .audit_leaves
@@ -206,21 +202,6 @@ impl Ledger {
             Rc::clone(&executed),
         );
         Ok(executed)
-    }
-}
-
-/// Reports all events after the first used number of a bundle as duplicates.
-fn skip_partly_used_bundles(batches: &[Batch], decided: &mut [DecidedItem]) {
-    let used = Code::EventSeqUsed.number();
-    let mut rest = decided.iter_mut();
-    for item in batches.iter().flat_map(|batch| batch.items.iter()) {
-        for event in rest
-            .by_ref()
-            .take(item.transaction_count())
-            .skip_while(|event| event.outcome != used)
-        {
-            event.outcome = used;
-        }
     }
 }
 

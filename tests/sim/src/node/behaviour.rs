@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use cybermesh_consensus::{Core, Effect, Input, SafetyRecord};
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_proto::consensus::{Committee, Signed, Statement};
 use cybermesh_proto::{Epoch, TimeUs, ValidatorIndex, View};
@@ -9,7 +10,6 @@ use cybermesh_proto::{Epoch, TimeUs, ValidatorIndex, View};
 use super::Node;
 use crate::env::{Env, Event};
 use crate::net::Packet;
-use crate::planted::{Fault, Switch, chosen, plant};
 
 /// The treatment of an outgoing packet.
 pub enum Outgoing {
@@ -54,14 +54,29 @@ pub trait Behaviour {
     fn timer(&mut self, _context: &mut Context<'_>, _token: u64) {}
 }
 
-/// Runs a step of the wrapped core with R15 disabled. The core would otherwise stop signing when it
-/// sees a statement that the behaviour signed.
-pub(crate) fn without_signer_recovery<T>(step: impl FnOnce() -> T) -> T {
-    let before = chosen();
-    plant(Some(Fault::Product(Switch::RejoinVotesAtOnce)));
-    let done = step();
-    plant(before);
-    done
+/// Runs a step of the wrapped core, which must not notice the statements that the behaviour signed.
+/// It would take them for a lost record, and stop signing (R15).
+///
+/// A record covers every statement below its fence, so the fence is raised for this step.
+pub(crate) fn step_without_signer_recovery(core: &mut Core, input: Input) -> Vec<Effect> {
+    const ALL_VIEWS: View = View::new(u64::MAX);
+
+    let fence = std::mem::replace(&mut core.record_mut().fence, ALL_VIEWS);
+    let mut effects = core.step(input);
+
+    // A new epoch or a recovery may have set another fence meanwhile.
+    let restore = |record: &mut SafetyRecord| {
+        if record.fence == ALL_VIEWS {
+            record.fence = fence;
+        }
+    };
+    restore(core.record_mut());
+    for effect in &mut effects {
+        if let Effect::Persist(record) = effect {
+            restore(record);
+        }
+    }
+    effects
 }
 
 /// A behaviour's access to its node and to the simulation.

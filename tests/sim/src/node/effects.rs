@@ -11,7 +11,6 @@ use cybermesh_proto::{Epoch, Refusal, ValidatorIndex};
 use super::{Node, describe};
 use crate::disk::{PayloadWrite, StateWrite, StoredCertificate};
 use crate::env::{Env, Event, Work, micros};
-use crate::planted::{Fault, planted};
 
 /// The payload writer of a real node holds a write back for 50 ms.
 const DEFER_US: u64 = 50_000;
@@ -49,7 +48,6 @@ impl Node {
 
     fn perform(&mut self, env: &mut Env, effect: Effect) {
         match effect {
-            Effect::Sign(statement) if self.skips_signature(&statement) => {}
             Effect::Sign(statement) => self.sign(env, *statement),
             Effect::Persist(record) => {
                 let (before, executed) = (self.disks.safety.newest(), self.process.executed);
@@ -291,11 +289,7 @@ impl Node {
 
     /// Returns the generation of the safety record that the state store records as synced.
     pub(crate) fn synced_generation(&self) -> cybermesh_consensus::Generation {
-        if planted(Fault::GenerationBeforeSync) {
-            self.disks.safety.requested()
-        } else {
-            self.disks.safety.generation()
-        }
+        self.disks.safety.generation()
     }
 }
 

@@ -139,7 +139,6 @@ impl Node {
         env.checker.executed(self.number, &executed);
         self.process.head = Some(Rc::clone(&executed.state));
         self.process.executed = Some((block.header.epoch, block.header.view));
-        self.enter_epoch_early(env, &executed);
         let applied = Applied {
             block,
             executed,

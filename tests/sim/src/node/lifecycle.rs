@@ -60,7 +60,7 @@ impl Node {
         });
         let (core, effects) = Core::start(start);
         self.core = Some(core);
-        self.perform_all(env, super::planted::damage(effects));
+        self.perform_all(env, effects);
         self.reclaim(env);
         if self.disks.damaged && self.is_up() {
             self.begin_join(env);

@@ -140,9 +140,6 @@ impl Node {
         if self.process.needs_upgrade {
             return;
         }
-        if let Some(returned) = self.return_items(&input) {
-            self.step_mempool(env, returned);
-        }
         self.step_mempool(env, input);
         self.schedule_poll(env, env.now);
     }
@@ -385,7 +382,7 @@ impl Node {
         let context = CheckContext {
             rules: &env.setup.rules,
             committees: &self.process.committees,
-            signatures: super::planted::batch_verifier(env.setup.scheme.check()),
+            signatures: env.setup.scheme.check(),
         };
         let answer = match env.ledger.check_batch(&state, context, &batch) {
             Ok(checked) => Input::CheckPassed(checked),

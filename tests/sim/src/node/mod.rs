@@ -10,7 +10,6 @@ mod execute;
 mod lifecycle;
 mod mempool;
 mod network;
-mod planted;
 mod prune;
 mod snapshot;
 mod upgrade;
@@ -25,7 +24,7 @@ use cybermesh_mempool::DiskSpace;
 use cybermesh_proto::consensus::{BatchRef, Block};
 use cybermesh_proto::{BatchId, Epoch, Height, ItemId, PROTOCOL_VERSION, Supported, TimeUs, View};
 
-use self::behaviour::{Behaviour, without_signer_recovery};
+use self::behaviour::{Behaviour, step_without_signer_recovery};
 use crate::committees::Committees;
 use crate::disk::Disks;
 use crate::env::{Binary, Env};
@@ -208,8 +207,8 @@ impl Node {
         env.trace
             .line(env.now, Some(self.number), || describe::input(&input));
         let effects = match &self.behaviour {
-            Some(_) => without_signer_recovery(|| core.step(input)),
-            None => planted::step(core, self.number, input),
+            Some(_) => step_without_signer_recovery(core, input),
+            None => core.step(input),
         };
         env.checker
             .loaded(self.number, core.committee().set.n(), core.load());

@@ -30,7 +30,6 @@ use crate::net::{Network, PacketCache};
 use crate::node::Node;
 use crate::node::behaviour::Context;
 use crate::plan::Plan;
-use crate::planted::Fault;
 use crate::properties::{Checker, Honesty, RunStatus};
 use crate::random_faults::generate;
 use crate::setup::{Shape, setup};
@@ -367,6 +366,4 @@ pub struct Options {
     pub readable: bool,
     /// The kind of keys.
     pub keys: Keys,
-    /// The planted fault, if any.
-    pub fault: Option<Fault>,
 }
