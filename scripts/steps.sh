@@ -101,7 +101,7 @@ finish() {
 # BINARIES names a directory with prebuilt release binaries.
 build_binary() {
     case $1 in
-        dev) bin_dir=$CARGO_TARGET_DIR/trial; step 'unoptimised binary' build_trial ;;
+        dev) bin_dir=$CARGO_TARGET_DIR/trial/bin; step 'unoptimised binary' build_trial && step verifier build_trial_verifier ;;
         release)
             bin_dir=$(cd "$CLONE" && realpath -m "${BINARIES:-$CARGO_TARGET_DIR/staged/bin}")
             [ -n "${BINARIES:-}" ] || step 'release binaries' build_release ;;
@@ -109,13 +109,21 @@ build_binary() {
     esac
 }
 
+# This binary reads the console's verifier from a file, so `make demo` can build that later.
 build_trial() {
-    sh scripts/wasm.sh &&
-        # Incremental compilation would make this first build of our crates take two fifths longer. It leaves the
-        # dependencies alone, so cargo and the tests reuse them.
-        CARGO_INCREMENTAL=0 cargo build -p cybermesh -p cybermesh-features --no-default-features $LOCKED &&
-        # A build of the tests replaces the binary in `debug`.
-        mkdir -p "$bin_dir" && ln -f "$CARGO_TARGET_DIR/debug/cybermesh" "$bin_dir/"
+    cargo build -p cybermesh -p cybermesh-features --no-default-features --features cybermesh-console/external-verifier $LOCKED || return
+    [ ! "$CARGO_TARGET_DIR/debug/cybermesh" -ef "$bin_dir/cybermesh" ] || return 0
+    # The verifier of an earlier build may not match the new binary.
+    rm -f "$bin_dir/../lib/cybermesh/verifier.wasm"
+    # A build of the tests replaces the binary in `debug`.
+    mkdir -p "$bin_dir" && ln -f "$CARGO_TARGET_DIR/debug/cybermesh" "$bin_dir/"
+}
+
+build_trial_verifier() {
+    local module=$CARGO_TARGET_DIR/console/verifier.wasm
+    sh scripts/wasm.sh || return
+    # A link appears at once, so a running binary never reads half a file.
+    [ ! -e "$module" ] || { mkdir -p "$bin_dir/../lib/cybermesh" && ln -f "$module" "$bin_dir/../lib/cybermesh/"; }
 }
 
 build_release() {

@@ -29,8 +29,12 @@ fn console_files() -> Result<String, Box<dyn Error>> {
 }
 
 /// Returns an expression with the WebAssembly module of `scripts/wasm.sh`, or `None` if the module
-/// is not built.
+/// is not built or not embedded.
 fn console_module(out_dir: &Path) -> Result<String, Box<dyn Error>> {
+    if cfg!(feature = "external-verifier") {
+        return Ok("None".into());
+    }
+
     let directory = target_dir(out_dir)
         .ok_or("OUT_DIR is not in a target directory")?
         .join("console");

@@ -26,6 +26,17 @@ const ROWS_IN_PAGE_MAX = 1000;
 /** A full cache of names and findings is emptied. */
 const CACHED_MAX = 1024;
 
+const NOT_BUILT = {
+  meaning: "The verifier hasn't been built yet, so nothing can be shown as proven.",
+  remedy:
+    '`make demo` builds it in the background, which takes a few minutes; then reload this page. ' +
+    'Otherwise, run `make install` and restart the node.',
+};
+const NOT_LOADED = {
+  meaning: 'This browser cannot run the verifier, so nothing can be shown as proven.',
+  remedy: 'Switch WebAssembly on, or use a newer browser.',
+};
+
 /**
  * Loads the verifier and the node's genesis. Call the function again after the pinned hash has changed.
  * @param {Api} api
@@ -40,12 +51,8 @@ export async function openChain(api, pinned, memory) {
   /** @type {Trust} */
   const trust = { proof: 'unchecked', reason: null, failure: null, pinned, node_genesis: null };
   if (!verifier) {
-    throw new ApiError(404, {
-      code: 'console.verifier',
-      meaning: 'The binary was built without the verifier, or this browser has WebAssembly switched off.',
-      remedy: 'Switch WebAssembly on, or build the binary with `make`.',
-      detail: '',
-    });
+    const cause = module ? NOT_LOADED : NOT_BUILT;
+    throw new ApiError(404, { code: 'console.verifier', ...cause, detail: '' });
   }
   const genesis = await api.bytes('/v1/genesis');
   const hash = verifier.call('genesis_hash', {}, genesis);

@@ -213,7 +213,7 @@ export const tests = {
     };
     for (const route of Object.values(routes(event))) {
       await tab.visit(route);
-      await tab.shows(/cannot verify/);
+      await tab.shows(/cannot verify/, /verifier hasn't been built yet/);
       assert.equal(await tab.proofs('verified').count(), 0, route);
     }
     await tab.visit('/rules');

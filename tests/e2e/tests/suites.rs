@@ -233,6 +233,12 @@ fn deploy() -> Vec<Test> {
     let products = size("verifier", "cybermesh cybermesh-agent");
     vec![
         suite(&[Deploy], "demo", demo).needing(&[Need::Demo]),
+        suite(
+            &[Deploy],
+            "late-verifier",
+            "bash tests/e2e/late_verifier.sh",
+        )
+        .needing(&[Need::Demo, Need::Guides]),
         // nextest gives each test a process, so only this test notices tests that disturb each
         // other's threads. It replaces the binary under test, and therefore runs alone.
         suite(

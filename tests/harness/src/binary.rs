@@ -64,7 +64,7 @@ pub fn planted() -> PathBuf {
 /// [`Need::Demo`](crate::Need::Demo).
 #[must_use]
 pub fn demo() -> PathBuf {
-    directory().with_file_name("trial").join("cybermesh")
+    directory().with_file_name("trial").join("bin/cybermesh")
 }
 
 /// Returns the directory of the optimised simulator, which the runner builds for

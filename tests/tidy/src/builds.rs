@@ -12,7 +12,7 @@ use crate::shipped::tree;
 use crate::tree::{assert_no_findings, root};
 
 /// The selection of `build_trial` in scripts/steps.sh.
-const DEMO: &str = "-p cybermesh -p cybermesh-features --no-default-features -e normal,build";
+const DEMO: &str = "-p cybermesh -p cybermesh-features --no-default-features --features cybermesh-console/external-verifier -e normal,build";
 const CARGO_BUILD: &str = "-e normal,build";
 const CARGO_TEST: &str = "-e normal,build,dev";
 /// The selection `EVERYDAY` of scripts/suites.sh.

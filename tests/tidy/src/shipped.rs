@@ -6,7 +6,15 @@ use crate::manifest::{default_members, members};
 use crate::tree::{assert_no_findings, files, root};
 
 /// The features of our crates that a default build may have. Any other one counts as a test hook.
-const PRODUCT_FEATURES: [&str; 6] = ["", "default", "jemalloc", "aws", "redis", "schema"];
+const PRODUCT_FEATURES: [&str; 7] = [
+    "",
+    "default",
+    "external-verifier",
+    "jemalloc",
+    "aws",
+    "redis",
+    "schema",
+];
 
 /// One package of a crate's build, with the features it is built with.
 #[derive(PartialEq, Eq)]
@@ -81,7 +89,7 @@ fn no_test_hook_is_in_a_default_build_or_in_a_release() {
     for selection in [
         "",
         // `make demo` and `make install`.
-        "-p cybermesh -p cybermesh-features --no-default-features",
+        "-p cybermesh -p cybermesh-features --no-default-features --features cybermesh-console/external-verifier",
         "-p cybermesh -p cybermesh-agent --features cybermesh/aws",
     ] {
         assert_no_findings(

@@ -9,7 +9,8 @@
 //! that this crate has built and previewed.
 //!
 //! **Limits.** A binary that was built before `scripts/wasm.sh` has run lacks the module and
-//! `verify.html`. Sessions and actions do not survive a restart.
+//! `verify.html`. The demo's binary reads the module from a file instead, as soon as that exists.
+//! Sessions and actions do not survive a restart.
 //!
 //! | module | job |
 //! |---|---|

@@ -6,13 +6,13 @@
 //! `import { a, b } from './name.js';`. The page depends only on the embedded files, so equal
 //! builds give equal bytes.
 
-use std::sync::LazyLock;
+use std::sync::OnceLock;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cybermesh_proto::hash::sha256;
 
-use crate::files::{MODULE, SOURCES, VERIFY_TEMPLATE};
+use crate::files::{SOURCES, VERIFY_TEMPLATE, module};
 
 /// The assembled page.
 pub(crate) struct OfflinePage {
@@ -21,13 +21,17 @@ pub(crate) struct OfflinePage {
     pub(crate) policy: String,
 }
 
-pub(crate) static OFFLINE_PAGE: LazyLock<Option<OfflinePage>> =
-    LazyLock::new(|| MODULE.map(|module| assemble(VERIFY_TEMPLATE, SOURCES, module)));
+/// Returns the page, or `None` if the verifier hasn't been built.
+pub(crate) fn offline_page() -> Option<&'static OfflinePage> {
+    static PAGE: OnceLock<OfflinePage> = OnceLock::new();
+    let module = module()?;
+    Some(PAGE.get_or_init(|| assemble(VERIFY_TEMPLATE, SOURCES, module)))
+}
 
-/// Returns `verify.html`, or `None` if the binary was built without the WebAssembly module.
+/// Returns `verify.html`, or `None` if the verifier hasn't been built.
 #[must_use]
 pub fn verify_page() -> Option<&'static str> {
-    OFFLINE_PAGE.as_ref().map(|page| page.html.as_str())
+    offline_page().map(|page| page.html.as_str())
 }
 
 fn assemble(template: &str, sources: &[(&str, &str)], module: &[u8]) -> OfflinePage {

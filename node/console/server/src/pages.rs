@@ -2,7 +2,7 @@
 //! request copies nothing.
 
 use std::collections::BTreeMap;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
 use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
@@ -11,8 +11,8 @@ use cybermesh_proto::hash::sha256;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::problem::Problem;
 
-use crate::files::{INDEX, MODULE, SOURCES};
-use crate::offline::OFFLINE_PAGE;
+use crate::files::{INDEX, SOURCES, module};
+use crate::offline::offline_page;
 
 /// The content security policy of all files except `verify.html`.
 const POLICY: &str = "default-src 'none'; script-src 'self' 'wasm-unsafe-eval'; style-src 'self'; connect-src 'self'; \
@@ -42,7 +42,7 @@ impl Page {
     }
 }
 
-/// The files by their paths.
+/// The files that don't need the verifier, by their paths.
 static PAGES: LazyLock<BTreeMap<String, Page>> = LazyLock::new(|| {
     let mut pages = BTreeMap::from([("/".to_owned(), Page::new(HTML, INDEX.as_bytes()))]);
     let local: &str = INDEX
@@ -61,22 +61,30 @@ static PAGES: LazyLock<BTreeMap<String, Page>> = LazyLock::new(|| {
         };
         pages.insert(format!("/console/{name}"), Page::new(kind, text.as_bytes()));
     }
-    if let Some(module) = MODULE {
-        pages.insert(MODULE_PATH.into(), Page::new("application/wasm", module));
-    }
-    if let Some(offline) = OFFLINE_PAGE.as_ref() {
-        // Browsers accept `frame-ancestors` only in a header.
-        let policy = format!("{}; frame-ancestors 'none'", offline.policy);
-        pages.insert(
-            OFFLINE_PATH.into(),
-            Page {
-                policy,
-                ..Page::new(HTML, offline.html.as_bytes())
-            },
-        );
-    }
     pages
 });
+
+/// Returns the file with this path. Two files exist only once the verifier is built.
+fn find(path: &str) -> Option<&'static Page> {
+    static MODULE: OnceLock<Page> = OnceLock::new();
+    static OFFLINE: OnceLock<Page> = OnceLock::new();
+
+    match path {
+        MODULE_PATH => {
+            let module = module()?;
+            Some(MODULE.get_or_init(|| Page::new("application/wasm", module)))
+        }
+        OFFLINE_PATH => {
+            let offline = offline_page()?;
+            Some(OFFLINE.get_or_init(|| Page {
+                // Browsers accept `frame-ancestors` only in a header.
+                policy: format!("{}; frame-ancestors 'none'", offline.policy),
+                ..Page::new(HTML, offline.html.as_bytes())
+            }))
+        }
+        _ => PAGES.get(path),
+    }
+}
 
 /// Returns whether a path belongs to the console, and not to the API.
 pub(crate) fn is_page(path: &str) -> bool {
@@ -94,10 +102,10 @@ pub(crate) fn local_page(path: &str, headers: &HeaderMap) -> Response {
 }
 
 fn file(path: &str, headers: &HeaderMap) -> Response {
-    let Some(page) = PAGES.get(path) else {
+    let Some(page) = find(path) else {
         let note = match path {
             MODULE_PATH | OFFLINE_PATH => {
-                "this binary was built without the verifier: build it with `make`"
+                "the verifier hasn't been built: wait for `make demo` to finish it, or run `make install`"
             }
             _ => "the console has no such file",
         };

@@ -134,8 +134,8 @@ fn without_payload(proven: &ProvenItem) -> Result<Vec<u8>, Failure> {
 
 fn write_page(out: &Path) -> Result<Answer, Failure> {
     let page = verify_page().ok_or_else(|| {
-        Failure::not_found("this binary was built without the verifier for browsers")
-            .with_remedy("run `rustup target add wasm32-unknown-unknown`, and then `make install`")
+        Failure::not_found("the verifier for browsers hasn't been built")
+            .with_remedy("wait for `make demo` to finish it; or run `rustup target add wasm32-unknown-unknown`, and then `make install`")
     })?;
     files::create(out, page.as_bytes())?;
     Ok(Answer::new(format!("wrote {}", out.display()))

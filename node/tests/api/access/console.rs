@@ -320,7 +320,7 @@ fn verify_page_prints_the_hash_of_its_file_or_names_the_missing_module() {
     // A build without `make setup` has no module.
     let Some(page) = written else {
         assert!(
-            !output.is_ok() && output.stderr.contains("built without the verifier"),
+            !output.is_ok() && output.stderr.contains("hasn't been built"),
             "{output:?}"
         );
         return;
