@@ -15,6 +15,7 @@ use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::body::read_body;
 use cybermesh_service::logs::shortened;
 use cybermesh_service::{Exit, Failure};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use tokio::time::{Instant, timeout};
 
@@ -121,10 +122,7 @@ async fn post(
     membership: &Membership,
     node: &TicketNode,
 ) -> Result<(StatusCode, Vec<u8>), ClientError> {
-    let tenant: String = tenant_of(&membership.path)
-        .bytes()
-        .map(percent_encoded)
-        .collect();
+    let tenant = utf8_percent_encode(tenant_of(&membership.path), NON_ALPHANUMERIC);
     let body = serde_json::json!({ "bundle": membership.enrolment }).to_string();
     let request = Request::post(format!("/v1/domains/{tenant}/nodes"))
         .header(header::CONTENT_TYPE, "application/json")
@@ -138,14 +136,6 @@ async fn post(
     match read_body(body, ANSWER_BYTES_MAX).await {
         Ok(body) => Ok((head.status, body.into())),
         Err(error) => Err(ClientError::unreachable(&node.name, error.to_string())),
-    }
-}
-
-fn percent_encoded(byte: u8) -> String {
-    if byte.is_ascii_alphanumeric() {
-        char::from(byte).into()
-    } else {
-        format!("%{byte:02X}")
     }
 }
 

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use cryptoki::object::{Attribute, KeyType, ObjectClass};
 use cryptoki::slot::TokenInfo;
+use percent_encoding::percent_decode_str;
 
 use crate::KeyError;
 
@@ -118,15 +119,12 @@ impl TokenUri {
     }
 }
 
+/// Decodes a value. A lone `%` is a mistake in the URI, although the library would keep it.
 fn percent_decoded(text: &str) -> Option<Vec<u8>> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next()?.as_bytes().to_vec();
-    for part in parts {
-        let (digits, rest) = part.split_at_checked(2)?;
-        bytes.extend(hex::decode(digits).ok()?);
-        bytes.extend(rest.bytes());
-    }
-    Some(bytes)
+    let bytes: Vec<u8> = percent_decode_str(text).collect();
+    // Each escape is two bytes longer than the byte it encodes.
+    let escapes = text.len().saturating_sub(bytes.len()) / 2;
+    (escapes == text.matches('%').count()).then_some(bytes)
 }
 
 #[cfg(test)]

@@ -220,29 +220,6 @@ async fn serve_connection(
     }
 }
 
-/// Replaces each `%XX` by its byte.
-pub fn percent_decoded(mut rest: &[u8]) -> Vec<u8> {
-    let digit = |byte: &u8| {
-        char::from(*byte)
-            .to_digit(16)
-            .and_then(|digit| u8::try_from(digit).ok())
-    };
-    let mut decoded = Vec::new();
-
-    while let [first, tail @ ..] = rest {
-        if let [b'%', high, low, after @ ..] = rest
-            && let (Some(high), Some(low)) = (digit(high), digit(low))
-        {
-            decoded.push((high << 4) | low);
-            rest = after;
-        } else {
-            decoded.push(*first);
-            rest = tail;
-        }
-    }
-    decoded
-}
-
 #[cfg(test)]
 mod tests {
     use axum::body::Body;

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use percent_encoding::percent_decode_str;
 use ureq::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 
 use crate::InvalidValue;
-use crate::http::percent_decoded;
 
 /// The settings of a process that traces.
 pub(super) struct Settings {
@@ -126,7 +126,10 @@ fn pairs(list: &str) -> Option<Vec<(String, String)>> {
     let mut pairs = Vec::new();
     for pair in list.split(',').filter(|pair| !pair.trim().is_empty()) {
         let (name, value) = pair.split_once('=')?;
-        let value = String::from_utf8(percent_decoded(value.trim().as_bytes())).ok()?;
+        let value = percent_decode_str(value.trim())
+            .decode_utf8()
+            .ok()?
+            .into_owned();
         pairs.push((name.trim().to_owned(), value));
     }
     Some(pairs)

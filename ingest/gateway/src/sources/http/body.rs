@@ -10,9 +10,9 @@ use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, StatusCode, header};
 use cybermesh_proto::Code;
 use cybermesh_service::body::read_body;
-use cybermesh_service::http::percent_decoded;
 use cybermesh_service::traces::TRACEPARENT;
 use flate2::read::MultiGzDecoder;
+use percent_encoding::percent_decode;
 use serde::de::IgnoredAny;
 use tokio::time::timeout;
 
@@ -188,7 +188,7 @@ pub(crate) fn attributes(headers: &HeaderMap) -> Vec<(String, Option<Vec<u8>>)> 
         if let Some(attribute) = name.as_str().strip_prefix("ce-") {
             attributes.push((
                 format!("ce_{attribute}"),
-                Some(percent_decoded(value.as_bytes())),
+                Some(percent_decode(value.as_bytes()).collect()),
             ));
         } else if name == TRACEPARENT {
             attributes.push((TRACEPARENT.to_owned(), Some(value.as_bytes().to_vec())));
