@@ -9,7 +9,7 @@ use cybermesh_proto::Code;
 use prometheus::{IntCounter, Registry};
 use ureq::Agent;
 
-use super::otlp::{self, KeyValue, Span};
+use super::otlp::{self, Span};
 use super::settings::Settings;
 use crate::Failure;
 use crate::credentials::{certificates, http_client};
@@ -143,7 +143,7 @@ impl Exporter {
         }
         let resource = resource
             .iter()
-            .map(|(key, value)| KeyValue::new(key, value.clone()))
+            .map(|(key, value)| otlp::attribute(key, value.clone()))
             .collect();
         let mut answer = request
             .config()

@@ -1,132 +1,65 @@
-//! The fields of OTLP's `ExportTraceServiceRequest` that our spans use, with the numbers of
-//! opentelemetry-proto 1.
-//!
-//! The types are written by hand, because the first build is at its time limit and cannot afford
-//! `opentelemetry-proto`.
+//! Builds the spans and the export request of OTLP.
 
-use prost::Message;
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue, any_value};
+use opentelemetry_proto::tonic::resource::v1::Resource;
+use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
+use opentelemetry_proto::tonic::trace::v1::{self as pb, ResourceSpans, ScopeSpans, Status};
+use prost::Message as _;
 
-/// The status code `STATUS_CODE_ERROR`.
-const ERROR: i32 = 2;
-
-/// One stage of an event's way.
-#[derive(Clone, PartialEq, Message)]
-pub struct Span {
-    #[prost(bytes, tag = 1)]
-    pub(super) trace_id: Vec<u8>,
-    #[prost(bytes, tag = 2)]
-    pub(super) span_id: Vec<u8>,
-    #[prost(bytes, tag = 4)]
-    pub(super) parent_span_id: Vec<u8>,
-    #[prost(string, tag = 5)]
-    pub(super) name: String,
-    #[prost(int32, tag = 6)]
-    pub(super) kind: i32,
-    #[prost(fixed64, tag = 7)]
-    pub(super) start_ns: u64,
-    #[prost(fixed64, tag = 8)]
-    pub(super) end_ns: u64,
-    #[prost(message, repeated, tag = 9)]
-    pub(super) attributes: Vec<KeyValue>,
-    #[prost(message, optional, tag = 15)]
-    pub(super) status: Option<Status>,
-}
+/// One stage in the life of an event.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct Span(pub(super) pb::Span);
 
 impl Span {
     /// Adds an attribute.
     #[must_use]
     pub fn with(mut self, key: &str, value: impl ToString) -> Self {
-        self.attributes.push(KeyValue::new(key, value.to_string()));
+        self.0.attributes.push(attribute(key, value.to_string()));
         self
     }
 
     /// Marks the span as failed.
     #[must_use]
-    pub fn failed(self, reason: &str) -> Self {
-        Self {
-            status: Some(Status {
-                message: reason.to_owned(),
-                code: ERROR,
-            }),
-            ..self
-        }
+    pub fn failed(mut self, reason: &str) -> Self {
+        self.0.status = Some(Status {
+            message: reason.to_owned(),
+            code: StatusCode::Error.into(),
+        });
+        self
     }
 
     /// The two times may come from different clocks, and a span never ends before its start.
-    pub(super) fn ended(self, end_us: u64) -> Self {
-        Self {
-            end_ns: end_us.saturating_mul(1000).max(self.start_ns),
-            ..self
-        }
+    pub(super) fn ended(mut self, end_us: u64) -> Self {
+        self.0.end_time_unix_nano = end_us.saturating_mul(1000).max(self.0.start_time_unix_nano);
+        self
     }
 }
 
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct Status {
-    #[prost(string, tag = 2)]
-    message: String,
-    #[prost(int32, tag = 3)]
-    code: i32,
-}
-
-#[derive(Clone, PartialEq, Message)]
-pub(super) struct KeyValue {
-    #[prost(string, tag = 1)]
-    key: String,
-    #[prost(message, required, tag = 2)]
-    value: AnyValue,
-}
-
-impl KeyValue {
-    pub(super) fn new(key: &str, text: String) -> Self {
-        Self {
-            key: key.to_owned(),
-            value: AnyValue { text },
-        }
+pub(super) fn attribute(key: &str, text: String) -> KeyValue {
+    KeyValue {
+        key: key.to_owned(),
+        value: Some(AnyValue {
+            value: Some(any_value::Value::StringValue(text)),
+        }),
+        ..KeyValue::default()
     }
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct AnyValue {
-    #[prost(string, required, tag = 1)]
-    text: String,
-}
-
-#[derive(Message)]
-struct Request {
-    #[prost(message, required, tag = 1)]
-    resource_spans: ResourceSpans,
-}
-
-#[derive(Message)]
-struct ResourceSpans {
-    #[prost(message, required, tag = 1)]
-    resource: Resource,
-    #[prost(message, required, tag = 2)]
-    scope_spans: ScopeSpans,
-}
-
-#[derive(Message)]
-struct Resource {
-    #[prost(message, repeated, tag = 1)]
-    attributes: Vec<KeyValue>,
-}
-
-#[derive(Message)]
-struct ScopeSpans {
-    #[prost(message, repeated, tag = 2)]
-    spans: Vec<Span>,
 }
 
 /// Encodes the body of a request. `attributes` describe the process.
 pub(super) fn request(attributes: Vec<KeyValue>, spans: Vec<Span>) -> Vec<u8> {
-    let resource = Resource { attributes };
-    let scope_spans = ScopeSpans { spans };
-    Request {
-        resource_spans: ResourceSpans {
-            resource,
-            scope_spans,
-        },
-    }
-    .encode_to_vec()
+    let resource = Resource {
+        attributes,
+        ..Resource::default()
+    };
+    let scope_spans = ScopeSpans {
+        spans: spans.into_iter().map(|span| span.0).collect(),
+        ..ScopeSpans::default()
+    };
+    let resource_spans = vec![ResourceSpans {
+        resource: Some(resource),
+        scope_spans: vec![scope_spans],
+        ..ResourceSpans::default()
+    }];
+    ExportTraceServiceRequest { resource_spans }.encode_to_vec()
 }

@@ -2,6 +2,8 @@
 
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::{Height, ItemId};
+use opentelemetry_proto::tonic::trace::v1 as pb;
+use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 
 use super::otlp::Span;
 
@@ -25,23 +27,17 @@ pub enum SpanStage {
 }
 
 impl SpanStage {
-    /// Returns the name, OTLP's `SpanKind` and the parent. A node cannot tell whether an event has
+    /// Returns the name, the kind and the parent. A node cannot tell whether an event has
     /// passed a gateway, so both continue the producer's span.
-    const fn properties(self) -> (&'static str, i32, Option<Self>) {
-        let internal = 1;
-        let server = 2;
-        let client = 3;
-        let producer = 4;
-        let consumer = 5;
-
+    const fn properties(self) -> (&'static str, SpanKind, Option<Self>) {
         match self {
-            Self::Producer => ("producer", producer, None),
-            Self::Gateway => ("gateway", server, Some(Self::Producer)),
-            Self::Queue => ("queue", consumer, Some(Self::Producer)),
-            Self::Decision => ("decision", internal, Some(Self::Queue)),
-            Self::Record => ("record", producer, Some(Self::Decision)),
-            Self::Sink => ("sink", client, Some(Self::Record)),
-            Self::Agent => ("agent", consumer, Some(Self::Record)),
+            Self::Producer => ("producer", SpanKind::Producer, None),
+            Self::Gateway => ("gateway", SpanKind::Server, Some(Self::Producer)),
+            Self::Queue => ("queue", SpanKind::Consumer, Some(Self::Producer)),
+            Self::Decision => ("decision", SpanKind::Internal, Some(Self::Queue)),
+            Self::Record => ("record", SpanKind::Producer, Some(Self::Decision)),
+            Self::Sink => ("sink", SpanKind::Client, Some(Self::Record)),
+            Self::Agent => ("agent", SpanKind::Consumer, Some(Self::Record)),
         }
     }
 }
@@ -68,18 +64,18 @@ impl Trace {
     /// a single span.
     pub fn span(&self, stage: SpanStage, instance: &str, start_us: u64) -> Span {
         let (name, kind, parent) = stage.properties();
-        let span = Span {
+        let span = pb::Span {
             trace_id: self.id.to_vec(),
             span_id: self.span_id(stage, instance),
             parent_span_id: parent
                 .map(|parent| self.span_id(parent, ""))
                 .unwrap_or_default(),
             name: name.to_owned(),
-            kind,
-            start_ns: start_us.saturating_mul(1000),
-            ..Span::default()
+            kind: kind.into(),
+            start_time_unix_nano: start_us.saturating_mul(1000),
+            ..pb::Span::default()
         };
-        span.with("cybermesh.event.id", self.event)
+        Span(span).with("cybermesh.event.id", self.event)
     }
 
     /// Returns the header with which another system continues a span.

@@ -193,7 +193,7 @@ fn flood_gets_100_traces_in_each_second_and_spares_other_tenants() {
 
 #[test]
 fn gateway_and_node_continue_the_same_root_and_a_redrive_gets_new_spans() {
-    let span = |height, parent, stage| trace(height, parent).span(stage, "", 0);
+    let span = |height, parent, stage| trace(height, parent).span(stage, "", 0).0;
     for parent in [SAMPLED, ""] {
         let (root, queue) = (
             span(7, parent, SpanStage::Producer),
@@ -220,7 +220,11 @@ fn gateway_and_node_continue_the_same_root_and_a_redrive_gets_new_spans() {
 #[test]
 fn span_never_ends_before_its_start() {
     assert_eq!(
-        trace(1, "").span(SpanStage::Queue, "", 5).ended(3).end_ns,
+        trace(1, "")
+            .span(SpanStage::Queue, "", 5)
+            .ended(3)
+            .0
+            .end_time_unix_nano,
         5000
     );
 }
