@@ -18,6 +18,8 @@ while read -r file; do
     changed_crates+=" $crate"
     # The vectors test the formats of these crates.
     [[ $crate != proto* ]] || changed_crates+=' tests/conformance/fixtures'
+    # The tests of such a crate's private modules are part of its test program.
+    ! grep -qzP '\[lib\]\ntest = false' "$crate/Cargo.toml" || continue
     # cargo can only compile the unit tests of all crates together, so a changed file must call for them.
     if [ ! -d "$crate/tests" ] || { [[ $file = "$crate"/src/* ]] && grep -qsE 'cfg\(test\)|test\]' "$file"; }; then
         unit_tests=--lib

@@ -77,7 +77,7 @@ fn is_justified(record: &SafetyRecord, view: View) -> bool {
 }
 
 /// R2: the parent of a block must be the block that its QC certifies.
-pub(crate) fn extends(header: &Header, qc: &Qc) -> bool {
+pub fn extends(header: &Header, qc: &Qc) -> bool {
     // R2: the decoder checks the parent too, but a vote must not rely on the decoder alone.
     let qc_certifies_parent = header.parent == qc.block && header.height == qc.height.next();
     let header_names_qc = header.qc_hash == qc.hash(header.chain);
@@ -212,64 +212,4 @@ pub(crate) fn equivocates<S: Slotted>(first: &Signed<S>, second: &Signed<S>) -> 
     // so an honest validator that signs a statement again produces other bytes.
     let differ = first.statement.content() != second.statement.content();
     same_slot && differ
-}
-
-#[cfg(test)]
-mod tests {
-    use cybermesh_fixtures::chain::Chain;
-    use cybermesh_fixtures::cluster;
-    use cybermesh_proto::consensus::Header;
-    use cybermesh_proto::keys::Scheme;
-    use cybermesh_proto::{BlockId, Digest};
-
-    use super::extends;
-
-    // The decoder refuses these headers too, so no message can bring them to a core.
-    #[test]
-    fn r2_header_that_differs_from_its_qc_in_any_field_does_not_extend_it() {
-        let members = cluster::members("node", 4);
-        let chain = Chain::new(cluster::genesis(&members, Scheme::Ed25519, &[]), members);
-        let qc = &chain.high_qc;
-        let child = Header {
-            view: qc.view.next(),
-            ..chain.header()
-        };
-        assert!(extends(&child, qc));
-
-        assert!(!extends(
-            &Header {
-                parent: BlockId(Digest::ZERO),
-                ..child.clone()
-            },
-            qc
-        ));
-        assert!(!extends(
-            &Header {
-                height: child.height.next(),
-                ..child.clone()
-            },
-            qc
-        ));
-        assert!(!extends(
-            &Header {
-                qc_hash: Digest::ZERO,
-                ..child.clone()
-            },
-            qc
-        ));
-        assert!(!extends(
-            &Header {
-                epoch: child.epoch.next(),
-                ..child.clone()
-            },
-            qc
-        ));
-        assert!(!extends(
-            &Header {
-                view: qc.view,
-                ..child
-            },
-            qc
-        ));
-    }
 }

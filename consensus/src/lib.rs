@@ -252,7 +252,8 @@ mod core;
 pub mod coverage;
 mod effect;
 mod input;
-mod invariants;
+#[doc(hidden)]
+pub mod invariants;
 mod pace;
 mod pacemaker;
 pub mod record;

@@ -14,10 +14,13 @@ mod divergence;
 mod enumerated;
 mod epochs_and_catch_up;
 mod fetch;
+mod invariants;
 mod links;
 mod pace;
+mod private;
 mod pruned;
 mod record_file;
+mod retention;
 mod signer_recovery;
 mod size_limit;
 mod start;
@@ -26,3 +29,6 @@ mod versions;
 mod views;
 mod voting;
 mod watermark;
+
+// The private modules find this one at the root of their crate.
+use private::coverage;

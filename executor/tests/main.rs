@@ -31,6 +31,7 @@ mod partners;
 mod pending;
 mod policies;
 mod policy_changes;
+mod private;
 mod proposals;
 mod quotas;
 mod readers;
@@ -51,6 +52,9 @@ mod verdicts;
 mod whatif;
 mod windows;
 mod years;
+
+// The private modules find this one at the root of their crate.
+use private::parallel;
 
 use cybermesh_effects::TestChain;
 use cybermesh_effects::items::governance;

@@ -12,5 +12,6 @@ mod evidence;
 mod laws;
 mod machine;
 mod packing;
+mod private;
 mod shares;
 mod signatures;

@@ -134,15 +134,3 @@ impl fmt::Display for Digest {
         fmt::Display::fmt(&self.0, formatter)
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn wrong_hasher_is_not_installed() {
-        assert!(!install_hasher(|_| [0; 32]));
-        assert!(!install_hasher(|parts| portable(&parts[..1])));
-        assert!(FASTER.get().is_none());
-    }
-}

@@ -2,7 +2,14 @@
 //! targets.
 #![allow(clippy::unwrap_used)]
 
+mod access;
+mod batches;
 mod bundles;
+mod event_encoding;
+mod hasher;
 mod laws;
+mod parts;
+mod quorum;
 mod readers;
+mod scope;
 mod versions;

@@ -97,7 +97,7 @@ impl Expiry {
 }
 
 /// Decodes the height that follows the layout version of a key.
-pub(crate) fn leading_height(key: &[u8]) -> Option<Height> {
+pub fn leading_height(key: &[u8]) -> Option<Height> {
     Some(Height::new(u64::from_be_bytes(
         *key.get(1..)?.first_chunk()?,
     )))

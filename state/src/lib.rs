@@ -75,7 +75,8 @@ mod databases;
 mod db;
 mod directory;
 pub mod error;
-mod expiry;
+#[doc(hidden)]
+pub mod expiry;
 pub mod failpoints;
 mod family;
 pub mod owner;

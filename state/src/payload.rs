@@ -22,7 +22,8 @@
 
 mod chunks;
 mod drop;
-mod location;
+#[doc(hidden)]
+pub mod location;
 mod signature;
 
 use std::collections::BTreeMap;

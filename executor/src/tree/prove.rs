@@ -180,8 +180,8 @@ mod tests {
     use cybermesh_proto::limits::STATE_RANGE_SHAPE_MAX;
     use cybermesh_proto::snapshot::TreeName;
 
+    use super::super::trie::{Leaf, Trie};
     use super::*;
-    use crate::tree::trie::{Leaf, Trie};
 
     /// Returns two leaves whose keys begin with `prefix`, and differ only in the last bit of one
     /// byte.

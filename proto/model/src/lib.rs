@@ -38,6 +38,7 @@ pub mod redrive;
 pub mod rows;
 pub mod score;
 pub mod subject;
-mod subject_codec;
+#[doc(hidden)]
+pub mod subject_codec;
 pub mod view;
 pub mod winner;

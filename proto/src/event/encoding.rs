@@ -32,7 +32,7 @@ enum Kind {
 }
 
 /// A message's name, and the types of its fields 1, 2, … as `event.proto` declares them.
-pub(super) struct Schema(&'static str, &'static [Kind]);
+pub struct Schema(&'static str, &'static [Kind]);
 
 const SIGNATURES: Kind = NestedList(&[Blob, Enum, Blob]);
 const TRACE: Kind = Nested(&[Blob; 5]);
@@ -40,22 +40,22 @@ const ENCRYPTION: Kind = Nested(&[U32, Blob, Blob, Blob, Blob]);
 const CUSTODY: Kind = NestedList(&[Blob, U64, Blob, SIGNATURES]);
 const LABELS: Kind = NestedList(&[Blob, Blob]);
 
-pub(super) const BUNDLE: Schema = Schema("a bundle", &[Blobs, SIGNATURES, Blob]);
-pub(super) const SIGNED_EVENT: Schema =
+pub const BUNDLE: Schema = Schema("a bundle", &[Blobs, SIGNATURES, Blob]);
+pub const SIGNED_EVENT: Schema =
     Schema("a signed event", &[Blob, SIGNATURES, Blob, U32, U32, Blob]);
 #[rustfmt::skip]
-pub(super) const EVENT: Schema = Schema("an event", &[
+pub const EVENT: Schema = Schema("an event", &[
     Blob, U32, Blob, Blob, Blob, U32, U64, U64, Blob, Blob,
     Blob, U32, U32, TRACE, U32, Blob, U32, Enum, Blob, Blob,
     Blob, ENCRYPTION, CUSTODY, LABELS, Blob,
 ]);
 
 /// The number of the field `events` of a bundle.
-pub(super) const EVENTS_FIELD: u64 = 1;
+pub const EVENTS_FIELD: u64 = 1;
 /// The number of the field `signatures`, in a bundle and in a signed event.
-pub(super) const SIGNATURES_FIELD: u64 = 2;
+pub const SIGNATURES_FIELD: u64 = 2;
 /// The number of the field `payload` of an event.
-pub(super) const PAYLOAD_FIELD: u64 = 20;
+pub const PAYLOAD_FIELD: u64 = 20;
 /// The number of the field `content_sha256` of an event.
 const HASH_FIELD: u64 = 21;
 /// The highest field number of protobuf.
@@ -63,7 +63,7 @@ const FIELD_MAX: u64 = (1 << 29) - 1;
 
 impl Schema {
     /// Checks the size and the canonical form, without an allocation.
-    pub(super) fn check(&self, bytes: &[u8], bytes_max: usize) -> Result<(), Refusal> {
+    pub fn check(&self, bytes: &[u8], bytes_max: usize) -> Result<(), Refusal> {
         ensure_with(bytes.len() <= bytes_max, Code::EventTooLarge, || {
             format!(
                 "the input has {} bytes, but {} may have at most {bytes_max}",
@@ -79,7 +79,7 @@ impl Schema {
     }
 
     /// Decodes bytes that [`Self::check`] has accepted. The long fields share the buffer.
-    pub(super) fn decode<M: Message + Default>(&self, bytes: &Bytes) -> Result<M, Refusal> {
+    pub fn decode<M: Message + Default>(&self, bytes: &Bytes) -> Result<M, Refusal> {
         M::decode(bytes.clone()).map_err(|_| self.malformed())
     }
 
@@ -93,7 +93,7 @@ impl Schema {
 
 /// Checks the framing of an event, which leaves one place and one form to the payload that the id
 /// does not cover. Returns the offset at which the fields of a later version begin.
-pub(super) fn check_framing(event: &[u8]) -> Result<usize, Refusal> {
+pub fn check_framing(event: &[u8]) -> Result<usize, Refusal> {
     let mut previous = 1;
     let mut known_end = 0;
     let mut end = 0;
@@ -126,7 +126,7 @@ pub(super) fn check_framing(event: &[u8]) -> Result<usize, Refusal> {
 
 /// Checks the size of an event, the canonical form of its known fields, and the framing of the
 /// others. Returns the offset at which the others begin.
-pub(super) fn check_event(event: &[u8]) -> Result<usize, Refusal> {
+pub fn check_event(event: &[u8]) -> Result<usize, Refusal> {
     match EVENT.check(event, EVENT_BYTES_MAX) {
         Ok(()) => Ok(event.len()),
         Err(refusal) if refusal.code == Code::EventTooLarge => Err(refusal),
@@ -139,17 +139,17 @@ pub(super) fn check_event(event: &[u8]) -> Result<usize, Refusal> {
 }
 
 /// An event that has only known fields, with what its one walk has found.
-pub(super) struct Walked {
-    pub(super) event: pb::Event,
+pub struct Walked {
+    pub event: pb::Event,
     /// The field `payload` with its header.
-    pub(super) payload: Range<usize>,
-    pub(super) last_field: u64,
+    pub payload: Range<usize>,
+    pub last_field: u64,
 }
 
 /// Checks and decodes an event in one walk. The result is `None` for an event that [`check_event`]
 /// or prost would refuse, and for one with fields of a later version. Every node decodes every
 /// event, so this is the ordinary way.
-pub(super) fn walk_event(bytes: &Bytes) -> Option<Walked> {
+pub fn walk_event(bytes: &Bytes) -> Option<Walked> {
     let mut walked = Walked {
         event: pb::Event::default(),
         payload: 0..0,
@@ -217,12 +217,12 @@ fn text(bytes: &[u8]) -> Option<String> {
 }
 
 /// Returns the number of the last field, or 0.
-pub(super) fn last_number(bytes: &[u8]) -> u64 {
+pub fn last_number(bytes: &[u8]) -> u64 {
     fields(bytes).last().map_or(0, |field| field.number)
 }
 
 /// Returns how often a field occurs.
-pub(super) fn count(bytes: &[u8], number: u64) -> usize {
+pub fn count(bytes: &[u8], number: u64) -> usize {
     fields(bytes).filter(|field| field.number == number).count()
 }
 
@@ -235,7 +235,7 @@ pub(crate) fn values(bytes: &[u8], number: u64) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Returns the bytes before, of and after the occurrences of a field, with their headers.
-pub(super) fn split_around(bytes: &[u8], number: u64) -> [&[u8]; 3] {
+pub fn split_around(bytes: &[u8], number: u64) -> [&[u8]; 3] {
     let spans = fields(bytes)
         .filter(|field| field.number == number)
         .map(|field| field.span);
@@ -339,217 +339,4 @@ fn is_canonical_field(
         _ => false,
     };
     is_in_order && is_valid
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    /// An event with every field. The literal has no `..`, so a new field does not compile without
-    /// a place here.
-    fn full_event() -> pb::Event {
-        let text = || "a".to_owned();
-        let signatures = vec![
-            pb::Signature {
-                kid: vec![1],
-                alg: -2,
-                sig: vec![3].into()
-            };
-            2
-        ];
-        pb::Event {
-            r#type: text(),
-            schema_version: u32::MAX,
-            network: text(),
-            tenant: text(),
-            producer: vec![1],
-            stream: u32::MAX,
-            seq: u64::MAX,
-            created_at_ms: 1 << 40,
-            entity_kind: text(),
-            entity_value: text(),
-            resource: text(),
-            severity_id: u32::MAX,
-            confidence_bp: u32::MAX,
-            trace: Some(pb::Trace {
-                correlation_id: text(),
-                user: text(),
-                tenant_user: text(),
-                device: text(),
-                traceparent: text(),
-            }),
-            layer: u32::MAX,
-            device_id: text(),
-            clearance: u32::MAX,
-            tlp: i32::MAX,
-            content_type: text(),
-            payload: vec![7; 3].into(),
-            content_sha256: vec![1],
-            encryption: Some(pb::Encryption {
-                scheme: u32::MAX,
-                recipient: vec![1],
-                encapsulation: vec![1],
-                reader: text(),
-                person: text(),
-            }),
-            custody: vec![
-                pb::CustodyHop {
-                    kid: vec![1],
-                    at_ms: u64::MAX,
-                    note: text(),
-                    signatures
-                };
-                2
-            ],
-            labels: vec![
-                pb::Label::default(),
-                pb::Label {
-                    name: text(),
-                    value: text(),
-                },
-            ],
-            title: text(),
-        }
-    }
-
-    fn agrees_with_encoding_again<M: Message + Default>(schema: &Schema, bytes: &[u8]) -> bool {
-        let expected = M::decode(bytes).is_ok_and(|message| message.encode_to_vec() == bytes);
-        let is_accepted = schema.check(bytes, usize::MAX).is_ok()
-            && schema.decode::<M>(&Bytes::copy_from_slice(bytes)).is_ok();
-        is_accepted == expected
-    }
-
-    /// Replaces each byte by each value, and cuts the message at each byte.
-    fn check_every_change<M: Message + Default>(schema: &Schema, message: &M) {
-        let bytes = message.encode_to_vec();
-        schema.check(&bytes, usize::MAX).unwrap();
-        for at in 0..bytes.len() {
-            assert!(
-                agrees_with_encoding_again::<M>(schema, &bytes[..at]),
-                "cut at {at}"
-            );
-            for value in 0..=u8::MAX {
-                let mut changed = bytes.clone();
-                changed[at] = value;
-                assert!(
-                    agrees_with_encoding_again::<M>(schema, &changed),
-                    "byte {at} is {value}"
-                );
-            }
-        }
-    }
-
-    #[test]
-    fn each_changed_byte_gets_the_verdict_of_encoding_again() {
-        let event = full_event();
-        let signatures = event.custody[0].signatures.clone();
-        check_every_change(&EVENT, &event);
-        let events = vec![vec![1].into(), Bytes::new()];
-        check_every_change(
-            &BUNDLE,
-            &pb::Bundle {
-                events,
-                signatures: signatures.clone(),
-                nonces: vec![1],
-            },
-        );
-        let (event, nonce, path) = (vec![1].into(), vec![1], vec![1]);
-        let signed = pb::SignedEvent {
-            event,
-            signatures,
-            nonce,
-            index: u32::MAX,
-            others: u32::MAX,
-            path,
-        };
-        check_every_change(&SIGNED_EVENT, &signed);
-    }
-
-    #[test]
-    fn one_walk_gives_what_the_check_and_prost_give_for_each_changed_byte() {
-        let expect_equal = |bytes: Bytes| {
-            let expected = EVENT
-                .check(&bytes, EVENT_BYTES_MAX)
-                .and_then(|()| EVENT.decode::<pb::Event>(&bytes))
-                .ok();
-            let expected = expected.map(|event| {
-                (
-                    event,
-                    split_around(&bytes, PAYLOAD_FIELD)[1],
-                    last_number(&bytes),
-                )
-            });
-            let found = walk_event(&bytes)
-                .map(|found| (found.event, &bytes[found.payload], found.last_field));
-            assert_eq!(found, expected, "{bytes:x?}");
-        };
-        let bytes = full_event().encode_to_vec();
-        assert_eq!(
-            walk_event(&bytes.clone().into()).unwrap().event,
-            full_event()
-        );
-        for at in 0..bytes.len() {
-            expect_equal(bytes[..at].to_vec().into());
-            for value in 0..=u8::MAX {
-                let mut changed = bytes.clone();
-                changed[at] = value;
-                expect_equal(changed.into());
-            }
-        }
-    }
-
-    #[test]
-    fn fields_of_a_later_version_need_only_their_framing() {
-        let known = full_event().encode_to_vec();
-        let with = |tail: &[u8]| check_event(&[&known, tail].concat()).ok();
-        assert_eq!(
-            with(&[0xd0, 1, 0, 0xda, 1, 1, 0xff, 0xda, 1, 0]),
-            Some(known.len())
-        );
-        let descending = [0xd8, 1, 1, 0xd0, 1, 1];
-        let second_title = [0xca, 1, 1, b'a', 0xd0, 1, 1];
-        for tail in [
-            &descending[..],
-            &second_title,
-            &[0xd0, 1],
-            &[0xd0, 1, 0x81, 0],
-            &[0xd5, 1, 0, 0, 0, 0],
-        ] {
-            assert_eq!(with(tail), None, "{tail:x?}");
-        }
-    }
-
-    #[test]
-    fn payload_has_one_place_and_one_form() {
-        let (before, payload, after) = (&[8, 1][..], &[0xa2, 1, 1, 7][..], &[0xaa, 1, 1, 9][..]);
-        assert!(check_framing(&[before, payload, after].concat()).is_ok());
-        let others = [
-            [payload, before, after].concat(),
-            [before, after, payload].concat(),
-            [before, payload, after, after].concat(),
-            [before, payload, payload, after].concat(),
-            [before, &[0xa2, 1, 0], after].concat(),
-            [before, &[0xa0, 1, 7], after].concat(),
-            [before, &[0xa2, 1, 0x81, 0, 7], after].concat(),
-        ];
-        for other in others {
-            assert!(check_framing(&other).is_err(), "{other:x?}");
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn spliced_bytes_get_the_verdict_of_encoding_again(
-            at in any::<prop::sample::Index>(),
-            removed in 0..4_usize,
-            added in prop::collection::vec(prop::sample::select(vec![0_u8, 1, 0x10, 0x12, 0x30, 0x80, 0xff]), 0..4),
-        ) {
-            let mut bytes = full_event().encode_to_vec();
-            let at = at.index(bytes.len());
-            bytes.splice(at..bytes.len().min(at + removed), added);
-            prop_assert!(agrees_with_encoding_again::<pb::Event>(&EVENT, &bytes));
-        }
-    }
 }

@@ -13,7 +13,8 @@ mod bare;
 mod bundle;
 mod check;
 mod custody;
-mod encoding;
+#[doc(hidden)]
+pub mod encoding;
 mod fields;
 mod seal;
 mod signed;

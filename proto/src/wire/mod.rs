@@ -19,8 +19,7 @@ pub(crate) use canonical::read_format;
 pub use canonical::{Wire, check_format, decode_canonical, decode_shared, encode_canonical};
 pub use list::List;
 pub use number::NumberOutOfRange;
-pub(crate) use part::content;
-pub use part::{elements, nth, part};
+pub use part::{content, elements, nth, part};
 pub use prost::bytes::Bytes;
 pub use trust::{Decoded, Received, Verified};
 

@@ -34,7 +34,7 @@ pub fn elements(bytes: &[u8], index: usize) -> Option<&[u8]> {
 }
 
 /// Returns the content of an encoded byte string.
-pub(crate) fn content(bytes: &[u8]) -> Option<&[u8]> {
+pub fn content(bytes: &[u8]) -> Option<&[u8]> {
     Some(head(bytes)?.2)
 }
 
@@ -97,49 +97,4 @@ fn skip_element(mut bytes: &[u8]) -> Option<&[u8]> {
         }
     }
     Some(bytes)
-}
-
-#[cfg(test)]
-#[allow(clippy::indexing_slicing)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-    use crate::wire::{Blob, encode_canonical};
-
-    proptest! {
-        #[test]
-        fn extracted_element_equals_its_encoding(
-            lists in prop::collection::vec(prop::collection::vec(any::<i64>(), 0..40), 0..30),
-            texts in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 0..30),
-        ) {
-            let texts: Vec<_> = texts.into_iter().map(|text| Blob::<300>::new(text).unwrap()).collect();
-            let message = encode_canonical(&(Option::<u8>::None, &lists, true, &texts));
-            prop_assert_eq!(part(&message, &[]), Some(message.as_slice()));
-            for (index, list) in lists.iter().enumerate() {
-                prop_assert_eq!(part(&message, &[1, index]).map(<[u8]>::to_vec), Some(encode_canonical(list)));
-                for (inner, number) in list.iter().enumerate() {
-                    prop_assert_eq!(part(&message, &[1, index, inner]).map(<[u8]>::to_vec), Some(encode_canonical(number)));
-                }
-            }
-            for (index, text) in texts.iter().enumerate() {
-                prop_assert_eq!(part(&message, &[3, index]).map(<[u8]>::to_vec), Some(encode_canonical(text)));
-            }
-            prop_assert!(part(&message, &[3, texts.len()]).is_none() && part(&message, &[4]).is_none());
-            prop_assert!(part(&message, &[2, 0]).is_none());
-            let inner = elements(&message, 3).unwrap();
-            for (index, text) in texts.iter().enumerate() {
-                prop_assert_eq!(nth(inner, index).map(<[u8]>::to_vec), Some(encode_canonical(text)));
-                prop_assert_eq!(nth(inner, index).and_then(content), Some(text.as_slice()));
-            }
-            prop_assert!(nth(inner, texts.len()).is_none());
-        }
-
-        #[test]
-        fn extraction_terminates_on_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..200), path in prop::collection::vec(0_usize..4, 0..4)) {
-            if let Some(found) = part(&bytes, &path) {
-                prop_assert!(found.len() <= bytes.len());
-            }
-        }
-    }
 }

@@ -11,10 +11,10 @@ use crate::bytes::ByteReader;
 
 /// The location of a body in its family.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct BodyLocation {
+pub struct BodyLocation {
     /// The height of a block, or the registry height of a batch. The body is dropped when the floor
     /// passes it.
-    pub(super) height: Height,
+    pub height: Height,
     /// The height with which the key begins. It is never below `height`, so no file expires before
     /// its bodies.
     key_height: Height,
@@ -23,7 +23,7 @@ pub(super) struct BodyLocation {
 }
 
 impl BodyLocation {
-    pub(super) const fn of_block(height: Height) -> Self {
+    pub const fn of_block(height: Height) -> Self {
         Self {
             height,
             key_height: height,
@@ -32,7 +32,7 @@ impl BodyLocation {
     }
 
     /// Returns the location of the batch that is written after this one.
-    pub(super) fn next(self, height: Height) -> Self {
+    pub fn next(self, height: Height) -> Self {
         Self {
             height,
             key_height: self.key_height.max(height),
@@ -41,19 +41,19 @@ impl BodyLocation {
     }
 
     /// Builds the 49-byte key `version ‖ key height ‖ serial ‖ id`.
-    pub(super) fn key(self, id: &Digest) -> Vec<u8> {
+    pub fn key(self, id: &Digest) -> Vec<u8> {
         let height = self.key_height.get().to_be_bytes();
         let serial = self.serial.to_be_bytes();
         [[KEY_VERSION].as_slice(), &height, &serial, id.as_bytes()].concat()
     }
 
-    pub(super) fn to_bytes(self) -> Vec<u8> {
+    pub fn to_bytes(self) -> Vec<u8> {
         [self.height.get(), self.key_height.get(), self.serial]
             .map(u64::to_be_bytes)
             .concat()
     }
 
-    pub(super) fn from_bytes(bytes: &[u8]) -> Option<Self> {
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let mut reader = ByteReader::new(bytes);
         let height = Height::new(u64::from_be_bytes(reader.array()?));
         let key_height = Height::new(u64::from_be_bytes(reader.array()?));
@@ -63,32 +63,5 @@ impl BodyLocation {
             key_height,
             serial,
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::expiry::leading_height;
-
-    #[test]
-    fn keys_of_batches_ascend_whatever_their_heights_and_ids_and_never_expire_early() {
-        // The heights go up and down, and the IDs descend.
-        let heights = [5, 5, 3, 6, 4];
-        let ids = [9, 8, 7, 6, 5];
-
-        let mut location = BodyLocation::default();
-        let mut keys = Vec::new();
-        for (height, id) in heights.into_iter().zip(ids) {
-            location = location.next(Height::new(height));
-            assert_eq!(
-                BodyLocation::from_bytes(&location.to_bytes()),
-                Some(location)
-            );
-            let key = location.key(&Digest::new([id; 32]));
-            assert!(leading_height(&key) >= Some(Height::new(height)));
-            keys.push(key);
-        }
-        assert!(keys.is_sorted());
     }
 }

@@ -43,15 +43,15 @@ impl Wire for Batches {
 }
 
 /// Consecutive transactions of one batch that have the same outcome.
-struct OutcomeRun {
-    batch: u32,
-    first_index: u32,
-    count: u32,
-    outcome: u16,
+pub struct OutcomeRun {
+    pub batch: u32,
+    pub first_index: u32,
+    pub count: u32,
+    pub outcome: u16,
 }
 
 /// Encodes the row of a block, or returns `None` if the block has too many batches.
-pub(super) fn encode(batches: &[BatchRef], items: &[DecidedItem]) -> Option<Vec<u8>> {
+pub fn encode(batches: &[BatchRef], items: &[DecidedItem]) -> Option<Vec<u8>> {
     let mut row = Vec::new();
     put_bytes(
         &mut row,
@@ -84,14 +84,14 @@ fn decode_run(reader: &mut ByteReader<'_>) -> Option<OutcomeRun> {
     })
 }
 
-fn decode(row: &[u8]) -> Option<(Vec<BatchRef>, Vec<OutcomeRun>)> {
+pub fn decode(row: &[u8]) -> Option<(Vec<BatchRef>, Vec<OutcomeRun>)> {
     let mut reader = ByteReader::new(row);
     let batches: Batches = decode_canonical(reader.bytes()?).ok()?;
     Some((batches.0.into_vec(), reader.list(decode_run)?))
 }
 
 /// Finds the entry at `index` of the block by counting through the runs.
-fn find(batches: &[BatchRef], runs: &[OutcomeRun], mut index: u32) -> Option<ItemEntry> {
+pub fn find(batches: &[BatchRef], runs: &[OutcomeRun], mut index: u32) -> Option<ItemEntry> {
     for run in runs {
         if index < run.count {
             let batch = *batches.get(run.batch as usize)?;
@@ -154,72 +154,5 @@ impl StateReader {
         let key = keys::at(height);
         let row = self.retained(floor, height, || self.db.get_required(&ITEMS, &key))?;
         decode(&row).ok_or_else(|| ITEMS.damaged(&key, "invalid item list"))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use cybermesh_proto::{BatchId, BatchSeq, Digest, ItemId, ValidatorIndex};
-    use proptest::prelude::*;
-
-    use super::*;
-
-    fn reference(number: u8) -> BatchRef {
-        BatchRef {
-            id: BatchId(Digest::new([number; 32])),
-            author: ValidatorIndex::default(),
-            batch_seq: BatchSeq::new(1),
-        }
-    }
-
-    fn item(batch: u32, position: u32, outcome: u16) -> DecidedItem {
-        DecidedItem {
-            id: ItemId(Digest::ZERO),
-            outcome,
-            batch,
-            position,
-            search_keys: None,
-        }
-    }
-
-    /// Generates items of three batches, with so few values that runs of several items occur.
-    fn any_item() -> impl Strategy<Value = DecidedItem> {
-        (0_u32..3, 0_u32..6, 0_u16..3)
-            .prop_map(|(batch, position, outcome)| item(batch, position, outcome))
-    }
-
-    proptest! {
-        #[test]
-        fn items_round_trip(items in prop::collection::vec(any_item(), 0..60)) {
-            let batches: Vec<_> = (0..3).map(reference).collect();
-            let row = encode(&batches, &items).unwrap();
-            let (decoded_batches, runs) = decode(&row).unwrap();
-            prop_assert_eq!(&decoded_batches, &batches);
-
-            for (index, item) in (0..).zip(&items) {
-                let batch = batches[item.batch as usize];
-                let expected = ItemEntry { batch, index_in_batch: item.position, outcome: item.outcome };
-                prop_assert_eq!(find(&decoded_batches, &runs, index), Some(expected));
-            }
-            prop_assert_eq!(find(&decoded_batches, &runs, items.len() as u32), None);
-
-            let mut expanded = Vec::new();
-            for run in &runs {
-                for nth in 0..run.count {
-                    expanded.push(item(run.batch, run.first_index + nth, run.outcome));
-                }
-            }
-            prop_assert_eq!(expanded, items);
-        }
-    }
-
-    #[test]
-    fn equal_outcomes_encode_as_one_run() {
-        let items: Vec<_> = (0..5000).map(|position| item(0, position, 1)).collect();
-        let row = encode(&[reference(1)], &items).unwrap();
-
-        let (_, runs) = decode(&row).unwrap();
-        assert_eq!(runs.len(), 1);
-        assert!(row.len() < 64, "{} bytes", row.len());
     }
 }

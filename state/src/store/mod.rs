@@ -19,7 +19,8 @@ mod commit;
 pub(crate) mod floors;
 mod head;
 mod index;
-mod items;
+#[doc(hidden)]
+pub mod items;
 pub(crate) mod keys;
 mod load;
 mod open;

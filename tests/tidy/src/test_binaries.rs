@@ -59,6 +59,20 @@ fn target<'a>(member: &'a Member, file: &File) -> Option<&'a Value> {
         .find(|binary| binary.get("path").and_then(Value::as_str) == Some(path))
 }
 
+/// Returns whether the crate's `tests/private.rs` compiles this file, and so runs its tests.
+fn is_private_module(member: &Member, file: &File) -> bool {
+    let Some(private) = files(&format!("{}/tests", member.directory), "/private.rs").pop() else {
+        return false;
+    };
+    let path = &file.path[member.directory.len() + 1..];
+    let mut included = private
+        .text
+        .lines()
+        .filter_map(|line| line.strip_prefix("#[path = \"../")?.strip_suffix("\"]"));
+    // A `mod.rs` brings the files of its directory.
+    included.any(|module| path.starts_with(module.trim_end_matches("mod.rs")))
+}
+
 #[test]
 fn a_test_in_a_target_without_tests_is_refused() {
     let mut findings = Vec::new();
@@ -70,6 +84,7 @@ fn a_test_in_a_target_without_tests_is_refused() {
             let mut lines = file.text.lines().map(str::trim);
             if is_off(target, "test")
                 && lines.any(|line| line == "#[test]" || line.starts_with("#[tokio::test"))
+                && !is_private_module(&member, &file)
             {
                 findings.push(format!(
                     "{} has a test, but its target has `test = false`",
@@ -78,7 +93,10 @@ fn a_test_in_a_target_without_tests_is_refused() {
             }
         }
     }
-    assert_no_findings(&findings, "Remove that line from the crate's Cargo.toml.");
+    assert_no_findings(
+        &findings,
+        "Move the test into the crate's `tests`, or name its module in `tests/private.rs`.",
+    );
 }
 
 #[test]

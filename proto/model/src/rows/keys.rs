@@ -560,6 +560,3 @@ fn about(space: Space, scope: &str, Subject { kind, value }: &Subject, end: &[u8
         ],
     )
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,6 +1,9 @@
 //! Tests the keys of rows.
 
-use super::*;
+use cybermesh_model::rows::Space;
+use cybermesh_model::rows::keys::{by_name, covering, name_of, requested_rule, score, subtree};
+use cybermesh_model::subject::Subject;
+use cybermesh_proto::state_proof::{scope_of, subtree_of};
 
 #[test]
 fn an_address_is_covered_by_itself_and_all_its_prefixes() {
