@@ -66,6 +66,7 @@ provide() {
                 echo "put Go $(sed -n 's/^go //p' deploy/kits/go/go.mod) or newer on the PATH"
             else
                 logged go mod download -C deploy/kits/go || echo "$no_download"
+                logged go mod download -C deploy/model/go || echo "$no_download"
             fi ;;
         witnesses)
             # litewitness needs a newer Go than the kit, and Go fetches that version as a module.

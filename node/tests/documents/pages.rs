@@ -3,6 +3,8 @@
 
 mod operating;
 
+use std::process::Command;
+
 use cybermesh_harness::{Need, needs};
 
 use super::reader::{Block, DocumentReader, blocks};
@@ -74,6 +76,24 @@ fn reader_with_compose() -> DocumentReader {
     reader
 }
 
+/// Gives the reader the toolchain and the caches that the setup has prepared for Go, because the
+/// reader's machine has no network and an empty home directory.
+fn share_go(reader: &mut DocumentReader) {
+    let output = Command::new("go")
+        .args(["env", "GOROOT", "GOMODCACHE", "GOCACHE"])
+        .current_dir(format!("{ROOT}/deploy/model/go"))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+
+    let printed = String::from_utf8(output.stdout).unwrap();
+    let paths: Vec<_> = printed.lines().collect();
+    let [toolchain, modules, builds] = <[&str; 3]>::try_from(paths).unwrap();
+    reader.run(&format!(
+        "export PATH='{toolchain}/bin':$PATH GOMODCACHE='{modules}' GOCACHE='{builds}'"
+    ));
+}
+
 #[test]
 fn guide_connects_a_model() {
     needs(&[
@@ -84,8 +104,10 @@ fn guide_connects_a_model() {
         Need::Kafka,
         Need::Clients,
         Need::Model,
+        Need::Go,
     ]);
     let mut reader = reader_with_compose();
+    share_go(&mut reader);
     // The machine has no network, so the packages are installed already. The broker's jars include
     // its client.
     reader.run(
