@@ -200,7 +200,14 @@ fn events_of_one_request_share_a_bundle_or_are_all_refused() {
     for body in [String::new(), with_rule, small.repeat(257), large.repeat(3)] {
         assert_eq!(signer.request(&body).status, 400, "{} bytes", body.len());
     }
-    let bundle = Bundle::decode(signer.request(&[small.as_str(); 3].join("\n")).body).unwrap();
+    let response = signer.request(&[small.as_str(); 3].join("\n"));
+    let bundle = Bundle::decode(response.body.clone()).unwrap();
+    let first_id = bundle.first().id().to_string();
+    assert_eq!(
+        response.header("Cybermesh-Event-Id"),
+        Some(first_id.as_str())
+    );
+    assert_eq!(response.header("Cybermesh-Seq"), Some("1"));
     assert_eq!(
         bundle
             .events()
