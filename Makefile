@@ -44,7 +44,7 @@ format: ## format Rust, JavaScript and Python
 check: ## check format, clippy, documentation, alert rules, workflows and supply chain
 	@bash scripts/check.sh
 
-gate: ## before every landing: check, test, and meet more clusters, Python, Go, Kafka, a browser and nftables
+gate: ## before every landing: check, test, and meet more clusters, Python, Kafka, a browser and nftables
 	@$(MAKE) test PROFILE=gate
 
 nightly: ## run the tests at full size with the seed of the day, for hours; an interrupted run resumes (ONLY=pattern)

@@ -4,7 +4,7 @@
 # PACKAGE runs only the tests of one package.
 #
 # A process that a test kills reports no lines, so the scenarios are left out. So are the tests that
-# need a browser, namespaces or another language's kit.
+# need a browser, namespaces or the Python SDK.
 #
 # The instrumented build has a target directory of its own. LLVM_COV and LLVM_PROFDATA name LLVM's tools, if they do not
 # come from rustup.

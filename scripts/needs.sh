@@ -62,14 +62,13 @@ provide() {
         model) make_venv model tests/e2e/compose/requirements-model.txt ;;
         aws) make_venv aws tests/e2e/forward/requirements-aws.txt ;;
         go)
-            if ! logged go list -C deploy/kits/go -m; then
-                echo "put Go $(sed -n 's/^go //p' deploy/kits/go/go.mod) or newer on the PATH"
+            if ! logged go list -C deploy/model/go -m; then
+                echo "put Go $(sed -n 's/^go //p' deploy/model/go/go.mod) or newer on the PATH"
             else
-                logged go mod download -C deploy/kits/go || echo "$no_download"
                 logged go mod download -C deploy/model/go || echo "$no_download"
             fi ;;
         witnesses)
-            # litewitness needs a newer Go than the kit, and Go fetches that version as a module.
+            # litewitness needs a newer Go than the other tests, and Go fetches that version as a module.
             logged env GOTOOLCHAIN=auto GOBIN="$CYBERMESH_CACHE/tools/bin" go install -C tests/e2e/witnesses -buildvcs=false . tool ||
                 echo "put Go on the PATH; if it is there, $no_download" ;;
         kafka | broker) logged scripts/kafka.sh fetch || echo "$no_download" ;;

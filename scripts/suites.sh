@@ -75,8 +75,8 @@ provide_needs() {
     done <<<"$unmet"
     PROVIDED_NEEDS=$(needs_in "$wanted")
 
-    # Tests that begin together would each compile the dependencies, beside their waiting clusters.
-    ! is_provided go || step 'Go kit' go build -C deploy/kits/go -buildvcs=false ./...
+    # Otherwise the model guide's test would compile the Kafka client beside its waiting cluster.
+    ! is_provided go || step 'Go producer' go build -C deploy/model/go -buildvcs=false -o /dev/null
     ! is_provided demo || build_binary dev || finish
     if is_provided optimised; then
         build_binary release || finish

@@ -19,7 +19,7 @@ step verifier sh scripts/wasm.sh || finish
 if [[ $profile =~ ^(quick|test)$ && -z ${ONLY:-} ]]; then
     crates=("${EVERYDAY[@]}") binaries=''
     epilogue='`make gate` adds the lints, the other tests with node processes, flipped bits, the model check,
-Python, Go, Apache Kafka, a browser, nftables, a split network and the guides. Run it before you land a change.'
+Python, Apache Kafka, a browser, nftables, a split network and the guides. Run it before you land a change.'
 fi
 choose --profile "$profile" ${ONLY:+--ignore-default-filter}
 [ "${LIST:-}" != 1 ] || { echo "$chosen"; exit; }

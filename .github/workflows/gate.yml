@@ -26,7 +26,7 @@ jobs:
       image: debian:13
       options: --privileged --init
     steps:
-      # Without Go, the tests of the Go kit could not run. Go fetches the version that go.mod names.
+      # The witnesses and the model guide's producer need Go. Go fetches the version that go.mod names.
       - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git make golang-go zstd
       - uses: actions/checkout@v6
         with:

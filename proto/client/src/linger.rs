@@ -1,5 +1,4 @@
-//! Decides when a producer sends the events that it holds. The kits for Python and Go follow the
-//! same rule.
+//! Decides when a producer sends the events that it holds. The Python SDK follows the same rule.
 //!
 //! A lone event costs a signature, a batch and a block, which is several times its own size. A
 //! producer therefore sends at most one bundle in each period, unless the bundle is full or has a

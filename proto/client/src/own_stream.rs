@@ -13,8 +13,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use cybermesh_service::files;
 
-/// Drawn streams lie from 2^31 to below 3 * 2^30: above those of kits and gateways, and below the
-/// reserved ones.
+/// Drawn streams lie from 2^31 to below 3 * 2^30: above those of the SDK and gateways, and below
+/// the reserved ones.
 const FIRST_STREAM: u32 = 1 << 31;
 /// The file has four numbers.
 const FILE_BYTES_MAX: u64 = 128;

@@ -1,13 +1,11 @@
-"""Tests encrypted payloads against `cybermesh dev`. Rust, Python and Go each open the ciphertexts of all three.
+"""Tests encrypted payloads against `cybermesh dev`. Rust and Python each open the ciphertexts of both.
 
     python encryption_test.py DIRECTORY      # the directory that contains the `cybermesh` binary
 
-Without Go, the test says so and compares the other two. The script prints one line for each check, then
-`N passed, M failed`.
+The script prints one line for each check, then `N passed, M failed`.
 """
 
 import json
-import shutil
 import sqlite3
 import sys
 import time
@@ -30,12 +28,13 @@ from cybermesh.hashes import sha256
 from cybermesh.messages import EVENT
 from cybermesh.nodes import from_base64
 from cybermesh.protobuf import encode
-from support import ROOT, assert_equal, open_url, run, run_checks, until
+from support import assert_equal, open_url, run, run_checks, until
 
 MARKER = "only-the-reader-sees-this"
 FINDING = {"type": "Anomaly.Detected.v1", "network": "cybermesh", "tenant": "acme", "confidence_bp": 100}
 FINDING |= {"entity_kind": "ip", "entity_value": "198.51.100.7", "payload_text": MARKER}
 DAY_MS = 86_400_000
+LANGUAGES = ("rust", "python")
 
 
 class Cluster(clusters.Cluster):
@@ -43,9 +42,9 @@ class Cluster(clusters.Cluster):
 
     def __init__(self, binary: str, home: Path):
         super().__init__(binary, home)
-        self.key, self.seqs, self.peer = home / "producers/edge-1.key", count(1), home / "peer"
+        self.key, self.seqs = home / "producers/edge-1.key", count(1)
         self.settings = {"bootstrap.servers": self.endpoints["brokers"][0], "log_level": 0}
-        (home / "passphrase").write_text("four words that three implementations know\n")
+        (home / "passphrase").write_text("four words that two implementations know\n")
         self.passphrase = "--passphrase-file", home / "passphrase"
         self.cli(
             "key",
@@ -63,16 +62,6 @@ class Cluster(clusters.Cluster):
         self.govern("key", "register", "--reader", "soc", home / "soc.key.pub")
         self.govern("auth", "register", "kit", "--role", "producer", "--out", home / "kit")
         self.token = (home / "kit/client.token").read_text().strip()
-        self.languages = ["rust", "python"]
-        # A Go that is too old for the kit lists no module.
-        if shutil.which("go") and run(["go", "list", "-m"], (0, 1), cwd=ROOT / "deploy/kits/go"):
-            run(
-                ["go", "build", "-buildvcs=false", "-o", self.peer, "./testdata/peer"],
-                cwd=ROOT / "deploy/kits/go",
-            )
-            self.languages.append("go")
-        else:
-            print("NOT RUN: the directions from and to Go")
 
     def govern(self, *arguments) -> None:
         """Makes a change, and waits until every node has it."""
@@ -110,7 +99,6 @@ class Cluster(clusters.Cluster):
                 "--genesis",
                 genesis,
             ],
-            "go": [self.peer, "encrypt", self.key, reader, genesis, node, seq, MARKER, out],
         }
         run(command[language], env=self.env | {"CYBERMESH_TOKEN": self.token})
         return out
@@ -118,8 +106,6 @@ class Cluster(clusters.Cluster):
     def opened(self, language: str, file: Path, reader: str = "soc") -> str:
         """Returns the payload of a decided bundle, or the code of the refusal."""
         key = self.home / f"{reader}.key"
-        if language == "go":
-            return run([self.peer, "decrypt", key, self.home / "passphrase", file])
         event = Bundle.decode(file.read_bytes()).events[0].event
         if language == "python":
             return result_of(lambda: self.reader_keys(reader).decrypt(encode(EVENT, event)).decode())
@@ -188,13 +174,13 @@ def proof_of(cluster: Cluster, name: str) -> dict:
 
 
 def each_language_opens_the_ciphertexts_of_all(cluster: Cluster) -> None:
-    for author in cluster.languages:
+    for author in LANGUAGES:
         file = cluster.sign(author)
         assert_equal(MARKER.encode() in file.read_bytes(), False, f"clear text in the bundle of {author}")
         cluster.cli("event", "send", file)
-        for opener in cluster.languages:
+        for opener in LANGUAGES:
             assert_equal(cluster.opened(opener, file), MARKER, f"from {author} to {opener}")
-    for opener in cluster.languages:
+    for opener in LANGUAGES:
         assert_equal(cluster.opened(opener, file, "other"), "payload.unreadable", f"a wrong key in {opener}")
 
 
@@ -206,12 +192,12 @@ def no_language_opens_a_changed_or_moved_ciphertext(cluster: Cluster) -> None:
         file = cluster.home / "forged.bin"
         file.write_bytes(sign_bundle([event], open_key_file(cluster.key)))
         cluster.cli("event", "send", file)
-        for opener in cluster.languages:
+        for opener in LANGUAGES:
             assert_equal(cluster.opened(opener, file), "payload.unreadable", opener)
 
 
 def no_language_signs_for_an_unknown_reader(cluster: Cluster) -> None:
-    for author in cluster.languages:
+    for author in LANGUAGES:
         bundles, output = set(cluster.home.glob("*.bin")), ""
         try:
             cluster.sign(author, "nobody")

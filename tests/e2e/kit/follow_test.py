@@ -1,4 +1,4 @@
-"""Tests how both kits follow rules, events and verdicts, with four validators, a bridge and Apache Kafka.
+"""Tests how the SDK follows rules, events and verdicts, with four validators, a bridge and Apache Kafka.
 
     scripts/kafka.sh run python follow_test.py DIRECTORY [HEIGHTS]      # the directory that contains `cybermesh`
 
@@ -11,7 +11,7 @@ import os
 import signal
 import sys
 import tempfile
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import Request
@@ -22,7 +22,7 @@ from confluent_kafka.admin import AdminClient, OffsetSpec
 from clusters import Nodes
 from cybermesh import OLDEST, Home, Seqs, SignedProducer, open_key_file
 from cybermesh.records import COMMITS
-from followers import Kits, node
+from followers import Follower, client_home, follow, node
 from raw_kafka import UNREADABLE, at_delta, write_batch
 from support import SHORT, TIMEOUT_S, Process, assert_equal, assert_same_list, open_url, run_checks, until
 
@@ -37,13 +37,13 @@ OF_PATH = ["203.0.113.3", "allow", "", "acme/edge", "requested", "", "partner"]
 
 
 class Cluster(Nodes):
-    """A cluster with its bridge, a detector, and the followers of both kits."""
+    """A cluster with its bridge and a detector."""
 
     def __init__(self, binary: str, directory: Path, stack: ExitStack, heights: int):
         policy = "--policy", "anomalies", "--producer", "detector:anomalies"
         options = "--broker", BROKER, "--partitions", PARTITIONS, *policy
         super().__init__(binary, directory / "cluster", directory, stack, True, options)
-        self.kits, self.heights = Kits(directory), heights
+        self.heights, self.decided = heights, []
         self.admin = AdminClient({"bootstrap.servers": BROKER})
         env = os.environ | {"CYBERMESH_HOME": str(self.home / "bridge-1")}
         self.bridge = stack.enter_context(Process(directory / "bridge.log", [binary, "bridge"], env=env))
@@ -53,9 +53,13 @@ class Cluster(Nodes):
         )
         self.producer, self.position = Home(str(self.home), {"log_level": 0}).producer(linger_ms=0), OLDEST
 
+    @contextmanager
     def follow(self, call: str, argument: str, nodes: list | None = None, patience_s: float = TIMEOUT_S):
-        home = self.kits.home(*self.trust, BROKER, nodes or self.addresses)
-        return self.kits.follow(home, call, argument, patience_s)
+        with (
+            client_home(*self.trust, BROKER, nodes or self.addresses) as home,
+            follow(home, call, argument, patience_s) as follower,
+        ):
+            yield follower
 
     def decide(self, event: dict, producer=None) -> str:
         """Sends an event, waits for its outcome, and returns its id."""
@@ -67,6 +71,7 @@ class Cluster(Nodes):
             return False
 
         until("the outcome", is_decided)
+        self.decided.append(event_id)
         return event_id
 
     def end_of(self, partition: tuple) -> int:
@@ -103,19 +108,17 @@ class Cluster(Nodes):
             return refusal.code, b""
 
 
-def expect_updates(followers: list, expected: list) -> None:
-    """Compares the cause and the rules of the first updates. Both kits must also agree on all other fields."""
-    for follower in followers:
-        lines = follower.first(len(expected))
-        found = [(line["cause"], [rule[:7] for rule in line["rules"]]) for line in lines]
-        assert_equal(found, expected, follower.log.stem)
-        assert_equal([line["is_whole"] for line in lines], [cause != "change" for cause, _ in expected])
-    assert_equal(*([line["rules"] for line in follower.first(len(expected))] for follower in followers))
+def expect_updates(follower: Follower, expected: list) -> None:
+    """Compares the cause and the rules of the first updates."""
+    lines = follower.first(len(expected))
+    found = [(line["cause"], [rule[:7] for rule in line["rules"]]) for line in lines]
+    assert_equal(found, expected)
+    assert_equal([line["is_whole"] for line in lines], [cause != "change" for cause, _ in expected])
 
 
 def listed_rules_equal_their_changes(cluster: Cluster) -> None:
-    with cluster.follow("rules", "acme/edge") as followers:
-        expect_updates(followers, [("start", [])])
+    with cluster.follow("rules", "acme/edge") as follower:
+        expect_updates(follower, [("start", [])])
         cluster.cli("rule", "deny", BY_OPERATOR[0], "--reason", "scanning", "--ttl", "12h")
         cluster.decide(FINDING | {"entity_value": BY_POLICY[0]})
         cluster.cli("rule", "deny", "203.0.113.4", "--reason", "elsewhere", "--scope", "acme/core")
@@ -123,11 +126,11 @@ def listed_rules_equal_their_changes(cluster: Cluster) -> None:
             "rule", "allow", OF_PATH[0], "--reason", "partner", "--scope", "acme/edge", "--ttl", "12h"
         )
         expect_updates(
-            followers, [("start", []), *(("change", [rule]) for rule in (BY_OPERATOR, BY_POLICY, OF_PATH))]
+            follower, [("start", []), *(("change", [rule]) for rule in (BY_OPERATOR, BY_POLICY, OF_PATH))]
         )
-        changes = [line["rules"][0] for line in followers[0].first(4)[1:]]
-    with cluster.follow("rules", "acme/edge") as followers:
-        assert_equal([follower.first(1)[0]["rules"] for follower in followers], [changes] * 2)
+        changes = [line["rules"][0] for line in follower.first(4)[1:]]
+    with cluster.follow("rules", "acme/edge") as follower:
+        assert_equal(follower.first(1)[0]["rules"], changes)
 
 
 def reads_do_not_grow_with_the_chain(cluster: Cluster) -> None:
@@ -136,50 +139,45 @@ def reads_do_not_grow_with_the_chain(cluster: Cluster) -> None:
     for heights in (100, cluster.heights):
         cluster.grow_to(heights)
         position, address = cluster.tick(), f"198.51.100.{len(figures)}"
-        with cluster.follow("rules", "acme") as followers:
-            expect_updates(followers, [("start", [BY_OPERATOR, BY_POLICY])])
+        with cluster.follow("rules", "acme") as follower:
+            expect_updates(follower, [("start", [BY_OPERATOR, BY_POLICY])])
             cluster.cli("rule", "deny", address, "--reason", "new")
-            of_rules = [follower.first(2) for follower in followers]
-        with cluster.follow("events", position) as followers:
-            resumed = [follower.first(1)[0] for follower in followers]
+            first, change = follower.first(2)
+        with cluster.follow("events", position) as follower:
+            [resumed] = follower.first(1)
         cluster.cli("rule", "lift", address, "--reason", "done")
 
-        assert_equal(
-            [line["event"][0] for line in resumed], [address] * 2, "the first event after the position"
-        )
-        figures.append(
-            [
-                (first["fetched"], change["commits"], line["commits"])
-                for (first, change), line in zip(of_rules, resumed)
-            ]
-        )
-        print(f"{cluster.end_of(COMMITS)} commits records: Python {figures[-1][0]}, Go {figures[-1][1]}")
+        assert_equal(resumed["event"][0], address, "the first event after the position")
+        figures.append((first["fetched"], change["commits"], resumed["commits"]))
+        print(f"{cluster.end_of(COMMITS)} commits records: {figures[-1]}")
 
-    for before_rule, until_change, until_resumed in figures[0] + figures[1]:
+    for before_rule, until_change, until_resumed in figures:
         # The usual figures are 0, 33 and 2, but the validators' reports can add heights at any time.
         assert_equal((before_rule, until_change <= 48, until_resumed <= 16), (0, True, True), str(figures))
 
 
 def oldest_position_gives_the_whole_history_without_a_gap(cluster: Cluster) -> None:
     last = cluster.decide(TICK)
-    with cluster.follow("events", OLDEST) as followers:
-        for follower in followers:
-            follower.until("the newest event", lambda: last in follower.log.read_text())
-        of_python, of_go = ([line.get("id") for line in follower.lines()] for follower in followers)
-    assert_same_list(of_python, of_go, "the events of both kits")
-    assert_equal((None in of_go, len(set(of_go))), (False, len(of_go)), "gaps, and distinct events")
-    assert_equal(len(of_go) > cluster.heights / 2, True, f"{len(of_go)} events are the history")
+    with cluster.follow("events", OLDEST) as follower:
+        follower.until("the newest event", lambda: last in follower.log.read_text())
+        lines = follower.lines()
+    ids, decided = [line.get("id") for line in lines], set(cluster.decided)
+    sent = [line for line in lines if line.get("id") in decided]
+    assert_same_list([line["id"] for line in sent], cluster.decided, "the test's events")
+    assert_equal({line["outcome"] for line in sent}, {"event.applied"}, "their outcomes")
+    assert_equal((None in ids, len(set(ids))), (False, len(ids)), "gaps, and distinct events")
+    assert_equal(len(ids) > cluster.heights / 2, True, f"{len(ids)} events are the history")
 
 
 def rules_are_right_without_old_commits_and_a_lift_differs_from_a_block(cluster: Cluster) -> None:
     cluster.delete_records(COMMITS[0], 1)
-    with cluster.follow("rules", "acme") as followers:
+    with cluster.follow("rules", "acme") as follower:
         expected = [("start", [BY_OPERATOR, BY_POLICY])]
-        expect_updates(followers, expected)
+        expect_updates(follower, expected)
         cluster.cli("rule", "deny", "203.0.113.5", "--reason", "blocked")
         cluster.cli("rule", "lift", "203.0.113.5", "--reason", "resolved")
         cluster.cli("rule", "deny", "203.0.113.6", "--reason", "brief", "--ttl", "2s")
-        until("the expiry", lambda: cluster.decide(TICK) and len(followers[0].lines()) >= 5)
+        until("the expiry", lambda: cluster.decide(TICK) and len(follower.lines()) >= 5)
         for address, ending, reason in (
             ("203.0.113.5", "", "blocked"),
             ("203.0.113.5", "lifted", "resolved"),
@@ -187,27 +185,25 @@ def rules_are_right_without_old_commits_and_a_lift_differs_from_a_block(cluster:
             ("203.0.113.6", "expired", "brief"),
         ):
             expected.append(("change", [[address, "deny", ending, "acme", "requested", "", reason]]))
-        expect_updates(followers, expected)
+        expect_updates(follower, expected)
 
 
 def follower_that_was_away_too_long_starts_again_and_says_so(cluster: Cluster) -> None:
-    with cluster.follow("rules", "acme") as followers:
-        for follower in followers:
-            follower.first(1)
-            follower.child.send_signal(signal.SIGSTOP)
+    with cluster.follow("rules", "acme") as follower:
+        follower.first(1)
+        follower.child.send_signal(signal.SIGSTOP)
         # The answer to a waiting fetch can still carry this height.
         cluster.tick()
         cluster.cli("rule", "deny", "203.0.113.7", "--reason", "unseen")
         cluster.delete_records(COMMITS[0], 1)
         cluster.tick()
-        for follower in followers:
-            follower.child.send_signal(signal.SIGCONT)
+        follower.child.send_signal(signal.SIGCONT)
 
         unseen = ["203.0.113.7", "deny", "", "acme", "requested", "", "unseen"]
         expected = [("start", [BY_OPERATOR, BY_POLICY]), ("expired", [BY_OPERATOR, BY_POLICY, unseen])]
-        expect_updates(followers, expected)
+        expect_updates(follower, expected)
         cluster.cli("rule", "lift", "203.0.113.7", "--reason", "unseen")
-        expect_updates(followers, [*expected, ("change", [[*unseen[:2], "lifted", *unseen[3:]]])])
+        expect_updates(follower, [*expected, ("change", [[*unseen[:2], "lifted", *unseen[3:]]])])
 
 
 def expired_proofs_and_records_are_reported_as_expired(cluster: Cluster) -> None:
@@ -217,17 +213,16 @@ def expired_proofs_and_records_are_reported_as_expired(cluster: Cluster) -> None
         cluster.delete_records(topic, partitions)
         kept = cluster.decide(TICK)
         # A follower waits its whole patience for the deleted record, because the decision is recent.
-        with cluster.follow("events", position, patience_s=10) as followers:
-            for follower in followers:
-                found = [line.get("gap") or line["id"] for line in follower.first(2)]
-                assert_equal(found, ["expired", kept], f"{follower.log.stem} without {topic}")
+        with cluster.follow("events", position, patience_s=10) as follower:
+            found = [line.get("gap") or line["id"] for line in follower.first(2)]
+            assert_equal(found, ["expired", kept], f"without {topic}")
 
 
 def expired_proofs_of_an_idle_chain_are_no_stall(cluster: Cluster) -> None:
     position = cluster.tick()
     cluster.delete_records(COMMITS[0], 1)
-    with cluster.follow("events", position, patience_s=0.5) as followers:
-        assert_equal([follower.first(1)[0].get("gap") for follower in followers], ["expired"] * 2)
+    with cluster.follow("events", position, patience_s=0.5) as follower:
+        assert_equal(follower.first(1)[0].get("gap"), "expired")
 
 
 def node_cannot_drop_a_rule_from_the_list(cluster: Cluster) -> None:
@@ -244,8 +239,8 @@ def node_cannot_drop_a_rule_from_the_list(cluster: Cluster) -> None:
         return node(answer)
 
     with with_rows(lambda rows: rows[1:]) as liar, with_rows(lambda rows: rows[:1]) as honest:
-        with cluster.follow("rules", "acme", [liar, honest]) as followers:
-            expect_updates(followers, [("start", [BY_OPERATOR, BY_POLICY])])
+        with cluster.follow("rules", "acme", [liar, honest]) as follower:
+            expect_updates(follower, [("start", [BY_OPERATOR, BY_POLICY])])
 
 
 def verdict_comes_with_its_event_although_one_node_lies(cluster: Cluster) -> None:
@@ -270,17 +265,15 @@ def verdict_comes_with_its_event_although_one_node_lies(cluster: Cluster) -> Non
             ([forbidding], None, "forbidden"),
             ([swapping], None, "unknown"),
         ):
-            with cluster.follow("verdicts", position, nodes) as followers:
-                for follower in followers:
-                    found = [follower.first(1)[0][name] for name in ("label", "id", "event", "lacks")]
-                    assert_equal(found, ["false_positive", judged, event, lacks], follower.log.stem)
+            with cluster.follow("verdicts", position, nodes) as follower:
+                found = [follower.first(1)[0][name] for name in ("label", "id", "event", "lacks")]
+                assert_equal(found, ["false_positive", judged, event, lacks])
 
         with (
             with_receipts(lambda *_: (503, b"")) as busy,
-            cluster.follow("verdicts", position, [hiding, busy, busy, busy]) as followers,
+            cluster.follow("verdicts", position, [hiding, busy, busy, busy]) as follower,
         ):
-            for follower in followers:
-                until("the error", lambda log=follower.log: "too few nodes answer" in log.read_text())
+            until("the error", lambda: "too few nodes answer" in follower.log.read_text())
 
 
 def verdict_about_an_event_of_another_tenant_is_no_label(cluster: Cluster) -> None:
@@ -299,14 +292,13 @@ def verdict_about_an_event_of_another_tenant_is_no_label(cluster: Cluster) -> No
     cluster.decide(
         verdict, SignedProducer(settings, "ai.anomalies.v1", keys, seqs, lambda *_: 0, defaults=defaults)
     )
-    with cluster.follow("verdicts", position) as followers:
-        for follower in followers:
-            found = [follower.first(1)[0][name] for name in ("label", "id", "event", "lacks")]
-            assert_equal(found, ["refute", judged, None, "unknown"], follower.log.stem)
+    with cluster.follow("verdicts", position) as follower:
+        found = [follower.first(1)[0][name] for name in ("label", "id", "event", "lacks")]
+        assert_equal(found, ["refute", judged, None, "unknown"])
 
 
 def false_offsets_and_unreadable_records_hide_no_event(cluster: Cluster) -> None:
-    """For the resumed followers, the offsets that the last forgeries claim are inside the partition."""
+    """For the resumed follower, the offsets that the last forgeries claim are inside the partition."""
     everywhere = [COMMITS, *(("control.events.v1", number) for number in range(PARTITIONS))]
     forgeries = (
         (everywhere, [at_delta(1_000_000)]),
@@ -318,34 +310,33 @@ def false_offsets_and_unreadable_records_hide_no_event(cluster: Cluster) -> None
         (everywhere, [at_delta(1), at_delta(2)]),
     )
 
-    def expect_events(followers: list, ids: list) -> list:
-        for follower in followers:
-            # On a loaded machine, the bridge can be later than the patience.
-            lines = follower.first(len(ids), lambda line: line.get("gap") != "stalled")
-            assert_equal([line.get("gap") or line["id"] for line in lines], ids, follower.log.stem)
+    def expect_events(follower: Follower, ids: list) -> list:
+        # On a loaded machine, the bridge may take longer than the follower's timeout.
+        lines = follower.first(len(ids), lambda line: line.get("gap") != "stalled")
+        assert_equal([line.get("gap") or line["id"] for line in lines], ids)
         return lines
 
     position, ids = cluster.tick(), [cluster.decide(TICK)]
-    with cluster.follow("events", position, patience_s=5) as followers:
-        expect_events(followers, ids)
+    with cluster.follow("events", position, patience_s=5) as follower:
+        expect_events(follower, ids)
         for partitions, batch in forgeries:
             for partition in partitions:
                 write_batch(BROKER, partition, batch)
             ids.append(cluster.decide(TICK))
-        lines = expect_events(followers, ids)
-    with cluster.follow("events", lines[1]["position"], patience_s=0.5) as followers:
-        expect_events(followers, ids[2:])
+        lines = expect_events(follower, ids)
+    with cluster.follow("events", lines[1]["position"], patience_s=0.5) as follower:
+        expect_events(follower, ids[2:])
 
 
 def node_reveals_the_changes_that_kafka_withholds(cluster: Cluster) -> None:
     position = cluster.tick()
     cluster.bridge.stop()
-    with cluster.follow("rules", "acme", patience_s=0.5) as followers:
-        expect_updates(followers, [("start", [BY_OPERATOR, BY_POLICY])])
+    with cluster.follow("rules", "acme", patience_s=0.5) as follower:
+        expect_updates(follower, [("start", [BY_OPERATOR, BY_POLICY])])
         cluster.cli("rule", "lift", BY_OPERATOR[0], "--reason", "done")
-        expect_updates(followers, [("start", [BY_OPERATOR, BY_POLICY]), ("stalled", [BY_POLICY])])
-    with cluster.follow("events", position, patience_s=0.5) as followers:
-        assert_equal([follower.first(1)[0].get("gap") for follower in followers], ["stalled"] * 2)
+        expect_updates(follower, [("start", [BY_OPERATOR, BY_POLICY]), ("stalled", [BY_POLICY])])
+    with cluster.follow("events", position, patience_s=0.5) as follower:
+        assert_equal(follower.first(1)[0].get("gap"), "stalled")
 
 
 def main() -> int:

@@ -1,4 +1,4 @@
-"""Python's part in the tests of following. It prints the same lines as testdata/follower of the Go kit.
+"""The follower that kafka_test.py and follow_test.py run. It prints one line of JSON for each result.
 
 python follower.py rules|events|verdicts|TOPIC SCOPE_OR_POSITION PATIENCE_S
 """

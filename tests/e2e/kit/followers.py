@@ -1,15 +1,15 @@
-"""Runs a follower of each kit as a process, so that one scenario tests both, and lets a test play a node."""
+"""Runs a follower as a process, which a test can pause or kill, and lets a test play a node."""
 
 import json
 import os
 import sys
 import tempfile
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from threading import Thread
 
-from support import ROOT, Process, run
+from support import Process
 
 
 class Follower(Process):
@@ -25,36 +25,24 @@ class Follower(Process):
         return list(filter(keep, self.lines()))[:count]
 
 
-class Kits:
-    """The followers of Python and Go, with their files in this directory."""
-
-    def __init__(self, directory: Path):
-        self.directory, binary = directory, directory / "go-follower"
-        run(
-            ["go", "build", "-buildvcs=false", "-o", binary, "./testdata/follower"],
-            cwd=ROOT / "deploy/kits/go",
-        )
-        self.commands = {"python": [sys.executable, Path(__file__).with_name("follower.py")], "go": [binary]}
-
-    def home(self, genesis: bytes, chain: bytes, broker: str, nodes: list) -> Path:
-        """Writes the directory of a client."""
-        home = Path(tempfile.mkdtemp(dir=self.directory))
-        endpoints = {"genesis": chain.hex(), "brokers": [broker], "nodes": [{"http": node} for node in nodes]}
+@contextmanager
+def client_home(genesis: bytes, chain: bytes, broker: str, nodes: list):
+    """Yields a temporary client directory."""
+    endpoints = {"genesis": chain.hex(), "brokers": [broker], "nodes": [{"http": node} for node in nodes]}
+    with tempfile.TemporaryDirectory() as directory:
+        home = Path(directory)
         (home / "endpoints.json").write_text(json.dumps(endpoints))
         (home / "genesis.cbor").write_bytes(genesis)
-        return home
+        yield home
 
-    @contextmanager
-    def follow(self, home: Path, call: str, argument: str, patience_s: float):
-        """Yields a running follower of each kit."""
-        logs, env = Path(tempfile.mkdtemp(dir=self.directory)), os.environ | {"CYBERMESH_HOME": str(home)}
-        with ExitStack() as stack:
-            yield [
-                stack.enter_context(
-                    Follower(logs / f"{kit}.log", [*command, call, argument, patience_s], env=env)
-                )
-                for kit, command in self.commands.items()
-            ]
+
+@contextmanager
+def follow(home: Path, call: str, argument: str, patience_s: float):
+    """Yields a running follower.py."""
+    log = Path(tempfile.mkdtemp(dir=home)) / "follower.log"
+    command = [sys.executable, Path(__file__).with_name("follower.py"), call, argument, patience_s]
+    with Follower(log, command, env=os.environ | {"CYBERMESH_HOME": str(home)}) as follower:
+        yield follower
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Tests the followers of both kits against a hostile writer of Kafka, with a chain in memory and librdkafka's mock broker.
+"""Tests the SDK's follower against a hostile writer of Kafka, with a chain in memory and librdkafka's mock broker.
 
     python kafka_test.py
 
@@ -27,7 +27,7 @@ from cybermesh.kafka import Partitions
 from cybermesh.messages import CONTROL_RECORD
 from cybermesh.protobuf import decode, encode
 from cybermesh.records import COMMITS, EPOCHS, CommitsRecord
-from followers import Kits, node
+from followers import Follower, client_home, follow, node
 from support import TIMEOUT_S, assert_equal, assert_in, free_port, run_checks
 
 TOPICS = [("ai.anomalies.v1", 4), (COMMITS[0], 1), (EPOCHS[0], 1), (EVENTS[0], 4), (POLICY[0], 4)]
@@ -52,13 +52,12 @@ def main() -> int:
         records_before_their_commits_record_wait_for_it,
         follower_goes_on_after_an_upgrade,
         retired_keys_prove_nothing_although_one_node_hides_their_end,
-        position_resumes_within_a_height_in_either_kit,
+        position_resumes_within_a_height,
         empty_position_and_that_of_another_topic_are_refused,
         broker_that_announces_a_record_and_never_serves_it_is_an_error,
         client_that_never_closes_is_abandoned,
     )
-    with tempfile.TemporaryDirectory() as directory:
-        return run_checks(checks, Kits(Path(directory)))
+    return run_checks(checks)
 
 
 def run_with_broker(*checks) -> int:
@@ -115,13 +114,17 @@ def _epochs_of(changes: list):
 
 
 @contextmanager
-def _published(kits: Kits, chain: Chain, records: list):
+def _published(chain: Chain, records: list):
     """Yields a client's directory, and the settings of a broker with these records. The first node hides all epochs."""
     inner, broker = _mock_broker()
     settings = {"bootstrap.servers": broker, "log_level": 0}
     _publish(settings, records)
-    with _epochs_of([]) as liar, _epochs_of(chain.epoch_changes) as honest:
-        yield kits.home(*chain.trust, broker, [liar, honest]), settings
+    with (
+        _epochs_of([]) as liar,
+        _epochs_of(chain.epoch_changes) as honest,
+        client_home(*chain.trust, broker, [liar, honest]) as home,
+    ):
+        yield home, settings
     inner.flush()
 
 
@@ -129,27 +132,26 @@ def _is_news(line: dict) -> bool:
     return line.get("gap") != "unreachable"
 
 
-def _expect(followers: list, expected: list) -> None:
+def _expect(follower: Follower, expected: list) -> None:
     """Compares the numbers and gaps. A follower has read all records when it reports that the nodes prove no state."""
 
     def is_done(lines: list) -> bool:
         return sum(map(_is_news, lines)) >= len(expected) and bool(lines) and not _is_news(lines[-1])
 
-    for follower in followers:
-        follower.until(f"the results {expected}", lambda: is_done(follower.lines()))
-        found = [line.get("seq") or line["gap"] for line in follower.lines() if _is_news(line)]
-        assert_equal(found, expected, follower.log.stem)
+    follower.until(f"the results {expected}", lambda: is_done(follower.lines()))
+    found = [line.get("seq") or line["gap"] for line in follower.lines() if _is_news(line)]
+    assert_equal(found, expected)
 
 
-def _expect_of(kits: Kits, chain: Chain, records: list, expected: list) -> None:
+def _expect_of(chain: Chain, records: list, expected: list) -> None:
     with (
-        _published(kits, chain, records) as (home, _),
-        kits.follow(home, EVENTS[0], OLDEST, 0.5) as followers,
+        _published(chain, records) as (home, _),
+        follow(home, EVENTS[0], OLDEST, 0.5) as follower,
     ):
-        _expect(followers, expected)
+        _expect(follower, expected)
 
 
-def forged_repeated_and_reordered_records_change_nothing(kits: Kits) -> None:
+def forged_repeated_and_reordered_records_change_nothing() -> None:
     """Each forgery has an event, which no proven record has. The floods exceed a partition's queue."""
     chain, event = _chain(3), b"\xaa\x01\x20" + sha256(b"")
     commits, events = _of(chain, COMMITS), _of(chain, EVENTS)
@@ -166,84 +168,79 @@ def forged_repeated_and_reordered_records_change_nothing(kits: Kits) -> None:
         records += [_altered(record, event=event), _altered(record, 10**9, event=event), record, record]
 
     with (
-        _published(kits, chain, records) as (home, _),
-        kits.follow(home, EVENTS[0], OLDEST, 0.5) as followers,
+        _published(chain, records) as (home, _),
+        follow(home, EVENTS[0], OLDEST, 0.5) as follower,
     ):
-        _expect(followers, [1, 2, 3, 4, 5, 6])
-        for follower in followers:
-            assert_equal(
-                [line["event_bytes"] for line in follower.first(6, _is_news)], [0] * 6, follower.log.stem
-            )
+        _expect(follower, [1, 2, 3, 4, 5, 6])
+        assert_equal([line["event_bytes"] for line in follower.first(6, _is_news)], [0] * 6)
 
 
-def missing_records_give_one_gap_and_forgeries_cannot_widen_it(kits: Kits) -> None:
+def missing_records_give_one_gap_and_forgeries_cannot_widen_it() -> None:
     chain = _chain(5)
     commits, events = _of(chain, COMMITS), _of(chain, EVENTS)
-    _expect_of(kits, chain, commits + events[:1] + events[6:], [1, "missing", 7, 8, 9, 10])
+    _expect_of(chain, commits + events[:1] + events[6:], [1, "missing", 7, 8, 9, 10])
 
     # No later record reveals the loss of the newest ones, and the forgery claims a hole without end.
     records = commits[:2] + events[:2] + [_altered(events[2], seq=10**9)]
-    with _published(kits, chain, records) as (home, settings):
-        with kits.follow(home, EVENTS[0], OLDEST, 0.5) as followers:
-            _expect(followers, [1, 2, "missing"])
+    with _published(chain, records) as (home, settings):
+        with follow(home, EVENTS[0], OLDEST, 0.5) as follower:
+            _expect(follower, [1, 2, "missing"])
             _publish(settings, events[4:6])
             _publish(settings, commits[2:3])
-            _expect(followers, [1, 2, "missing", 5, 6])
+            _expect(follower, [1, 2, "missing", 5, 6])
 
 
-def missing_commits_record_gives_a_gap_only_for_its_records(kits: Kits) -> None:
+def missing_commits_record_gives_a_gap_only_for_its_records() -> None:
     chain = _chain(4)
     records = [record for record in chain.published if record != _of(chain, COMMITS)[1]]
-    _expect_of(kits, chain, records, [1, 2, "missing", 5, 6, 7, 8])
+    _expect_of(chain, records, [1, 2, "missing", 5, 6, 7, 8])
 
 
-def commits_record_that_is_sent_again_at_the_end_closes_its_hole(kits: Kits) -> None:
+def commits_record_that_is_sent_again_at_the_end_closes_its_hole() -> None:
     chain = _chain(4)
     first, second, *others = _of(chain, COMMITS)
-    _expect_of(kits, chain, [first, *others, second, *_of(chain, EVENTS)], [1, 2, 3, 4, 5, 6, 7, 8])
+    _expect_of(chain, [first, *others, second, *_of(chain, EVENTS)], [1, 2, 3, 4, 5, 6, 7, 8])
 
 
-def late_record_within_the_patience_is_no_gap(kits: Kits) -> None:
-    """A bridge dies within a height. Another one writes the last record when impatient followers have given it up."""
+def late_record_within_the_patience_is_no_gap() -> None:
+    """A bridge dies within a height. Another one writes the last record when an impatient follower has given it up."""
     chain = _chain(1)
     first, last = _of(chain, EVENTS)
-    with _published(kits, chain, [*_of(chain, COMMITS), first]) as (home, settings):
-        with kits.follow(home, EVENTS[0], OLDEST, TIMEOUT_S) as followers:
-            for follower in followers:
-                follower.first(1)
-            with kits.follow(home, EVENTS[0], OLDEST, 0.5) as impatient:
+    with _published(chain, [*_of(chain, COMMITS), first]) as (home, settings):
+        with follow(home, EVENTS[0], OLDEST, TIMEOUT_S) as follower:
+            follower.first(1)
+            with follow(home, EVENTS[0], OLDEST, 0.5) as impatient:
                 _expect(impatient, [1, "missing"])
             _publish(settings, [first, last])
-            for follower in followers:
-                assert_equal([line.get("seq") for line in follower.first(2)], [1, 2], follower.log.stem)
+            assert_equal([line.get("seq") for line in follower.first(2)], [1, 2])
 
 
-def records_before_their_commits_record_wait_for_it(kits: Kits) -> None:
+def records_before_their_commits_record_wait_for_it() -> None:
     chain = _chain(2)
-    with _published(kits, chain, _of(chain, EVENTS)) as (home, settings):
-        with kits.follow(home, EVENTS[0], OLDEST, 0.5) as followers:
-            _expect(followers, [])
+    with _published(chain, _of(chain, EVENTS)) as (home, settings):
+        with follow(home, EVENTS[0], OLDEST, 0.5) as follower:
+            _expect(follower, [])
             _publish(settings, _of(chain, COMMITS))
-            _expect(followers, [1, 2, 3, 4])
+            _expect(follower, [1, 2, 3, 4])
 
 
-def follower_goes_on_after_an_upgrade(kits: Kits) -> None:
+def follower_goes_on_after_an_upgrade() -> None:
     """The events of the new version have a field 26. A commits record that claims another format stops nothing."""
     chain, event = _chain(1), b"\xaa\x01\x20" + sha256(b"") + b"\xd0\x01\x07"
     claim = decode_value(CommitsRecord, chain.published[0][1])
     claim.decision.version = 2
-    with _published(kits, chain, [(COMMITS, encode_value(claim)), *chain.published]) as (home, settings):
-        with kits.follow(home, EVENTS[0], OLDEST, 0.5) as followers:
-            _expect(followers, [1, 2])
+    with _published(chain, [(COMMITS, encode_value(claim)), *chain.published]) as (home, settings):
+        with follow(home, EVENTS[0], OLDEST, 0.5) as follower:
+            _expect(follower, [1, 2])
             chain.published.clear()
             chain.change_epoch(chain.validators, 99)
             chain.emit(event)
             _publish(settings, chain.published)
-            _expect(followers, [1, 2, 3, 4])
-            assert_equal([follower.first(4, _is_news)[3]["event_bytes"] for follower in followers], [38, 38])
+            _expect(follower, [1, 2, 3, 4])
+            assert_equal(follower.first(4, _is_news)[3]["event_bytes"], 38)
 
 
-def retired_keys_prove_nothing_although_one_node_hides_their_end(kits: Kits) -> None:
+def retired_keys_prove_nothing_although_one_node_hides_their_end() -> None:
     """A thief of the first validators' keys continues their chain beyond its end, and writes to Kafka first."""
     chain, stolen = _chain(1), _chain(1)
     chain.change_epoch("second", 1)
@@ -251,23 +248,20 @@ def retired_keys_prove_nothing_although_one_node_hides_their_end(kits: Kits) -> 
     stolen.decide()
     stolen.emit()
     stolen.emit()
-    _expect_of(kits, chain, stolen.published + chain.published, [1, 2, 3, 4])
+    _expect_of(chain, stolen.published + chain.published, [1, 2, 3, 4])
 
 
-def position_resumes_within_a_height_in_either_kit(kits: Kits) -> None:
+def position_resumes_within_a_height() -> None:
     chain = _chain(50)
-    with _published(kits, chain, chain.published) as (home, _):
-        with kits.follow(home, EVENTS[0], OLDEST, 0.5) as followers:
-            of_python, of_go = (follower.first(97, _is_news)[-1]["position"] for follower in followers)
-        assert_equal(of_python, of_go, "the position")
-        with kits.follow(home, EVENTS[0], of_python, 0.5) as followers:
-            _expect(followers, [98, 99, 100])
-            assert_equal(
-                [follower.lines()[-1]["commits"] for follower in followers], [2, 2], "commits records"
-            )
+    with _published(chain, chain.published) as (home, _):
+        with follow(home, EVENTS[0], OLDEST, 0.5) as follower:
+            position = follower.first(97, _is_news)[-1]["position"]
+        with follow(home, EVENTS[0], position, 0.5) as follower:
+            _expect(follower, [98, 99, 100])
+            assert_equal(follower.lines()[-1]["commits"], 2, "commits records")
 
 
-def broker_that_announces_a_record_and_never_serves_it_is_an_error(_kits: Kits) -> None:
+def broker_that_announces_a_record_and_never_serves_it_is_an_error() -> None:
     """The second broker has gone away. The reader must take neither silence for an unreadable record."""
     inner, broker = _mock_broker()
     for address in (broker, f"127.0.0.1:{free_port()}"):
@@ -285,7 +279,7 @@ def broker_that_announces_a_record_and_never_serves_it_is_an_error(_kits: Kits) 
     inner.flush()
 
 
-def client_that_never_closes_is_abandoned(_kits: Kits) -> None:
+def client_that_never_closes_is_abandoned() -> None:
     """The deadlock of librdkafka is a race, so a call that waits stands in for it."""
     kafka, release = Partitions({"log_level": 0}), threading.Event()
     with (
@@ -302,16 +296,15 @@ def client_that_never_closes_is_abandoned(_kits: Kits) -> None:
     )
 
 
-def empty_position_and_that_of_another_topic_are_refused(kits: Kits) -> None:
+def empty_position_and_that_of_another_topic_are_refused() -> None:
     chain = _chain(1)
-    with _published(kits, chain, chain.published) as (home, _):
-        with kits.follow(home, POLICY[0], OLDEST, 0.5) as followers:
-            position = followers[0].first(1, _is_news)[0]["position"]
+    with _published(chain, chain.published) as (home, _):
+        with follow(home, POLICY[0], OLDEST, 0.5) as follower:
+            position = follower.first(1, _is_news)[0]["position"]
         for wrong in ("", position):
-            with kits.follow(home, EVENTS[0], wrong, 0.5) as followers:
-                for follower in followers:
-                    follower.child.wait(TIMEOUT_S)
-                    assert_in("another chain or topic", follower.log.read_text(), follower.log.stem)
+            with follow(home, EVENTS[0], wrong, 0.5) as follower:
+                follower.child.wait(TIMEOUT_S)
+                assert_in("another chain or topic", follower.log.read_text(), "the follower's output")
 
 
 if __name__ == "__main__":

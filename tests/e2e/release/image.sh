@@ -5,8 +5,8 @@ scratch=$(mktemp -d)
 trap 'rm -rf "$scratch"' EXIT
 
 bash deploy/image/collect.sh "$BINARIES" "$scratch/image"
-# The kit's module selects a Go that is new enough.
-go build -C deploy/kits/go -o "$scratch/proxy" "$PWD/tests/e2e/release/tls_proxy.go"
+# The example producer's go.mod selects a Go that is new enough.
+go build -C deploy/model/go -o "$scratch/proxy" "$PWD/tests/e2e/release/tls_proxy.go"
 
 # librdkafka resolves no name to IPv4 while 127.0.0.1 is the only address. The proxy has the second.
 KAFKA_IP=localhost unshare --net \

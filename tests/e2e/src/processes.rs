@@ -38,22 +38,6 @@ pub(crate) fn command_in(tree: &Path, binary: &str) -> Command {
     command
 }
 
-/// Builds a program of the Go kit into a directory, and returns the binary's path.
-pub(crate) fn go_program(directory: &Path, package: &str) -> Result<PathBuf, TestError> {
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/kits/go");
-    let binary = directory.join(package.replace('/', "-"));
-    let mut build = Command::new("go");
-    build
-        .args(["build", "-C", source, "-buildvcs=false", "-o"])
-        .arg(&binary)
-        .arg(format!("./{package}"));
-    let status = build.status()?;
-    ensure(status.success(), || {
-        format!("`go build` ended with {status}")
-    })?;
-    Ok(binary)
-}
-
 /// The running processes, by name. They share a working directory. Dropping the value ends them.
 pub(crate) struct Processes {
     directory: PathBuf,

@@ -12,26 +12,25 @@ mod tables;
 
 use std::process::ExitCode;
 
+use cybermesh_e2e::Plan;
 use cybermesh_e2e::scenarios::bad_build::{self, Difference};
 use cybermesh_e2e::scenarios::disk_faults::{self, DiskFault};
-use cybermesh_e2e::scenarios::kit_kills::{self, Kit};
 use cybermesh_e2e::scenarios::node_outage::{self, Down};
 use cybermesh_e2e::scenarios::{
     alerts, all_halt, bridge_setups, broker_outage, censoring_validator, clock_skew, commits_only,
     connection_flood, consumer_acls, control_topics, drill, enforce, event_flood, fair_flood,
-    forged_records, full, gateway_kills, go_detector, governance, hostile_broker, hosts, idle,
-    join, kafka, kills, lanes, leader_kills, long_outage, lying_bridge, migration, missing_acls,
+    forged_records, full, gateway_kills, governance, hostile_broker, hosts, idle, join, kafka,
+    kills, kit_kills, lanes, leader_kills, long_outage, lying_bridge, migration, missing_acls,
     policies, quotas, record_gap, removal, retention, retired_keys, rewritten_history,
     rolling_upgrade, scrub, steady_load, stream_failover, stream_fanout, takeover, throttled,
     tokens, topic_changes, wrong_password,
 };
-use cybermesh_e2e::{Plan, TestError};
 use cybermesh_harness::binary;
 use cybermesh_support::{Need, size};
 use libtest_mimic::Arguments;
 
 use crate::registry::Tag::{
-    Chromium, Cluster, Console, Debug, Detectors, Enforce, Go, Hosts, Isolated, Kafka, Long,
+    Chromium, Cluster, Console, Debug, Detectors, Enforce, Hosts, Isolated, Kafka, Long,
     Namespaces, Prometheus, Release, Secure, Softhsm, Stock, Timed, Witnesses,
 };
 use crate::registry::{Test, scenario};
@@ -254,7 +253,7 @@ fn operation() -> Vec<Test> {
 
 fn upgrades() -> Vec<Test> {
     let mut tests = vec![scenario(
-        &[Kafka, Go, Debug, Timed],
+        &[Kafka, Debug, Timed],
         "rolling-upgrade",
         async |plan| rolling_upgrade::run(&plan, slack()).await,
     )];
@@ -427,12 +426,6 @@ fn bus_attacks() -> Vec<Test> {
     ]
 }
 
-async fn kills_of_kit(plan: &Plan, kit: Kit) -> Result<tables::Table, TestError> {
-    Ok(tables::producer_kills(
-        &kit_kills::run(plan, kit, size(3, 20), size(500, 3000)).await?,
-    ))
-}
-
 fn bus_clients() -> Vec<Test> {
     vec![
         scenario(&[Kafka], "gateway-kills", async |plan| {
@@ -440,20 +433,12 @@ fn bus_clients() -> Vec<Test> {
             Ok(tables::producer_kills(&report))
         }),
         scenario(&[Kafka], "python-kills", async |plan| {
-            kills_of_kit(&plan, Kit::Python).await
-        }),
-        scenario(&[Kafka, Go], "go-kills", async |plan| {
-            kills_of_kit(&plan, Kit::Go).await
+            let report = kit_kills::run(&plan, size(3, 20), size(500, 3000)).await?;
+            Ok(tables::producer_kills(&report))
         }),
         scenario(&[Kafka, Chromium], "stream-failover", async |plan| {
             let report = stream_failover::run(&plan, size(2, 8), size(500, 3000)).await?;
             Ok(tables::stream_failover(&report))
-        }),
-        scenario(&[Kafka, Go], "go-detector", async |plan| {
-            Ok(vec![(
-                "events applied",
-                go_detector::run(&plan).await?.to_string(),
-            )])
         }),
         scenario(&[Kafka, Secure], "consumer-acls", async |plan| {
             Ok(vec![(

@@ -1,5 +1,5 @@
 //! Registers the suites that run outside this test binary: the simulator, the crash tests, Python,
-//! Go, the browser and scripts.
+//! the browser and scripts.
 
 use cybermesh_fixtures::softhsm;
 use cybermesh_support::{Need, size};
@@ -15,7 +15,7 @@ pub(crate) fn all() -> Vec<Test> {
         simulator(),
         stores(),
         conformance(),
-        kits(),
+        python_sdk(),
         api(),
         console(),
         forward(),
@@ -133,7 +133,7 @@ fn conformance() -> Vec<Test> {
     ]
 }
 
-fn kits() -> Vec<Test> {
+fn python_sdk() -> Vec<Test> {
     let python = |name| {
         suite(
             &[Kit],
@@ -141,16 +141,9 @@ fn kits() -> Vec<Test> {
             format!(r#""$PY" tests/e2e/kit/{name}_test.py "$BINARIES""#),
         )
     };
-    let mut tests = Vec::from(["producer", "cluster", "encryption", "readme"].map(python));
-    tests.push(python("kafka").needing(&[Need::Go]));
+    let mut tests = Vec::from(["producer", "cluster", "encryption", "readme", "kafka"].map(python));
     let follow = r#"scripts/kafka.sh run "$PY" tests/e2e/kit/follow_test.py "$BINARIES""#;
-    tests.push(suite(&[Kit], "follow", follow).needing(&[Need::Go, Need::Kafka]));
-    // Go's cache of results does not notice a change of the vectors, which are outside the module.
-    tests.push(suite(
-        &[Kit, Go],
-        "all",
-        "go test -C deploy/kits/go -count=1 -vet=all ./...",
-    ));
+    tests.push(suite(&[Kit], "follow", follow).needing(&[Need::Kafka]));
     tests
 }
 

@@ -45,7 +45,7 @@ pub enum Need {
     Faketime,
     /// The servers and clients around the forwarder.
     Forward,
-    /// Go, and the compiled Go kit.
+    /// Go, and the Kafka client of the model guide's producer.
     Go,
     /// The small tools that the guides use, such as `curl` and `jq`.
     Guides,

@@ -13,7 +13,7 @@ use crate::tree::{File, assert_no_findings, files};
 const CRATE_LINES_MAX: usize = 18_000;
 
 /// The parts in other languages, which have the same limit as a crate.
-const OTHER_PARTS: [&str; 3] = ["node/console/web", "deploy/kits/go", "deploy/kits/python"];
+const OTHER_PARTS: [&str; 2] = ["node/console/web", "deploy/kits/python"];
 
 fn is_product(file: &File) -> bool {
     let Some((stem, ending)) = file.path.rsplit_once('.') else {
@@ -21,7 +21,7 @@ fn is_product(file: &File) -> bool {
     };
     let is_test = stem
         .split('/')
-        .any(|part| ["tests", "testdata", "benches", "examples"].contains(&part))
+        .any(|part| ["tests", "benches", "examples"].contains(&part))
         || stem.ends_with("_test")
         || stem.ends_with("_tests");
     let is_generated = file
@@ -29,10 +29,10 @@ fn is_product(file: &File) -> bool {
         .lines()
         .next()
         .is_some_and(|line| line.contains("@generated"));
-    let is_script = ["js", "css", "html", "go", "py"].contains(&ending)
-        && ["node/console/web/", "deploy/kits/"]
+    let is_script = ["js", "css", "html", "py"].contains(&ending)
+        && OTHER_PARTS
             .iter()
-            .any(|directory| stem.starts_with(directory));
+            .any(|part| stem.starts_with(&format!("{part}/")));
     (ending == "rs" || is_script) && !is_test && !is_generated
 }
 

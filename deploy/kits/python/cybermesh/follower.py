@@ -137,7 +137,7 @@ class Follower:
                 yield Gap(self.position(), UNREACHABLE, str(error))
 
     def position(self) -> str:
-        """Returns the position as text. The Go kit has the same format."""
+        """Returns the position as text."""
         numbers = ",".join(map(str, [self.height, *self.seqs, *self.offsets.values()]))
         return f"{self._label()}{self.decision.hex()}:{numbers}"
 

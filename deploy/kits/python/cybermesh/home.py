@@ -18,7 +18,7 @@ from .readers import Reader
 from .rules import RuleUpdate, follow_rules
 from .seqs import Seqs
 
-# A gateway with the same key has lower streams. The Go kit and `cybermesh event sign` have higher ones.
+# A gateway with the same key has lower streams. `cybermesh event sign` has higher ones.
 FIRST_STREAM = 2**29
 # The chain's limit on the streams of one key.
 STREAMS_MAX = 64

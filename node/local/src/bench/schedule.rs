@@ -44,7 +44,7 @@ pub struct Load {
     pub subjects: Subjects,
     /// Events in each bundle, as far as they fit 128 KiB.
     ///
-    /// By default, a producer lingers, as the kits and the gateway do.
+    /// By default, a producer lingers, as the Python SDK and the gateway do.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=256))]
     pub bundle: Option<u64>,
     /// Send at most one bundle of a producer in this many milliseconds, unless it is full or

@@ -112,7 +112,7 @@ fn remedy_of_unknown(name: &str) -> String {
         return format!("write \"evidence\": {{\"{name}\": …}}");
     }
     match name {
-        "custody" => "only the Python and Go kits sign a chain of custody".into(),
+        "custody" => "only the Python SDK signs a chain of custody".into(),
         "data_base64" => {
             "this record is signed already, so send it to a topic such as ai.anomalies.v1".into()
         }

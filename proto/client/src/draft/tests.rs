@@ -126,7 +126,7 @@ fn unknown_field_is_named_with_the_place_for_its_content() {
     );
     assert_mistake(
         r#""confidence": 1, "custody": []"#,
-        "only the Python and Go kits sign a chain of custody",
+        "only the Python SDK signs a chain of custody",
     );
 }
 

@@ -20,7 +20,6 @@ pub mod fair_flood;
 pub mod forged_records;
 pub mod full;
 pub mod gateway_kills;
-pub mod go_detector;
 pub mod governance;
 pub mod hostile_broker;
 pub mod hosts;

@@ -25,7 +25,7 @@ use crate::operator::path;
 use crate::processes::Processes;
 use crate::{TestCluster, TestError, broker, runbook};
 
-const KITS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/kits");
+const PYTHON_SDK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/kits/python");
 /// The agent's list of blocked addresses.
 const LIST: &str = "denied.txt";
 /// The file that the gateway follows.
@@ -53,7 +53,7 @@ const NEW_RECEIPT: &str = "extended.cmr";
 /// Version 1 applies a command of this age, and version 3 does not.
 const COMMAND_AGE_MS: u64 = 150_000;
 
-/// An agent, a forwarder with its sink, a gateway, the command line and the kits.
+/// An agent, a forwarder with its sink, a gateway, the command line and the Python SDK.
 pub(super) struct OldClients {
     binary: PathBuf,
     running: Processes,
@@ -277,7 +277,7 @@ impl OldClients {
 
             let mut python =
                 Command::new(std::env::var_os("KAFKA_PYTHON").ok_or_else(broker::missing)?);
-            python.env("PYTHONPATH", format!("{KITS}/python"));
+            python.env("PYTHONPATH", PYTHON_SDK);
             python.args([
                 "-m",
                 "cybermesh",
@@ -287,14 +287,6 @@ impl OldClients {
                 &chain,
             ]);
             expect_success(python.args(["--memory", &path(cluster, "python.memory")])).await?;
-
-            let mut go = Command::new("go");
-            go.current_dir(format!("{KITS}/go")).args([
-                "run",
-                "-buildvcs=false",
-                "./testdata/peer",
-            ]);
-            expect_success(go.args(["verify", &receipt, &chain])).await?;
         }
         Ok(())
     }

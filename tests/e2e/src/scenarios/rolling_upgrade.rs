@@ -4,7 +4,7 @@
 //!
 //! **Checks**: every event is applied once, and reaches Kafka and the sink. No pause exceeds 2 s.
 //! An activation closes no link. The versions bring a field of events and another executor rule,
-//! but the agent, forwarder, gateway, command line and kits of the first release go on. Receipts
+//! but the agent, forwarder, gateway, command line and SDK of the first release go on. Receipts
 //! from before rest on no retired keys.
 
 use std::collections::BTreeMap;
