@@ -27,8 +27,6 @@ SKIPPED = {
     "new",
     "of",
     "sign_bundle",
-    "_decode",
-    "_is_neutral",
 }
 CHECK = re.compile(r"check|verify|^(as_code|learn)$")
 BOUNDED = {"Number", "Choice", "Blob", "Text", "ListOf"}
@@ -177,7 +175,7 @@ class _Rules(ast.NodeTransformer):
         return node
 
     def visit_If(self, node):
-        refusals = ("return False", "return None") if self.path[0] == "ed25519" else ()
+        refusals = ("return False",) if self.path[0] == "ed25519" else ()
         then = ast.unparse(node.body[0])
         if then in refusals or then.startswith("raise") and "TypeError" not in then:
             node.test = self.switched(node.test, passes=False)

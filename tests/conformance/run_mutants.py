@@ -16,7 +16,7 @@ from mutants import MISTAKES, SWITCHES, Loader
 # The loader has to be in place before the first module of the kit is imported.
 sys.meta_path.insert(0, Loader)
 
-from cybermesh import ed25519, mldsa
+from cybermesh import mldsa
 from run_vectors import HERE, VECTORS, disagreement, resolve
 from vector_suites import SUITES, concerns_the_kit
 
@@ -41,10 +41,8 @@ def failure(suite, case):
 
 def main() -> int:
     """Runs all mutants and returns the exit code."""
-    # The arithmetic has no switches, so all mutants can share its results.
-    ed25519._combine, ed25519._decode, mldsa.is_valid = map(
-        cache, (ed25519._combine, ed25519._decode, mldsa.is_valid)
-    )
+    # This function has no switches, so all mutants can share its results.
+    mldsa.is_valid = cache(mldsa.is_valid)
     problems = [f"no such function: {name}" for name in MISTAKES]
     reaching = defaultdict(list)
     for suite, case in cases():

@@ -48,6 +48,16 @@ RFC_8032 = [
         "4a7c15e9716ed28dc027beceea1ec40a",
     ),
 ]
+# Every encoding of a small-order point, without the sign bit. The last two are not reduced.
+SMALL_ORDER_YS = [
+    "00" * 32,
+    "01" + "00" * 31,
+    "26e8958fc2b227b045c3f489f2ef98f0d5dfac05d3c63339b13802886d53fc05",
+    "c7176a703d4dd84fba3c0b760d10670f2a2053fa2c39ccc64ec7fd7792ac037a",
+    "ec" + "ff" * 30 + "7f",
+    "ed" + "ff" * 30 + "7f",
+    "ee" + "ff" * 30 + "7f",
+]
 
 
 def failures():
@@ -59,6 +69,7 @@ def failures():
         yield f"RFC 8032 test {number}", _rfc_8032(*(bytes.fromhex(part) for part in vector))
     for number in range(8):
         yield f"against the library, key {number}", _against_library(hashes.sha256(bytes([number])))
+    yield from _malformed_ed25519()
     for algorithm in mldsa.LEVELS:
         yield f"ML-DSA, algorithm {algorithm}", _ml_dsa(algorithm)
     yield "a hybrid key set", _key_set()
@@ -204,6 +215,39 @@ def _against_library(seed: bytes):
         if wrong:
             return wrong
     return _both_rules(key, seed, signature, True)
+
+
+def _malformed_ed25519():
+    _, key, message, signature = map(bytes.fromhex, RFC_8032[0])
+    no_point = (2).to_bytes(32, "little")
+    for name, (bad_key, bad_signature) in {
+        "an empty key": (b"", signature),
+        "a short key": (key[:-1], signature),
+        "a long key": (key + b"\0", signature),
+        "a key that is no point": (no_point, signature),
+        "an empty signature": (key, b""),
+        "a short signature": (key, signature[:-1]),
+        "a long signature": (key, signature + b"\0"),
+        "an R that is no point": (key, no_point + signature[32:]),
+        "the largest s": (key, signature[:32] + b"\xff" * 32),
+    }.items():
+        yield f"Ed25519 with {name}", _both_rules(bad_key, message, bad_signature, False)
+
+    # With [s]B = R, the equation holds whenever [k]A is neutral, which it is for at least one message in eight.
+    forgery = bytes.fromhex("58" + "66" * 31) + (1).to_bytes(32, "little")
+    messages = [bytes([number]) for number in range(64)]
+    for y in SMALL_ORDER_YS:
+        for sign in (0, 1):
+            weak_key = (int.from_bytes(bytes.fromhex(y), "little") | sign << 255).to_bytes(32, "little")
+            results = {
+                (
+                    ed25519.is_valid_zip215(weak_key, text, forgery),
+                    ed25519.is_valid_strict(weak_key, text, forgery),
+                )
+                for text in messages
+            }
+            failure = None if results == {(True, False)} else f"found {results}"
+            yield f"only ZIP-215 accepts the small-order key {weak_key.hex()}", failure
 
 
 def _both_rules(key: bytes, message: bytes, signature: bytes, valid: bool):
