@@ -22,7 +22,9 @@ enter_copy() {
         flock --wait "$LOCK_WAIT_S" 8 || { echo "that run has not ended in $LOCK_WAIT_S s" >&2; return 1; }
     fi
     echo "$CLONE (process $$)" >"$lock"
-    rsync --recursive --links --executability --checksum --delete-excluded --exclude .git --exclude-from .gitignore ./ "$sources/" &&
+    # git ignores the Python SDK's descriptors, but the setup may just have compiled them in the clone.
+    rsync --recursive --links --executability --checksum --delete-excluded --include messages.binpb \
+        --exclude .git --exclude-from .gitignore ./ "$sources/" &&
         cd "$sources"
 }
 

@@ -52,7 +52,10 @@ provide() {
         wasm)
             [ -d "$(rustc --print target-libdir --target wasm32-unknown-unknown)" ] || logged rustup target add wasm32-unknown-unknown ||
                 echo "install Rust's target wasm32-unknown-unknown (Debian: libstd-rust-dev-wasm32)" ;;
-        python) make_venv python tests/support/requirements.txt ;;
+        python)
+            make_venv python tests/support/requirements.txt
+            # Tests import the SDK from the sources, so they need the descriptors of the current .proto files there.
+            [ ! -e "$venv/.pins" ] || logged "$PY" deploy/kits/python/build_backend.py || echo "protoc failed; look at $log" ;;
         forward | openapi) make_venv "$1" "tests/e2e/$1/requirements.txt" ;;
         chart)
             [ "$(id -u)" = 0 ] || { echo 'run as root, because kubelets need namespaces and cgroups'; return; }
@@ -115,9 +118,11 @@ make_venv() { # make_venv <name> <pins beside the kit's>
     # The wheels stay, so that a test can install the kit without a network. All other tests import the kit from the clone.
     # The marker comes last, so that an interrupted setup runs again.
     logged python3 -m venv "$venv" &&
-        logged "$venv/bin/python" -m pip wheel --quiet --wheel-dir "$venv/wheels" './deploy/kits/python[kafka]' flit_core==4.2.0 &&
-        rm "$venv"/wheels/cybermesh-*.whl &&
-        logged "$venv/bin/python" -m pip install --quiet --no-compile "$venv"/wheels/*.whl -r "$2" &&
+        logged "$venv/bin/python" -m pip wheel --quiet --wheel-dir "$venv/wheels" './deploy/kits/python[kafka]' \
+            flit_core==4.2.0 'grpcio-tools>=1.70,<2' &&
+        logged "$venv/bin/python" -m pip install --quiet --no-compile --find-links "$venv/wheels" \
+            "$(echo "$venv"/wheels/cybermesh-*.whl)[kafka]" flit_core==4.2.0 -r "$2" &&
+        logged "$venv/bin/python" -m pip uninstall --quiet --yes cybermesh &&
         echo "$pins" >"$venv/.pins" || echo "pip could not install what $2 names; look at $log"
 }
 

@@ -1,6 +1,7 @@
 """Tests the kit with the proofs of a chain that runs later rules, and with forgeries that pretend to be such proofs."""
 
 import io
+import pickle
 import tempfile
 from contextlib import redirect_stdout
 from pathlib import Path
@@ -8,9 +9,9 @@ from pathlib import Path
 from chains import Chain
 from cybermesh import Refusal, cbor, hashes, trees, verify_receipt
 from cybermesh.__main__ import main as run_command
+from cybermesh.bundle import Bundle
 from cybermesh.events import decode_event, read_event
-from cybermesh.messages import SIGNED_EVENT
-from cybermesh.protobuf import encode
+from cybermesh.messages import SignedEvent
 
 # The fields 1, 20, 21 and 26 of an event that no node admits today.
 TYPE, PAYLOAD, HASH, NEW = (
@@ -33,6 +34,14 @@ BAD_FRAMINGS = {
     "a value of 2^64": (HASH, b"\xd0\x01" + b"\x80" * 9 + b"\x02"),
     "wire type 5": (HASH, b"\xd5\x01\x01"),
     "a cut field": (HASH, b"\xd2\x01\x02x"),
+    "a number as its producer": (b"\x28\x01", HASH),
+}
+# A proof skips these fields, but a reader of the whole event must refuse them.
+BAD_FIELDS = {
+    "a type that is not UTF-8": b"\x0a\x01\xff",
+    "bytes as its stream": b"\x32\x01x",
+    "a number as its trace's user": b"\x72\x02\x10\x01",
+    "a group in its trace": b"\x72\x02\x7b\x7c",
 }
 
 
@@ -50,7 +59,7 @@ def _receipt(chain: Chain, fields=WHOLE, outcome: int = 1) -> bytes:
     decision, certificate = chain.decide(
         trees.leaf_hash(cbor.encode([0, 0, outcome, [1, [event_id, nonce, seal]]]))
     )
-    leaf = [0, 0, outcome, [1, encode(SIGNED_EVENT, SIGNED_EVENT.new(event=b"".join(fields), nonce=nonce))]]
+    leaf = [0, 0, outcome, [1, SignedEvent(event=b"".join(fields), nonce=nonce).SerializeToString()]]
     return cbor.encode([1, chain.head, chain.epoch_changes, leaf, [], decision, [1, certificate]])
 
 
@@ -74,6 +83,15 @@ def _events():
         None,
     )
     yield "an unknown outcome", verify_receipt(_receipt(chain, outcome=60_000), chain.id).outcome, "60000"
+    for name, field in BAD_FIELDS.items():
+        yield f"a decided event with {name}", _refusal(read_event, field + PAYLOAD + HASH), "event.malformed"
+    yield "deeply nested groups", _refusal(Bundle.decode, b"\x7b" * 100_000), "event.malformed"
+    copied = pickle.loads(pickle.dumps(read_event(b"".join(WHOLE))))
+    yield (
+        "an event can be pickled, and its absent trace is None",
+        (copied.payload, copied.trace),
+        (b"x", None),
+    )
     for name, fields in BAD_FRAMINGS.items():
         yield (
             f"a certified event with {name}",

@@ -19,12 +19,11 @@ from importlib.machinery import PathFinder, SourceFileLoader
 
 from cryptography.exceptions import InvalidSignature
 
-MODULES = """announced bundle cbor certificates consensus ed25519 epochs events event_rules genesis keys messages outbox
-protobuf receipt records schema state trees""".split()
+MODULES = """announced bundle cbor certificates consensus ed25519 epochs events event_rules framing genesis keys messages
+outbox receipt records schema state trees""".split()
 # These functions encode, sign or compute, and validate no input.
 SKIPPED = {
     "_head",
-    "new",
     "of",
     "sign_bundle",
 }
@@ -37,7 +36,7 @@ MISTAKES = {
     "certificates.Committee._check_signature": [("ed25519.is_valid_strict", "ed25519.is_valid_zip215")],
     "receipt._check_producer": [("ED25519_ALONE", "1")],
     "epochs.KnownEpochs.__init__": [("one.encoded() == other.encoded()", "one.decision == other.decision")],
-    "protobuf._convert": [("2 ** 32", "U64")],
+    "messages.parse": [("message.DiscardUnknownFields()", "None")],
     "receipt.verify_receipt": [("known.rests_on_retired_keys(top)", "known.has_ended(top.epoch)")],
 }
 

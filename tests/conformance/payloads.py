@@ -11,8 +11,6 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from cybermesh import ReaderKeys, Refusal
 from cybermesh.encryption import encrypt, private_key
 from cybermesh.event_json import event_from_fields
-from cybermesh.messages import EVENT
-from cybermesh.protobuf import encode
 
 PUBLISHED, SHARED = (
     json.loads(Path(__file__).with_name(f"{name}_vectors.json").read_text()) for name in ("hpke", "payload")
@@ -102,18 +100,18 @@ def _fresh():
     event, other = (_event(SHARED["cases"][0] | {"payload": ""}, None) for _ in range(2))
     yield (
         "a clear payload",
-        keys.decrypt(encode(EVENT, _event(SHARED["cases"][0] | {"payload": "01"}, None))),
+        keys.decrypt(_event(SHARED["cases"][0] | {"payload": "01"}, None).SerializeToString()),
         b"\1",
     )
     encrypt("soc", bytes.fromhex(first["key"]), b"", event)
     encrypt("soc", bytes.fromhex(second["key"]), b"", other)
     yield (
         "an empty payload of this kit",
-        [keys.decrypt(encode(EVENT, one)) for one in (event, other)],
+        [keys.decrypt(one.SerializeToString()) for one in (event, other)],
         [b"", b""],
     )
     event.encryption.recipient = other.encryption.recipient
-    yield "the key of another period", _result(lambda: keys.decrypt(encode(EVENT, event))), UNREADABLE
+    yield "the key of another period", _result(lambda: keys.decrypt(event.SerializeToString())), UNREADABLE
     for half, key in (
         ("ML-KEM", "ff" * 1184 + first["key"][-64:]),
         ("X25519", first["key"][:-64] + "00" * 32),
@@ -143,7 +141,7 @@ def _event(case: dict, encryption: dict | None):
 
 def _encoded(case: dict) -> bytes:
     encryption = {name: case[name] for name in ("recipient", "encapsulation", "person")}
-    return encode(EVENT, _event(case, encryption | {"scheme": 1, "reader": "soc"}))
+    return _event(case, encryption | {"scheme": 1, "reader": "soc"}).SerializeToString()
 
 
 def _flipped(digits: str) -> str:

@@ -17,8 +17,6 @@ import payloads
 from cybermesh import ed25519, hashes, mldsa, trees
 from cybermesh.event_json import event_from_fields
 from cybermesh.keyring import from_seeds
-from cybermesh.messages import EVENT
-from cybermesh.protobuf import encode
 from cybermesh.refusal import Refusal
 from cybermesh.streams import follow_stream
 from cybermesh.tokens import token_headers
@@ -63,6 +61,7 @@ SMALL_ORDER_YS = [
 def failures():
     """Yields the name of each check with its failure, or None."""
     yield from _event_files()
+    yield from _lone_surrogates()
     yield from later_versions.failures()
     yield from payloads.failures()
     for number, vector in enumerate(RFC_8032, 1):
@@ -288,6 +287,20 @@ def _key_set():
     return None if all(both) else "a signature of the hybrid key set is invalid"
 
 
+def _lone_surrogates():
+    for fields in (
+        {"title": "\ud800"},
+        {"tlp": "\ud800"},
+        {"custody": [{"signatures": [{"alg": "\ud800"}]}]},
+    ):
+        try:
+            event_from_fields(fields, bytes(32))
+            failure = "accepted"
+        except ValueError:
+            failure = None
+        yield f"an event file with {fields!a}", failure
+
+
 def _event_files():
     """Runs the cases that also test `cybermesh event sign`."""
     fixture = json.loads(Path(__file__).with_name("event_files.json").read_text(encoding="utf-8"))
@@ -295,7 +308,7 @@ def _event_files():
     for case in fixture["cases"]:
         try:
             event = event_from_fields(fixture["base"] | case["with"], bytes(32))
-            found = hashes.sha256(encode(EVENT, event)).hex()
+            found = hashes.sha256(event.SerializeToString()).hex()
         except ValueError:
             found = None
         yield f"event file with {case['with']}", None if found == case["sha256"] else f"found {found}"

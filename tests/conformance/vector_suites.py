@@ -4,7 +4,7 @@ An answer is a dictionary of fields, such as `expect`, an id or a root. The runn
 case. Byte fields are hex, as in the files.
 """
 
-from cybermesh import cbor, ed25519, hashes, mldsa, trees
+from cybermesh import cbor, ed25519, hashes, messages, mldsa, trees
 from cybermesh.announced import decode_value
 from cybermesh.bundle import Bundle
 from cybermesh.certificates import Committee
@@ -13,9 +13,7 @@ from cybermesh.epochs import EpochMemory, KnownEpochs, read_memory
 from cybermesh.events import SignedEvent
 from cybermesh.genesis import GenesisHead, open_genesis
 from cybermesh.keys import KeyList
-from cybermesh.messages import SIGNED_EVENT
 from cybermesh.outbox import check_in_outbox, record_from_bytes
-from cybermesh.protobuf import decode, encode
 from cybermesh.receipt import CERTIFICATE, HISTORY, HistoryProof, Receipt, TxLeaf, prove, verify_receipt
 from cybermesh.records import COMMITS, EPOCHS, CommitsRecord, OutboxHeads, check_emitted, read_record
 from cybermesh.refusal import Refusal, ensure
@@ -283,8 +281,8 @@ def example(case) -> dict:
     top, epoch_change = decoded.decision_proof[1], decoded.epoch_changes[0]
     check_state(proof, top.decision)
     upper, sha256 = proof.subtree, hashes.sha256
-    wrapper = decode(SIGNED_EVENT, verified.content)
-    signatures = encode(SIGNED_EVENT, SIGNED_EVENT.new(signatures=wrapper.signatures))
+    wrapper = messages.SignedEvent.FromString(verified.content)
+    signatures = messages.SignedEvent(signatures=wrapper.signatures).SerializeToString()
 
     def signed(decision):
         statement = cbor.encode([chain, decision.epoch, decision.view, decision.height, decision.hash()])

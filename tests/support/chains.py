@@ -7,8 +7,7 @@ from cybermesh.events import event_id
 from cybermesh.hashes import ZERO
 from cybermesh.keyring import PrivateKey
 from cybermesh.keys import ED25519
-from cybermesh.messages import CONTROL_RECORD, LEAF
-from cybermesh.protobuf import encode
+from cybermesh.messages import ControlRecord, Leaf
 from cybermesh.records import COMMITS, EPOCHS, CommitsRecord
 
 EVENTS, POLICY = ("control.events.v1", 3), ("control.policy.v1", 0)
@@ -68,7 +67,7 @@ class Chain:
         self.commits = number = self.commits + 1
         places = [(*EVENTS, 2 * number - 1), (*EVENTS, 2 * number), (*POLICY, number)]
         leaves = [
-            LEAF.new(
+            Leaf(
                 topic=topic,
                 partition=partition,
                 seq=seq,
@@ -77,7 +76,7 @@ class Chain:
             )
             for topic, partition, seq in places
         ]
-        covered = [encode(LEAF, leaf) for leaf in leaves]
+        covered = [leaf.SerializeToString() for leaf in leaves]
 
         heads = [
             [0, [number]],
@@ -96,5 +95,5 @@ class Chain:
         paths = [second, third], [first, third], [trees.node_hash(first, second)]
         for index, leaf in enumerate(leaves):
             leaf.event = event
-            record = CONTROL_RECORD.new(leaf=leaf, height=self.height, index=index, path=paths[index])
-            self.published.append(((leaf.topic, leaf.partition), encode(CONTROL_RECORD, record)))
+            record = ControlRecord(leaf=leaf, height=self.height, index=index, path=paths[index])
+            self.published.append(((leaf.topic, leaf.partition), record.SerializeToString()))

@@ -7,24 +7,13 @@ from datetime import datetime
 from hashlib import sha256
 
 from cybermesh.genesis import open_genesis
-from cybermesh.protobuf import BYTES, MESSAGE, STRING, UINT32, UINT64, Field, Message, decode
+from cybermesh.messages import CLASSES
 from forwarder import Forwarder, Setup, assert_archived
 from support import ROOT, assert_equal, assert_in, assert_same_list, until
 from systems import Postgres
 from validators import EVENTS, Cluster
 
-SUBJECT = Message("Subject", Field(1, "kind", STRING), Field(2, "value", STRING))
-REPUTATION = Message(
-    "Reputation",
-    Field(1, "subject", MESSAGE, SUBJECT),
-    Field(2, "score_bp", UINT32),
-    Field(3, "at_ms", UINT64),
-    Field(4, "producers", UINT32),
-    Field(5, "half_life_ms", UINT64),
-    Field(6, "fading_bp", BYTES),
-    Field(7, "scope", STRING),
-    Field(8, "nonce", BYTES),
-)
+Reputation = CLASSES["cybermesh.control.v1.Reputation"]
 
 
 def rule(cluster: Cluster, verb: str, address: str, reason: str = "test") -> int:
@@ -50,7 +39,7 @@ def _assert_scores(cluster: Cluster, postgres: Postgres, name: str, height: int)
             round(datetime.fromisoformat(score["at"]).timestamp() * 1000),
         )
     found = {
-        key: decode(REPUTATION, value)
+        key: Reputation.FromString(value)
         for key, value in archived_rows(postgres, name, height, "scores").items()
     }
     assert_equal(

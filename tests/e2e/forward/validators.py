@@ -19,9 +19,7 @@ from cybermesh.events import event_id as id_of
 from cybermesh.event_json import event_from_fields
 from cybermesh.genesis import open_genesis
 from cybermesh.key_file import open_key_file
-from cybermesh.messages import EVENT
 from cybermesh.nodes import from_base64, proven_decision
-from cybermesh.protobuf import encode
 from cybermesh.schema import decode_canonical
 from cybermesh.state import EntryProof, SubtreeList
 from cybermesh.streams import follow_stream
@@ -77,7 +75,7 @@ class Cluster(clusters.Nodes):
             "payload_text": json.dumps({"number": seq} if data is None else data),
         } | fields
         event = event_from_fields(fields, keys.key_list.kid())
-        return id_of(encode(EVENT, event)).hex(), sign_bundle([event], keys)
+        return id_of(event.SerializeToString()).hex(), sign_bundle([event], keys)
 
     def submit(self, events: list, rate: float = 400) -> dict:
         """Posts signed events to all nodes in turn, and returns for each id the time at which the event was due."""

@@ -25,9 +25,8 @@ from cybermesh.consensus import Decision
 from cybermesh.events import decode_event
 from cybermesh.event_json import event_from_fields
 from cybermesh.hashes import sha256
-from cybermesh.messages import EVENT
+from cybermesh.messages import Event
 from cybermesh.nodes import from_base64
-from cybermesh.protobuf import encode
 from support import assert_equal, open_url, run, run_checks, until
 
 MARKER = "only-the-reader-sees-this"
@@ -108,7 +107,7 @@ class Cluster(clusters.Cluster):
         key = self.home / f"{reader}.key"
         event = Bundle.decode(file.read_bytes()).events[0].event
         if language == "python":
-            return result_of(lambda: self.reader_keys(reader).decrypt(encode(EVENT, event)).decode())
+            return result_of(lambda: self.reader_keys(reader).decrypt(event.encoded).decode())
         why = (
             self.binary,
             "--output",
@@ -185,7 +184,8 @@ def each_language_opens_the_ciphertexts_of_all(cluster: Cluster) -> None:
 
 
 def no_language_opens_a_changed_or_moved_ciphertext(cluster: Cluster) -> None:
-    changed, moved = (Bundle.decode(cluster.sign("python").read_bytes()).events[0].event for _ in range(2))
+    signed = (Bundle.decode(cluster.sign("python").read_bytes()).events[0] for _ in range(2))
+    changed, moved = (Event.FromString(each.event.encoded) for each in signed)
     changed.payload = bytes([changed.payload[0] ^ 1]) + changed.payload[1:]
     changed.content_sha256, moved.stream = sha256(changed.payload), moved.stream + 1
     for event in (changed, moved):

@@ -24,8 +24,7 @@ from cybermesh import OLDEST, cbor
 from cybermesh.announced import decode_value, encode_value
 from cybermesh.hashes import sha256
 from cybermesh.kafka import Partitions
-from cybermesh.messages import CONTROL_RECORD
-from cybermesh.protobuf import decode, encode
+from cybermesh.messages import ControlRecord
 from cybermesh.records import COMMITS, EPOCHS, CommitsRecord
 from followers import Follower, client_home, follow, node
 from support import TIMEOUT_S, assert_equal, assert_in, free_port, run_checks
@@ -95,10 +94,11 @@ def _of(chain: Chain, partition: tuple) -> list:
 
 
 def _altered(record: tuple, height: int = 0, **fields) -> tuple:
-    forgery = decode(CONTROL_RECORD, record[1])
+    forgery = ControlRecord.FromString(record[1])
     forgery.height = height or forgery.height
-    vars(forgery.leaf).update(fields)
-    return record[0], encode(CONTROL_RECORD, forgery)
+    for name, value in fields.items():
+        setattr(forgery.leaf, name, value)
+    return record[0], forgery.SerializeToString()
 
 
 def _epochs_of(changes: list):

@@ -10,6 +10,7 @@ scripts/setup.sh has saved, so the test needs no network. The script prints one 
 import json
 import os
 import re
+import shutil
 import sys
 import tempfile
 from contextlib import suppress
@@ -67,11 +68,12 @@ class ReadmeReader:
         return until("the event's outcome", decided)
 
 
-def pip_installs_the_kit_and_leaves_its_directory_unchanged(reader: ReadmeReader) -> None:
-    before = sorted(KIT.rglob("*"))
+def pip_builds_and_installs_the_kit_from_a_fresh_clone(reader: ReadmeReader) -> None:
+    clone = reader.directory / "clone"
+    for source in (KIT, ROOT / "proto/cybermesh"):
+        shutil.copytree(source, clone / source.relative_to(ROOT), ignore=shutil.ignore_patterns("*.binpb"))
     offline = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(Path(sys.prefix) / "wheels")}
-    run(["sh", "-ec", printed("Install", "sh")], cwd=ROOT, env=reader.env | offline)
-    assert_equal(sorted(KIT.rglob("*")), before, "the kit's files")
+    run(["sh", "-ec", printed("Install", "sh")], cwd=clone, env=reader.env | offline)
     location = run(
         ["python", "-c", "import cybermesh; print(cybermesh.__file__)"], cwd=reader.directory, env=reader.env
     )
@@ -152,7 +154,7 @@ def receipt_verifies_only_under_its_genesis_hash(reader: ReadmeReader) -> None:
 def main() -> int:
     """Runs all checks in order on one cluster and returns the exit code."""
     checks = (
-        pip_installs_the_kit_and_leaves_its_directory_unchanged,
+        pip_builds_and_installs_the_kit_from_a_fresh_clone,
         examples_are_short_and_pass_strict_type_checks,
         each_run_sends_an_event_with_the_next_number,
         follower_prints_old_and_new_events_and_resumes,

@@ -5,7 +5,7 @@ implementations. The only trust anchor is a genesis hash. Every refusal has a st
 
 The names in `__all__` are the public, typed interface. The modules below them are only partly typed:
 
-- `cbor`, `protobuf` and `schema` implement the encodings.
+- `cbor`, `schema`, `messages` and `framing` implement the encodings.
 - `hashes`, `ed25519`, `mldsa`, `keys`, `key_file` and `encryption` implement the cryptography.
 - `bundle`, `events`, `certificates`, `genesis`, `receipt`, `outbox`, `records` and `state` verify messages.
 - `home`, `kafka`, `nodes`, `producer`, `readers`, `streams` and `tokens` connect to a cluster.

@@ -6,12 +6,10 @@ and each event with its place in the sequence. `bundle.seal.verify` then checks 
 
 import os
 
-from . import hashes, trees
+from . import hashes, messages, trees
 from .event_rules import UNNUMBERED
 from .events import Seal, SignedEvent, chunks, decode_event, decode_wrapper, event_id, statement
 from .limits import BUNDLE_BYTES_MAX, BUNDLE_EVENTS_MAX, NONCE_BYTES
-from .messages import BUNDLE, EVENT, SIGNATURE
-from .protobuf import encode
 from .refusal import Refusal, ensure
 
 
@@ -24,7 +22,7 @@ class Bundle:
     @classmethod
     def decode(cls, data: bytes):
         """Checks all but the signatures. If one event is at fault, the refusal names it."""
-        bundle = decode_wrapper(BUNDLE, data, BUNDLE_BYTES_MAX)
+        bundle = decode_wrapper(messages.Bundle, data, BUNDLE_BYTES_MAX)
         count, events = len(bundle.events), []
         ensure(1 <= count <= BUNDLE_EVENTS_MAX, "event.bundle", f"a bundle of {count} events")
         ensure(
@@ -53,13 +51,13 @@ class Bundle:
 def sign_bundle(events: list, keys) -> bytes:
     """Signs events with random nonces and every key of their producer. Only `Bundle.decode` checks the events."""
     nonces = [os.urandom(NONCE_BYTES) for _ in events]
-    encoded = [encode(EVENT, event) for event in events]
+    encoded = [event.SerializeToString() for event in events]
     message = hashes.pae(hashes.BUNDLE, statement(len(events), _root(encoded, nonces)))
     kid = keys.key_list.kid()
     signatures = [
-        SIGNATURE.new(kid=kid, alg=algorithm, sig=signature) for algorithm, signature in keys.sign(message)
+        {"kid": kid, "alg": algorithm, "sig": signature} for algorithm, signature in keys.sign(message)
     ]
-    return encode(BUNDLE, BUNDLE.new(events=encoded, signatures=signatures, nonces=b"".join(nonces)))
+    return messages.Bundle(events=encoded, signatures=signatures, nonces=b"".join(nonces)).SerializeToString()
 
 
 def _root(events: list[bytes], nonces) -> bytes:

@@ -11,16 +11,12 @@ from typing import Protocol
 
 from .events import read_event, read_proven_event
 from .follower import EXPIRED, Gap, Record
-from .messages import SIGNED_EVENT
+from .messages import EventRecord, SignedEvent, parse
 from .nodes import BAD_ANSWER, Nodes, Status
 from .outcomes import OUTCOMES
-from .protobuf import BYTES, UINT32, UINT64, Field, Message, read
 from .receipt import verify_receipt
 from .refusal import ensure
 
-EVENT_RECORD = Message(
-    "EventRecord", Field(1, "event_id", BYTES), Field(2, "outcome", UINT32), Field(3, "decided_at_ms", UINT64)
-)
 LABELS = {
     "Verdict.Confirm.v1": "confirm",
     "Verdict.Refute.v1": "refute",
@@ -96,10 +92,8 @@ def follow_events(records: Generator[Record | Gap, None, None]) -> Generator[Dec
             if isinstance(record, Gap):
                 yield record
                 continue
-            value, event = (
-                read(EVENT_RECORD, record.value),
-                read_event(record.event) if record.event else None,
-            )
+            value = parse(EventRecord, record.value, "record.malformed")
+            event = read_event(record.event) if record.event else None
             outcome = OUTCOMES.get(value.outcome, str(value.outcome))
             yield Decided(record.position, record.height, value.decided_at_ms, value.event_id, outcome, event)
 
@@ -132,7 +126,7 @@ def _fetch(nodes: Nodes, chain: bytes, event_id: bytes, tenant: str) -> tuple[Ev
             # The receipt of a redriven event proves the redrive, which has no id.
             statuses[node] = 200
             ensure(receipt.item == event_id, "receipt.transaction", "the receipt is of another item")
-            event = read_proven_event(read(SIGNED_EVENT, receipt.content).event)
+            event = read_proven_event(parse(SignedEvent, receipt.content, "event.malformed").event)
             # The chain records a verdict about any id, so an analyst could otherwise label another tenant's events.
             if event.tenant != tenant:
                 return None, UNKNOWN

@@ -16,7 +16,6 @@ from .event_rules import ENCAPSULATION_BYTES
 from .events import chunks, read_event
 from .hashes import PAYLOAD, sha256
 from .key_file import BEGIN, END, FORMAT, open_block, read_private
-from .messages import ENCRYPTION
 from .refusal import Refusal, ensure
 
 SUITE = hpke.Suite(hpke.KEM.MLKEM768_X25519, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
@@ -41,9 +40,9 @@ def encrypt(reader: str, key: bytes, plaintext: bytes, event) -> None:
         event.content_type or "application/octet-stream",
         sha256(event.payload),
     )
-    event.encryption = ENCRYPTION.new(
-        scheme=1, recipient=sha256(key), encapsulation=encapsulation, reader=reader
-    )
+    encryption = event.encryption
+    encryption.scheme, encryption.reader = 1, reader
+    encryption.recipient, encryption.encapsulation = sha256(key), encapsulation
 
 
 class ReaderKeys:

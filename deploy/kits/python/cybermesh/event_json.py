@@ -15,23 +15,19 @@ from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 
+from google.protobuf.descriptor import FieldDescriptor
+
 from . import cbor, hashes
 from .event_rules import CONFIDENCE_MAX, UNNUMBERED
 from .keyring import KeySet
-from .messages import CUSTODY_HOP, EVENT, text_is_clean
-from .protobuf import BYTES, ENUM, MESSAGE, STRING, encode
+from .messages import Event, text_is_clean
 
-ENUMS = {
-    "tlp": ("TLP_UNSPECIFIED", "TLP_CLEAR", "TLP_GREEN", "TLP_AMBER", "TLP_AMBER_STRICT", "TLP_RED"),
-    "alg": (
-        "ALGORITHM_UNSPECIFIED",
-        "ALGORITHM_ED25519",
-        "ALGORITHM_ML_DSA_44",
-        "ALGORITHM_ML_DSA_65",
-        "ALGORITHM_ML_DSA_87",
-    ),
+RANGES = {
+    FieldDescriptor.TYPE_UINT32: (0, 2**32 - 1),
+    FieldDescriptor.TYPE_UINT64: (0, 2**64 - 1),
+    FieldDescriptor.TYPE_ENUM: (-(2**31), 2**31 - 1),
 }
-RANGES = {"uint32": (0, 2**32 - 1), "uint64": (0, 2**64 - 1), ENUM: (-(2**31), 2**31 - 1)}
+EVENT_FIELDS = Event.DESCRIPTOR.fields_by_name
 # The fields that the JSON form has beyond `event.proto`.
 OWN_FIELDS = {"confidence", "evidence", "payload_text", "payload_hex"}
 EVIDENCE_TYPE = "application/vnd.cybermesh.evidence.v1+json"
@@ -55,7 +51,7 @@ def _without_repeats(members: list) -> dict:
 def event_from_fields(content: Mapping[str, object], producer: bytes):
     """Builds an event from a parsed JSON object."""
     defaults = {"schema_version": 1, "created_at_ms": time.time_ns() // 1_000_000}
-    fields = defaults | _present(content, "event", EVENT.names.keys() | OWN_FIELDS)
+    fields = defaults | _present(content, "event", {*EVENT_FIELDS, *OWN_FIELDS})
     _take_confidence(fields)
     if "evidence" in fields:
         _take_evidence(fields)
@@ -66,7 +62,7 @@ def event_from_fields(content: Mapping[str, object], producer: bytes):
     labels = _present(fields.get("labels", {}), "labels")
     fields["labels"] = [{"name": name, "value": labels[name]} for name in sorted(labels)]
 
-    event = _message(EVENT, fields, "event")
+    event = Event(**_values(Event.DESCRIPTOR, fields, "event"))
     event.producer = event.producer or producer
     event.content_sha256 = event.content_sha256 or hashes.sha256(event.payload)
     _widen(event)
@@ -84,7 +80,7 @@ def sign_custody(event: Mapping[str, object], keys: KeySet, note: str) -> dict[s
     previous = built.custody[-1] if built.custody else None
     # A custodian whose clock is behind must not invalidate the chain.
     at_ms = max(time.time_ns() // 1_000_000, previous.at_ms if previous else 0)
-    before = hashes.sha256(encode(CUSTODY_HOP, previous)) if previous else bytes(32)
+    before = hashes.sha256(previous.SerializeToString()) if previous else bytes(32)
 
     statement = cbor.encode([built.content_sha256, before, kid, at_ms, hashes.sha256(note.encode())])
     signatures = keys.sign(hashes.pae("cybermesh/custody/v1", statement))
@@ -211,39 +207,48 @@ def _present(content, path: str, known=None) -> dict:
 
 def _marking(word: str) -> str:
     name = "TLP_" + re.sub("[ +:-]", "_", word.upper()).removeprefix("TLP_")
-    if name not in ENUMS["tlp"]:
+    if name not in _enum_numbers(EVENT_FIELDS["tlp"]):
         raise ValueError(f"unknown marking {word}: write clear, green, amber, amber_strict or red")
     return name
 
 
-def _message(kind, content, path: str):
-    content = _present(content, path, kind.names.keys())
+def _values(descriptor, content, path: str) -> dict:
+    """Converts a JSON object to the arguments of a message class."""
     values = {}
-    for name, value in content.items():
-        field, inner = kind.names[name], f"{path}.{name}"
-        if field.repeated:
+    for name, value in _present(content, path, set(descriptor.fields_by_name)).items():
+        field, inner = descriptor.fields_by_name[name], f"{path}.{name}"
+        # All lists in an event hold messages. Older runtimes lack `is_repeated`, and newer ones lack `label`.
+        if field.message_type and not field.has_presence:
             values[name] = [_value(field, element, inner) for element in _typed(value, list, inner)]
         else:
             values[name] = _value(field, value, inner)
-    return kind.new(**values)
+    return values
 
 
 def _value(field, value, path: str):
-    if field.kind == MESSAGE:
-        return _message(field.message, value, path)
-    if field.kind == STRING:
-        return _typed(value, str, path)
-    if field.kind == BYTES:
+    if field.message_type:
+        return _values(field.message_type, value, path)
+    if field.type == field.TYPE_STRING:
+        # Encoding here turns a lone surrogate into a ValueError with every backend.
+        return _typed(value, str, path).encode()
+    if field.type == field.TYPE_BYTES:
         return hashes.from_hex(_typed(value, str, path))
-    if field.kind == ENUM and isinstance(value, str):
-        return ENUMS[field.name].index(value)
-    low, high = RANGES[field.kind]
+    if field.enum_type and isinstance(value, str):
+        if value not in _enum_numbers(field):
+            raise ValueError(f"{path} cannot be {value}")
+        return _enum_numbers(field)[value]
+    low, high = RANGES[field.type]
     # NumPy's integers are no `int`.
     if not isinstance(value, numbers.Integral):
         raise ValueError(f"{path} must be of type int")
     if isinstance(value, bool) or not low <= int(value) <= high:
         raise ValueError(f"{path} is out of range")
     return int(value)
+
+
+def _enum_numbers(field) -> dict[str, int]:
+    # upb's own `values_by_name` raises SystemError for a name with a lone surrogate.
+    return {value.name: value.number for value in field.enum_type.values}
 
 
 def _typed(value, kind, path: str):

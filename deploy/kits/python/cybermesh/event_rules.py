@@ -89,9 +89,9 @@ def _rules(event):
     yield "content_sha256", len(event.content_sha256) == 32
     yield "title", text_is_clean(event.title, 0, EVENT_TEXT_MAX)
     yield from _label_rules(event.labels)
-    if event.trace is not None:
+    if event.HasField("trace"):
         yield from _trace_rules(event.trace)
-    if event.encryption is not None:
+    if event.HasField("encryption"):
         yield from _encryption_rules(event.encryption)
     yield "custody", len(event.custody) <= CUSTODY_HOPS_MAX
     for hop in event.custody:

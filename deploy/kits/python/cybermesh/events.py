@@ -6,8 +6,11 @@ may contain any character. `decode` also applies the rules of admission. Both ke
 `Seal.verify` checks the signatures that the registry requires, using ZIP-215 for Ed25519.
 """
 
-from . import ed25519, hashes, mldsa, trees
+from types import SimpleNamespace
+
+from . import ed25519, hashes, messages, mldsa, trees
 from .event_rules import SIGNATURE_LIST, check_fields, check_signature_list
+from .framing import check_wire_types, split
 from .keys import ED25519, NAMES, KeyList
 from .limits import (
     BUNDLE_EVENTS_MAX,
@@ -17,22 +20,20 @@ from .limits import (
     SIGNATURES_MAX,
     SIGNED_EVENT_OVERHEAD_MAX,
 )
-from .messages import BUNDLE, EVENT, SIGNED_EVENT, decode_strict
-from .protobuf import DecodeError, Message, encode, read, split
-from .refusal import Refusal, as_code, ensure
+from .messages import decode_strict, parse
+from .refusal import as_code, ensure
 
 # The signatures that a registry entry requires. Any additional signature must also be valid.
 ALL_KEYS, ED25519_ALONE = 1, 2
 
 CODES = ("event.too_large", "event.malformed")
-SIGNATURES_FIELD = 2
+SIGNATURES_FIELD = messages.SignedEvent.SIGNATURES_FIELD_NUMBER
 # The limit for a decided event leaves room for later algorithms.
 SIGNATURES_READ_MAX = 16
-PRODUCER_FIELD, PAYLOAD_FIELD, HASH_FIELD = 5, 20, 21
+PAYLOAD_FIELD, HASH_FIELD = messages.Event.PAYLOAD_FIELD_NUMBER, messages.Event.CONTENT_SHA256_FIELD_NUMBER
+KNOWN_FIELDS = set(messages.Event.DESCRIPTOR.fields_by_number)
 # A proof reads no other field.
-EVENT_IN_PROOF = Message(
-    "Event", *(EVENT.fields[number] for number in (PRODUCER_FIELD, PAYLOAD_FIELD, HASH_FIELD))
-)
+FIELDS_IN_PROOF = {messages.Event.PRODUCER_FIELD_NUMBER, PAYLOAD_FIELD, HASH_FIELD}
 
 
 class Seal:
@@ -43,7 +44,7 @@ class Seal:
 
     def hash(self) -> bytes:
         """Returns the hash that stands for the signatures in a transaction leaf."""
-        signatures = encode(BUNDLE, BUNDLE.new(signatures=self.signatures))
+        signatures = messages.Bundle(signatures=self.signatures).SerializeToString()
         return hashes.tagged(hashes.SEAL, statement(self.count, self.root) + signatures)
 
     def verify(self, key_list: KeyList, demand: int = ALL_KEYS) -> None:
@@ -72,18 +73,15 @@ class SignedEvent:
     @classmethod
     def decode(cls, data: bytes):
         """Applies the rules of admission to all but the signatures."""
-        wrapper = decode_wrapper(SIGNED_EVENT, data, EVENT_BYTES_MAX + SIGNED_EVENT_OVERHEAD_MAX)
+        wrapper = decode_wrapper(messages.SignedEvent, data, EVENT_BYTES_MAX + SIGNED_EVENT_OVERHEAD_MAX)
         return cls._sealed(wrapper, decode_event)
 
     @classmethod
     def read(cls, data: bytes):
         """Reads what a proof needs of the event in a transaction leaf, which may leave out its payload."""
-        try:
-            signatures = sum(number == SIGNATURES_FIELD for number, _, _ in split(data))
-        except DecodeError as error:
-            raise Refusal("event.malformed", f"invalid signed event: {error}") from None
+        signatures = sum(number == SIGNATURES_FIELD for number, _, _ in split(data))
         ensure(signatures <= SIGNATURES_READ_MAX, SIGNATURE_LIST, f"{signatures} signatures")
-        return cls._sealed(decode_strict(SIGNED_EVENT, data, ITEM_BYTES_MAX, *CODES), _read_in_leaf)
+        return cls._sealed(decode_strict(messages.SignedEvent, data, ITEM_BYTES_MAX, *CODES), _read_in_leaf)
 
     @classmethod
     def _sealed(cls, wrapper, read_inner):
@@ -112,48 +110,51 @@ def decode_wrapper(kind, data: bytes, bytes_max: int):
     return wrapper
 
 
-def read_event(data: bytes, kind: Message = EVENT):
+def read_event(data: bytes, numbers: set[int] = KNOWN_FIELDS):
     """Returns the fields of a decided event with its `id`. `unknown_fields` has the encoded fields of later versions."""
-    event = _read_framed(data, kind)
+    event, _ = _read_framed(data, numbers)
     check_payload(event)
     return event
 
 
 def read_proven_event(data: bytes):
     """Works like `read_event` for the event of a verified receipt, which may leave out the payload."""
-    return _read_framed(data, EVENT)
+    event, _ = _read_framed(data, KNOWN_FIELDS)
+    return event
 
 
 def decode_event(data: bytes):
     """Works like `read_event`, and also applies the rules of admission."""
     ensure(len(data) <= EVENT_BYTES_MAX, "event.too_large", f"an event has at most {EVENT_BYTES_MAX} bytes")
-    event = _read_framed(data, EVENT)
+    event, message = _read_framed(data, KNOWN_FIELDS)
     ensure(
-        encode(EVENT, event) + event.unknown_fields == data,
+        message.SerializeToString() + event.unknown_fields == data,
         "event.malformed",
         "the encoding is not canonical",
     )
-    check_fields(event)
+    check_fields(message)
     check_payload(event)
     return event
 
 
 def _read_in_leaf(data: bytes):
-    event = _read_framed(data, EVENT_IN_PROOF)
+    event, _ = _read_framed(data, FIELDS_IN_PROOF)
     ensure(len(event.content_sha256) == 32, "event.content_hash", "the event lacks the hash of its payload")
     if event.payload:
         check_payload(event)
     return event
 
 
-def _read_framed(data: bytes, kind: Message):
-    try:
-        event = read(kind, data)
-    except DecodeError as error:
-        raise Refusal("event.malformed", f"invalid event: {error}") from None
+def _read_framed(data: bytes, wanted: set[int]):
+    """Reads only the wanted fields. Returns the event with its id, and the message that it was copied from."""
+    fields = list(split(data))
+    selected = [(number, content, encoded) for number, content, encoded in fields if number in wanted]
+    check_wire_types(messages.Event.DESCRIPTOR, selected)
+    message = parse(messages.Event, b"".join(encoded for _, _, encoded in selected), "event.malformed")
+    event = _plain(message)
 
     # The id does not cover the payload, so the payload must have one form and one hash.
-    numbers = [number for number, _, _ in split(data)]
+    numbers = [number for number, _, _ in fields]
     ensure(
         numbers.count(PAYLOAD_FIELD) == bool(event.payload),
         "event.malformed",
@@ -162,10 +163,21 @@ def _read_framed(data: bytes, kind: Message):
     ensure(numbers.count(HASH_FIELD) <= 1, "event.malformed", "the payload's hash is repeated")
 
     event.id, event.encoded = event_id(data), data
-    event.unknown_fields = b"".join(
-        encoded for number, _, encoded in split(data) if number not in EVENT.fields
-    )
-    return event
+    event.unknown_fields = b"".join(encoded for number, _, encoded in fields if number not in KNOWN_FIELDS)
+    return event, message
+
+
+def _plain(message):
+    """Copies a message to an object that takes more attributes and can be pickled. An absent message becomes None."""
+    plain = SimpleNamespace()
+    for field in message.DESCRIPTOR.fields:
+        value = getattr(message, field.name)
+        if field.message_type and field.has_presence:
+            value = _plain(value) if message.HasField(field.name) else None
+        elif field.message_type:
+            value = [_plain(element) for element in value]
+        setattr(plain, field.name, value)
+    return plain
 
 
 def check_payload(event) -> None:

@@ -1,116 +1,55 @@
-"""The protobuf messages of events and records, with strict decoding and text validation."""
+"""The Protobuf classes of events and records, with strict decoding and text validation.
+
+The build compiles the .proto files into `messages.binpb`. The classes have a descriptor pool of their own, so they don't
+collide with stubs that an application generates from another version of those files.
+"""
+
+from importlib.resources import files
+
+from google.protobuf import timestamp_pb2
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
+from google.protobuf.message import DecodeError
+from google.protobuf.message_factory import GetMessages
 
 from .limits import NAME_BYTES_MAX, VALUE_BYTES_MAX
-from .protobuf import BYTES, ENUM, MESSAGE, STRING, UINT32, UINT64, DecodeError, Field, Message, decode
 from .refusal import Refusal, ensure
 
-SIGNATURE = Message(
-    "Signature",
-    Field(1, "kid", BYTES),
-    Field(2, "alg", ENUM),
-    Field(3, "sig", BYTES),
-)
+_descriptors = FileDescriptorSet.FromString(files(__package__).joinpath("messages.binpb").read_bytes())
+timestamp_pb2.DESCRIPTOR.CopyToProto(_descriptors.file.add())
+CLASSES = GetMessages(_descriptors.file)
 
-TRACE = Message(
-    "Trace",
-    Field(1, "correlation_id", STRING),
-    Field(2, "user", STRING),
-    Field(3, "tenant_user", STRING),
-    Field(4, "device", STRING),
-    Field(5, "traceparent", STRING),
-)
-
-ENCRYPTION = Message(
-    "Encryption",
-    Field(1, "scheme", UINT32),
-    Field(2, "recipient", BYTES),
-    Field(3, "encapsulation", BYTES),
-    Field(4, "reader", STRING),
-    Field(5, "person", STRING),
-)
-
-CUSTODY_HOP = Message(
-    "CustodyHop",
-    Field(1, "kid", BYTES),
-    Field(2, "at_ms", UINT64),
-    Field(3, "note", STRING),
-    Field(4, "signatures", MESSAGE, SIGNATURE, repeated=True),
-)
-
-LABEL = Message("Label", Field(1, "name", STRING), Field(2, "value", STRING))
-
-EVENT = Message(
-    "Event",
-    Field(1, "type", STRING),
-    Field(2, "schema_version", UINT32),
-    Field(3, "network", STRING),
-    Field(4, "tenant", STRING),
-    Field(5, "producer", BYTES),
-    Field(6, "stream", UINT32),
-    Field(7, "seq", UINT64),
-    Field(8, "created_at_ms", UINT64),
-    Field(9, "entity_kind", STRING),
-    Field(10, "entity_value", STRING),
-    Field(11, "resource", STRING),
-    Field(12, "severity_id", UINT32),
-    Field(13, "confidence_bp", UINT32),
-    Field(14, "trace", MESSAGE, TRACE),
-    Field(15, "layer", UINT32),
-    Field(16, "device_id", STRING),
-    Field(17, "clearance", UINT32),
-    Field(18, "tlp", ENUM),
-    Field(19, "content_type", STRING),
-    Field(20, "payload", BYTES),
-    Field(21, "content_sha256", BYTES),
-    Field(22, "encryption", MESSAGE, ENCRYPTION),
-    Field(23, "custody", MESSAGE, CUSTODY_HOP, repeated=True),
-    Field(24, "labels", MESSAGE, LABEL, repeated=True),
-    Field(25, "title", STRING),
-)
-
-BUNDLE = Message(
-    "Bundle",
-    Field(1, "events", BYTES, repeated=True),
-    Field(2, "signatures", MESSAGE, SIGNATURE, repeated=True),
-    Field(3, "nonces", BYTES),
-)
-
-SIGNED_EVENT = Message(
-    "SignedEvent",
-    Field(1, "event", BYTES),
-    Field(2, "signatures", MESSAGE, SIGNATURE, repeated=True),
-    Field(3, "nonce", BYTES),
-    Field(4, "index", UINT32),
-    Field(5, "others", UINT32),
-    Field(6, "path", BYTES),
-)
-
-LEAF = Message(
-    "Leaf",
-    Field(1, "topic", STRING),
-    Field(2, "partition", UINT32),
-    Field(3, "seq", UINT64),
-    Field(4, "key", BYTES),
-    Field(5, "value", BYTES),
-    Field(6, "event", BYTES),
-)
-
-CONTROL_RECORD = Message(
-    "ControlRecord",
-    Field(1, "leaf", MESSAGE, LEAF),
-    Field(2, "height", UINT64),
-    Field(3, "index", UINT64),
-    Field(4, "path", BYTES, repeated=True),
-)
+Bundle = CLASSES["cybermesh.event.v1.Bundle"]
+Event = CLASSES["cybermesh.event.v1.Event"]
+SignedEvent = CLASSES["cybermesh.event.v1.SignedEvent"]
+Commit = CLASSES["cybermesh.control.v1.Commit"]
+ControlRecord = CLASSES["cybermesh.control.v1.ControlRecord"]
+EventRecord = CLASSES["cybermesh.control.v1.EventRecord"]
+Leaf = CLASSES["cybermesh.control.v1.Leaf"]
+NewEpoch = CLASSES["cybermesh.control.v1.NewEpoch"]
+RuleRecord = CLASSES["cybermesh.control.v1.RuleRecord"]
 
 
-def decode_strict(kind: Message, data: bytes, bytes_max: int, too_large: str, malformed: str):
-    """Decodes a canonical message. The size check comes first, so oversized input is never parsed."""
-    ensure(len(data) <= bytes_max, too_large, f"{len(data)} bytes, a {kind.name} has at most {bytes_max}")
+def parse(kind, data: bytes, malformed: str):
+    """Parses a message in any encoding, and drops its unknown fields."""
     try:
-        return decode(kind, data)
-    except DecodeError as error:
-        raise Refusal(malformed, f"invalid or non-canonical {kind.name}: {error}") from None
+        message = kind.FromString(data)
+    # The pure-Python backend raises the last two for invalid text and, in older versions, for deeply nested groups.
+    except (DecodeError, UnicodeDecodeError, RecursionError):
+        raise Refusal(malformed, f"invalid {kind.__name__}") from None
+    message.DiscardUnknownFields()
+    return message
+
+
+def decode_strict(kind, data: bytes, bytes_max: int, too_large: str, malformed: str):
+    """Decodes a canonical message. The size check comes first, so oversized input is never parsed."""
+    ensure(len(data) <= bytes_max, too_large, f"{len(data)} bytes, a {kind.__name__} has at most {bytes_max}")
+    message = parse(kind, data, malformed)
+    ensure(
+        message.SerializeToString() == data,
+        malformed,
+        f"the encoding of the {kind.__name__} is not canonical",
+    )
+    return message
 
 
 def name_is_valid(text: str) -> bool:

@@ -13,6 +13,7 @@ from concurrent.futures import Future
 from contextlib import closing, suppress
 from itertools import islice
 
+from . import messages
 from .bundle import Bundle, sign_bundle
 from .event_json import event_from_fields
 from .event_rules import check_fields
@@ -27,8 +28,6 @@ from .limits import (
     NUMBER_MAX,
     SIGNED_EVENT_OVERHEAD_MAX,
 )
-from .messages import BUNDLE, EVENT
-from .protobuf import encode
 from .readers import Reader
 from .refusal import Refusal, ensure
 from .seqs import Seqs
@@ -126,7 +125,7 @@ class SignedProducer:
         encrypt = self.encrypt_for.cipher_for(draft) if self.encrypt_for else lambda _event: None
         # This trial gives the size, and finds an invalid key. The final ciphertext needs the event's number.
         encrypt(draft)
-        encoded = encode(EVENT, draft)
+        encoded = draft.SerializeToString()
         ensure(
             len(encoded) <= self.event_bytes,
             "event.too_large",
@@ -218,7 +217,7 @@ class SignedProducer:
         for bundle in bundles:
             self._produce(bundle)
         for entry in entries:
-            entry.future.set_result(event_id(encode(EVENT, entry.event)))
+            entry.future.set_result(event_id(entry.event.SerializeToString()))
 
     def _store(self, entries: list) -> tuple:
         stream = self.stream
@@ -275,7 +274,8 @@ class SignedProducer:
         # For speed, the scan decodes only records that contain the key's id, and only their last event.
         for value in (value for value in values if self.kid in value):
             with suppress(Refusal):
-                for event in map(decode_event, decode_wrapper(BUNDLE, value, BUNDLE_BYTES_MAX).events[-1:]):
+                wrapper = decode_wrapper(messages.Bundle, value, BUNDLE_BYTES_MAX)
+                for event in map(decode_event, wrapper.events[-1:]):
                     if (event.producer, event.stream) == (self.kid, stream) and event.seq > highest:
                         claimed.append((event.seq, value))
         for seq, value in sorted(claimed, reverse=True):

@@ -62,7 +62,7 @@ class Reader:
             f"the reader {self.name} belongs to the tenant {self.tenant}",
         )
         ensure(
-            not (event.encryption or event.custody),
+            not (event.HasField("encryption") or event.custody),
             "event.field",
             "encryption or custody already covers the payload",
         )

@@ -16,8 +16,8 @@ from .consensus import Decision
 from .follower import UNREACHABLE, Follower, Gap
 from .kafka import Partitions
 from .limits import KIB
+from .messages import RuleRecord, parse
 from .nodes import AGE_S_MAX, BAD_ANSWER, Node, from_base64
-from .protobuf import BOOL, BYTES, ENUM, MESSAGE, STRING, UINT32, UINT64, Field, Message, read
 from .refusal import ensure
 from .state import EntryProof, SubtreeList
 
@@ -30,22 +30,6 @@ ACTIONS = {1: "deny", 2: "allow", 3: "quarantine", 4: "suspend"}
 ORIGINS = {1: "requested", 2: "policy", 3: "list", 4: "shared"}
 ENDINGS = dict(
     enumerate("expired lifted refuted spared stolen_key clause_gone withdrawn unlisted".split(), 1)
-)
-
-RULE_RECORD = Message(
-    "RuleRecord",
-    Field(1, "subject", MESSAGE, Message("Subject", Field(1, "kind", STRING), Field(2, "value", STRING))),
-    Field(2, "action", ENUM),
-    Field(3, "scope", STRING),
-    Field(4, "origin", ENUM),
-    Field(5, "lifted", BOOL),
-    Field(6, "priority", UINT32),
-    Field(8, "expires_at_ms", UINT64),
-    Field(9, "reason", STRING),
-    Field(11, "row_key", BYTES),
-    Field(14, "cause", MESSAGE, Message("RuleCause", Field(1, "policy", STRING), Field(3, "clause", STRING))),
-    Field(15, "ending", ENUM),
-    Field(16, "list", STRING),
 )
 
 
@@ -154,7 +138,7 @@ def _of_row(key: bytes, value: bytes) -> Rule:
 
 
 def _of_record(value: bytes) -> Rule:
-    record = read(RULE_RECORD, value)
+    record = parse(RuleRecord, value, "record.malformed")
     return Rule(
         key=record.row_key,
         kind=record.subject.kind,
@@ -165,8 +149,8 @@ def _of_record(value: bytes) -> Rule:
         priority=record.priority,
         expires_ms=record.expires_at_ms,
         list=record.list,
-        policy=record.cause.policy if record.cause else "",
-        clause=record.cause.clause if record.cause else "",
+        policy=record.cause.policy,
+        clause=record.cause.clause,
         reason=record.reason,
         ending=_name(ENDINGS, record.ending) if record.lifted else "",
     )

@@ -3,8 +3,7 @@
 from cybermesh.event_rules import ENROL, is_short_name, kind_is_valid
 from cybermesh.keys import KeyList
 from cybermesh.limits import KIB, NUMBER_MAX
-from cybermesh.messages import SIGNATURE, decode_strict, value_is_valid
-from cybermesh.protobuf import BYTES, MESSAGE, STRING, UINT32, UINT64, Field, Message
+from cybermesh.messages import CLASSES, decode_strict, value_is_valid
 from cybermesh.refusal import as_code, check_rules
 from cybermesh.schema import ascending, decode_canonical
 
@@ -16,42 +15,14 @@ REQUEST = "agent.request"
 WORD_BYTES_MAX, REASON_BYTES_MAX = 32, 128
 ATTRIBUTES_MAX, OUTPUTS_MAX, KINDS_MAX, FAILURES_MAX = 16, 8, 16, 16
 
-ATTRIBUTE = Message("Attribute", Field(1, "name", STRING), Field(2, "value", STRING))
-
-ENROLMENT = Message(
-    "Enrolment",
-    Field(1, "key_list", BYTES),
-    Field(2, "attributes", MESSAGE, ATTRIBUTE, repeated=True),
-    Field(3, "signatures", MESSAGE, SIGNATURE, repeated=True),
-)
-
-ENFORCEMENT_FAILURE = Message(
-    "EnforcementFailure",
-    Field(1, "output", STRING),
-    Field(2, "kind", STRING),
-    Field(3, "value", STRING),
-    Field(4, "reason", STRING),
-)
-
-ENFORCEMENT = Message(
-    "Enforcement",
-    Field(1, "chain", BYTES),
-    Field(2, "height", UINT64),
-    Field(3, "changed_height", UINT64),
-    Field(4, "outputs", STRING, repeated=True),
-    Field(5, "kinds", STRING, repeated=True),
-    Field(6, "failed", UINT32),
-    Field(7, "failures", MESSAGE, ENFORCEMENT_FAILURE, repeated=True),
-    Field(8, "paused_until_ms", UINT64),
-    Field(9, "exceptions", UINT32),
-    Field(10, "dropped_packets", UINT64),
-)
+Enrolment = CLASSES["cybermesh.event.v1.Enrolment"]
+Enforcement = CLASSES["cybermesh.event.v1.Enforcement"]
 
 
 def read_payload(event):
     """Checks an event of the type `ENROL` or `ENFORCED`, and returns its `Enrolment` or `Enforcement`."""
     check_rules(REQUEST, _event_rules(event))
-    kind, rules = (ENROLMENT, _enrolment_rules) if event.type == ENROL else (ENFORCEMENT, _enforcement_rules)
+    kind, rules = (Enrolment, _enrolment_rules) if event.type == ENROL else (Enforcement, _enforcement_rules)
     payload = decode_strict(kind, event.payload, AGENT_EVENT_BYTES_MAX, REQUEST, REQUEST)
     check_rules(REQUEST, rules(payload))
     return payload

@@ -177,8 +177,8 @@ def _enforcement(signed) -> tuple:
     heights = signed.height, signed.changed_height
     return (
         *heights,
-        signed.outputs,
-        signed.kinds,
+        list(signed.outputs),
+        list(signed.kinds),
         signed.failed,
         failures,
         signed.paused_until_ms,

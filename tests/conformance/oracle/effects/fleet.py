@@ -39,7 +39,7 @@ class Acknowledgement:
     id: bytes
     signed_ms: int
     at_ms: int
-    enforcement: SimpleNamespace
+    enforcement: object
 
 
 @dataclass

@@ -4,8 +4,8 @@ from dataclasses import replace
 from hashlib import sha256
 
 from cybermesh.event_rules import is_short_name
-from cybermesh.messages import text_is_clean
-from cybermesh.protobuf import BYTES, ENUM, STRING, UINT32, UINT64, DecodeError, Field, Message, decode
+from cybermesh.messages import CLASSES, decode_strict, text_is_clean
+from cybermesh.refusal import Refusal
 
 from . import offers
 from .access import ALL_TENANTS, is_path, tenant_of
@@ -39,16 +39,7 @@ LIST_VERBS = {"denylist": "deny", "allowlist": "allow"}
 LISTED_KINDS = ("ip", "cidr", "host")
 LIST_NAME_MAX = 32
 
-RULE_REQUEST = Message(
-    "RuleRequest",
-    Field(1, "scope", STRING),
-    Field(2, "priority", UINT32),
-    Field(3, "ttl_ms", UINT64),
-    Field(4, "reason", STRING),
-    Field(5, "action", ENUM),
-    Field(6, "pending", BYTES),
-    Field(7, "list", STRING),
-)
+RuleRequest = CLASSES["cybermesh.event.v1.RuleRequest"]
 
 
 def request(state, event, key, name, now: int):
@@ -231,11 +222,11 @@ def _approve(state, target, event, approver, wanted: bytes, now: int):
 def _read(event, verb: str, ttl_max: int):
     """Decodes the request. The function returns None if the payload or a field is invalid."""
     payload = event.payload
-    if event.content_type != MEDIA_TYPE or event.encrypted or len(payload) > REQUEST_BYTES_MAX:
+    if event.content_type != MEDIA_TYPE or event.encrypted:
         return None
     try:
-        asked = decode(RULE_REQUEST, payload)
-    except DecodeError:
+        asked = decode_strict(RuleRequest, payload, REQUEST_BYTES_MAX, "rule.request", "rule.request")
+    except Refusal:
         return None
     scope_fits = asked.scope in ("", ALL_TENANTS) or is_path(asked.scope)
     if verb in LIST_VERBS:

@@ -5,8 +5,7 @@ from types import SimpleNamespace
 
 from cybermesh.event_rules import is_short_name
 from cybermesh.limits import NUMBER_MAX
-from cybermesh.messages import decode_strict
-from cybermesh.protobuf import BOOL, BYTES, UINT64, Field, Message
+from cybermesh.messages import CLASSES, decode_strict
 from cybermesh.refusal import Refusal
 
 from .agent_events import AGENT_EVENT_BYTES_MAX, REQUEST, envelope_rules
@@ -14,12 +13,7 @@ from .silence import ABSENT
 
 SOURCES_MAX, PATH_BYTES_MAX, REPORT_BYTES_MAX = 256, 192, 1_024
 NUMBERS = "read", "filtered", "refused", "dropped", "unread_age_ms"
-SOURCE_REPORT = Message(
-    "SourceReport",
-    Field(1, "chain", BYTES),
-    *(Field(number, name, UINT64) for number, name in enumerate(NUMBERS, 2)),
-    Field(7, "retired", BOOL),
-)
+SourceReport = CLASSES["cybermesh.event.v1.SourceReport"]
 
 
 @dataclass
@@ -61,7 +55,7 @@ def apply_report(state, key, event, now: int) -> str:
 
 def _read(event):
     try:
-        report = decode_strict(SOURCE_REPORT, event.payload, AGENT_EVENT_BYTES_MAX, REQUEST, REQUEST)
+        report = decode_strict(SourceReport, event.payload, AGENT_EVENT_BYTES_MAX, REQUEST, REQUEST)
     except Refusal:
         return None
     envelope = SimpleNamespace(**vars(event), encryption=event.encrypted or None, custody=[])

@@ -2,12 +2,10 @@
 
 from cybermesh.event_rules import ENFORCED, ENROL, REPORT
 from cybermesh.keys import KeyList
-from cybermesh.messages import SIGNATURE
-from cybermesh.protobuf import encode
-from effects.agent_events import ENFORCEMENT, ENROLMENT, MEDIA_TYPE
+from effects.agent_events import MEDIA_TYPE, Enforcement, Enrolment
 from effects.exact import SOURCES, exact_rows
 from effects.fleet import Ticket
-from effects.sources import SOURCE_REPORT
+from effects.sources import SourceReport
 
 from .fixture import CHAIN, DAY, MINUTE, T0, Fixture, assert_equal
 from .sample_trace import govern, item, sample_trace
@@ -30,9 +28,9 @@ def fields(event_type: str, signer: bytes, path: str, payload: bytes) -> dict:
 
 def enrolment(path: str, number: int) -> dict:
     """Returns the fields of an enrolment."""
-    signatures = [SIGNATURE.new(kid=key_list(number).kid(), alg=algorithm) for algorithm in (1, 3)]
-    payload = ENROLMENT.new(key_list=key_list(number).encoded(), signatures=signatures)
-    return fields(ENROL, TICKET, path, encode(ENROLMENT, payload))
+    signatures = [{"kid": key_list(number).kid(), "alg": algorithm} for algorithm in (1, 3)]
+    payload = Enrolment(key_list=key_list(number).encoded(), signatures=signatures)
+    return fields(ENROL, TICKET, path, payload.SerializeToString())
 
 
 def enrol(fixture, path=PATH, number=1) -> str:
@@ -42,7 +40,7 @@ def enrol(fixture, path=PATH, number=1) -> str:
 
 def acknowledge(fixture, path=PATH, age_ms=0, **changed) -> str:
     """Sends an acknowledgement of the first agent."""
-    payload = encode(ENFORCEMENT, ENFORCEMENT.new(**{"chain": CHAIN} | changed))
+    payload = Enforcement(**{"chain": CHAIN} | changed).SerializeToString()
     return fixture.submit(
         "a1", created_at_ms=fixture.now - age_ms, **fields(ENFORCED, key_list(1).kid(), path, payload)
     )
@@ -124,7 +122,7 @@ def a_standstill_counts_as_30_seconds():
 
 def a_silent_source_is_forgotten_after_a_week():
     fixture = Fixture().at(0)
-    report = fields(REPORT, b"", "web-1/sshd", encode(SOURCE_REPORT, SOURCE_REPORT.new(chain=CHAIN, read=1)))
+    report = fields(REPORT, b"", "web-1/sshd", SourceReport(chain=CHAIN, read=1).SerializeToString())
     del report["producer"]
     outcomes = [
         fixture.submit("a1", **report | {"entity_kind": kind}) for kind in ("agent", "source", "source")

@@ -2,8 +2,7 @@
 
 from unittest.mock import patch
 
-from cybermesh.protobuf import encode
-from effects.requests import MEDIA_TYPE, RULE_REQUEST, SWITCH
+from effects.requests import MEDIA_TYPE, SWITCH, RuleRequest
 from effects.rules import Rule
 
 from .agents import PATH, enrolled
@@ -14,7 +13,7 @@ TTL_MAX = 2_592_000_000
 
 def payload(**changed) -> bytes:
     """Returns a valid request with the given fields overridden."""
-    return encode(RULE_REQUEST, RULE_REQUEST.new(**{"ttl_ms": HOUR, "reason": "scan"} | changed))
+    return RuleRequest(**{"ttl_ms": HOUR, "reason": "scan"} | changed).SerializeToString()
 
 
 def request_rule(fixture, name, action_name="Deny", about=IP, **changed) -> str:

@@ -2,19 +2,18 @@
 
 import json
 
-from cybermesh.protobuf import encode
 from effects import rows, trace
 from effects.compare import Comparison
 from effects.exact import SPACES, exact_rows
 from effects.parameters import DEFAULTS
-from effects.requests import MEDIA_TYPE, RULE_REQUEST
+from effects.requests import MEDIA_TYPE, RuleRequest
 from effects.state import State
 from effects.tree import Tree
 
 from .fixture import CHAIN, HOUR, LISTED, ACCOUNTS, T0, event_id, kid, policy_file, urn
 
 OTHER_KID = bytes([99]) * 32
-REQUEST = encode(RULE_REQUEST, RULE_REQUEST.new(ttl_ms=HOUR, reason="scan"))
+REQUEST = RuleRequest(ttl_ms=HOUR, reason="scan").SerializeToString()
 GRANT = {"role": "viewer", "tenant": "acme", "clearance": 2, "layer": 0, "device": None, "expires_ms": T0}
 GRANT |= {"types": ["Login.*"]}
 ATTRIBUTES = dict(title="", labels={}, device_id="", schema_version=1, layer=0, clearance=0, tlp=0)
