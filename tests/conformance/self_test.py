@@ -1,11 +1,13 @@
 """Self-tests of the kit: RFC 8032 vectors, a comparison with `cryptography`, event files, payloads and stream failover."""
 
 import json
+import warnings
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import islice
 from pathlib import Path
 from threading import Thread
+from unittest.mock import patch
 from urllib.error import HTTPError
 
 from cryptography.exceptions import InvalidSignature
@@ -247,6 +249,13 @@ def _malformed_ed25519():
             }
             failure = None if results == {(True, False)} else f"found {results}"
             yield f"only ZIP-215 accepts the small-order key {weak_key.hex()}", failure
+
+    with patch.object(ed25519, "ed_verify", None), warnings.catch_warnings(record=True) as warned:
+        warnings.simplefilter("always")
+        ordinary = ed25519.is_valid_zip215(key, message, signature), len(warned)
+        crafted = ed25519.is_valid_zip215(weak_key, message, forgery), len(warned)
+    failure = None if (ordinary, crafted) == ((True, 0), (False, 1)) else f"found {ordinary}, {crafted}"
+    yield "without the ZIP-215 library, only a crafted signature is refused, with a warning", failure
 
 
 def _both_rules(key: bytes, message: bytes, signature: bytes, valid: bool):

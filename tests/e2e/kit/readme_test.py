@@ -68,7 +68,7 @@ class ReadmeReader:
         return until("the event's outcome", decided)
 
 
-def pip_builds_and_installs_the_kit_from_a_fresh_clone(reader: ReadmeReader) -> None:
+def pip_builds_and_installs_the_sdk_from_a_fresh_clone(reader: ReadmeReader) -> None:
     clone = reader.directory / "clone"
     for source in (KIT, ROOT / "proto/cybermesh"):
         shutil.copytree(source, clone / source.relative_to(ROOT), ignore=shutil.ignore_patterns("*.binpb"))
@@ -154,7 +154,7 @@ def receipt_verifies_only_under_its_genesis_hash(reader: ReadmeReader) -> None:
 def main() -> int:
     """Runs all checks in order on one cluster and returns the exit code."""
     checks = (
-        pip_builds_and_installs_the_kit_from_a_fresh_clone,
+        pip_builds_and_installs_the_sdk_from_a_fresh_clone,
         examples_are_short_and_pass_strict_type_checks,
         each_run_sends_an_event_with_the_next_number,
         follower_prints_old_and_new_events_and_resumes,
