@@ -298,76 +298,53 @@ fn every_item_of_a_hostile_scenario_ends_with_a_code() {
 
 /// The comparison with the reference covers only what the scenarios reach.
 #[test]
-fn hostile_scenarios_reach_the_codes_and_transitions_of_agents() {
+fn hostile_scenarios_reach_the_codes_and_paths_of_agents_and_policies() {
     let mut reached = BTreeSet::new();
     for seed in 1..=6 {
         let (mut scenario, mut fixture) = Scenario::new(seed);
         for _ in 0..150 {
             let items = scenario.block(&fixture, 60);
+            // The block that declares a key stolen also ends its rules.
+            let rules_before = fixture.rows(Space::Rules);
             let applied = fixture.batches(scenario.now_ms, vec![items]);
             reached.extend(codes(&applied).iter().map(|code| code.name().to_owned()));
-            let changes = crate::fleet::changes(&applied);
-            reached.extend(
-                changes
-                    .iter()
-                    .map(|change| change.split_once(' ').unwrap().1.to_owned()),
-            );
-            for (key, value) in fixture.rows(Space::Rules) {
-                let rule: RuleRow = decode(&key, &value).unwrap();
-                reached.insert(format!("{}@{}", rule.action.name(), rule.scope));
+            for change in crate::fleet::changes(&applied) {
+                reached.insert(change.split_once(' ').unwrap().1.to_owned());
             }
-        }
-    }
-    let wanted = "agent.applied agent.request agent.repeated agent.name_taken agent.key agent.unknown agent.too_often \
-        agent.clock ticket.scope ticket.used_up ticket.expired ticket.withdrawn absent>healthy healthy>stale \
-        stale>unreachable stale>healthy unreachable>healthy healthy>absent deny@acme/edge \
-        suspend@acme suspend@acme/edge source.unknown";
-    let missing: Vec<_> = wanted
-        .split(' ')
-        .filter(|name| !reached.contains(*name))
-        .collect();
-    assert_eq!(missing, [""; 0]);
-}
-
-#[test]
-fn hostile_scenarios_reach_the_codes_and_paths_of_policies() {
-    let mut reached = BTreeSet::new();
-    for seed in 1..=4 {
-        let (mut scenario, mut fixture) = Scenario::new(seed);
-        for _ in 0..150 {
-            let items = scenario.block(&fixture, 60);
-            let before = fixture.rows(Space::Rules);
-            let applied = fixture.batches(scenario.now_ms, vec![items]);
-            reached.extend(codes(&applied).iter().map(|code| code.name()));
 
             if has_left_out(&applied) {
-                reached.insert("left out");
+                reached.insert("left out".into());
             }
             for (key, value) in &applied.writes {
                 let Some(value) = value else { continue };
                 for (path, is_taken) in paths_of(key, value, &fixture, scenario.now_ms) {
                     if is_taken {
-                        reached.insert(path);
+                        reached.insert(path.into());
                     }
                 }
             }
-            for (key, value) in &before {
-                if rests_on_stolen_key(&decode(key, value).unwrap(), &fixture) {
-                    reached.insert("stolen");
+            for (key, value) in rules_before {
+                let rule: RuleRow = decode(&key, &value).unwrap();
+                reached.insert(format!("{}@{}", rule.action.name(), rule.scope));
+                if rests_on_stolen_key(&rule, &fixture) {
+                    reached.insert("stolen".into());
                 }
             }
         }
     }
-    let wanted = "policy.denied, governance.policy, rule.pending_unknown, rule.own_request, shadow policy, disabled, \
+
+    let of_agents = "agent.applied agent.request agent.repeated agent.name_taken agent.key agent.unknown agent.too_often \
+        agent.clock ticket.scope ticket.used_up ticket.expired ticket.withdrawn absent>healthy healthy>stale \
+        stale>unreachable stale>healthy unreachable>healthy healthy>absent deny@acme/edge \
+        suspend@acme suspend@acme/edge source.unknown";
+    let of_policies = "policy.denied, governance.policy, rule.pending_unknown, rule.own_request, shadow policy, disabled, \
         removed, proposed by its policy, shadow, too wide, beyond max_blocks, needs a second operator, \
         lift needs a second operator, renewal, second offence, distinct, approved, late, forgotten, quota, \
         verdict.recorded, verdict.own, command.expired, command.overtaken, producer.quarantined, rule.full, \
         too many in one /48, propose_if holds, protected list, full row, several cited events, refuted, \
         lowered conduct, key in quarantine, left out, stolen";
-    let missing: Vec<_> = wanted
-        .split(", ")
-        .filter(|name| !reached.contains(name))
-        .collect();
+    let wanted = of_agents.split(' ').chain(of_policies.split(", "));
+    let missing: Vec<_> = wanted.filter(|name| !reached.contains(*name)).collect();
     assert_eq!(missing, [""; 0]);
 }
 

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
+use std::time::Duration;
 
 use rdkafka::consumer::{BaseConsumer, ConsumerContext};
 
@@ -32,9 +33,16 @@ pub(crate) struct Closing<C: ConsumerContext> {
 
 impl<C: ConsumerContext + 'static> Closing<C> {
     pub(crate) fn new(consumer: BaseConsumer<C>) -> Self {
+        Self::with_timeout(consumer, REQUEST_TIMEOUT)
+    }
+
+    fn with_timeout(consumer: BaseConsumer<C>, timeout: Duration) -> Self {
         let consumer = Arc::new(consumer);
         Self {
-            _last: DropOnThread(Some(Box::new(Arc::clone(&consumer)))),
+            _last: DropOnThread {
+                consumer: Some(Box::new(Arc::clone(&consumer))),
+                timeout,
+            },
             consumer,
         }
     }
@@ -48,11 +56,14 @@ impl<C: ConsumerContext> Deref for Closing<C> {
     }
 }
 
-struct DropOnThread(Option<Box<dyn Send + Sync>>);
+struct DropOnThread {
+    consumer: Option<Box<dyn Send + Sync>>,
+    timeout: Duration,
+}
 
 impl Drop for DropOnThread {
     fn drop(&mut self) {
-        let consumer = self.0.take();
+        let consumer = self.consumer.take();
         let (open, closed) = mpsc::sync_channel::<()>(0);
         let close = move || {
             CLOSING.fetch_add(1, Ordering::Relaxed);
@@ -68,7 +79,7 @@ impl Drop for DropOnThread {
         {
             tracing::warn!(event = "kafka_close", %error);
         }
-        if closed.recv_timeout(REQUEST_TIMEOUT) != Err(RecvTimeoutError::Timeout) {
+        if closed.recv_timeout(self.timeout) != Err(RecvTimeoutError::Timeout) {
             return;
         }
 
@@ -106,7 +117,7 @@ mod tests {
 
     fn drop_hanging_consumer() {
         let consumer = ClientConfig::new().create_with_context(Hanging).unwrap();
-        drop(Closing::new(consumer));
+        drop(Closing::with_timeout(consumer, Duration::from_secs(1)));
     }
 
     #[test]

@@ -9,7 +9,7 @@
 //! Each attack has a control, in which the same code succeeds: with the true nonces of the events,
 //! from which a twin derives the true salts and nonces, or with the haul of a victim.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use cybermesh_effects::policies::compiled;
 use cybermesh_effects::{items, system_items};
@@ -35,7 +35,6 @@ use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Digest, Height};
 use prost::Message as _;
 
-use crate::api::access::client::Client;
 use crate::api::access::haul::{Haul, contains};
 use crate::api::access::model::{TENANTS, account, automatic_rule};
 use crate::api::access::server::{frozen, serve, settings};
@@ -137,7 +136,7 @@ impl World {
     }
 
     /// Executes the true chain, and returns what the administrator of a tenant has read meanwhile.
-    async fn observed_by(tenant: &str) -> (Self, Haul, Client) {
+    async fn observed_by(tenant: &str) -> (Self, Haul) {
         let (mut world, mut haul) = (Self::new(TRUE_HOST, TRUE_NONCE), Haul::default());
         let key = &world.keys[tenant];
         let client = serve(world.node.engine.clone(), settings())
@@ -156,7 +155,7 @@ impl World {
             );
             haul.add_json(&client.get(&path).await.json().await);
         }
-        (world, haul, client)
+        (world, haul)
     }
 
     fn heights(&self) -> impl Iterator<Item = Height> + use<> {
@@ -328,7 +327,7 @@ fn items_and_records(world: &World, twin: &World) -> Guesses {
 /// Requires that no guess is confirmed, unless it has both the true address and the true nonces.
 /// The control must confirm `kinds` kinds of objects.
 async fn expect_hidden(guess: fn(&World, &World) -> Guesses, kinds: usize) {
-    let (world, haul, _) = World::observed_by("globex").await;
+    let (world, haul) = World::observed_by("globex").await;
     for host in CANDIDATES {
         for nonce in [0, TRUE_NONCE] {
             let guesses = guess(&world, &World::twin(host, nonce));
@@ -369,7 +368,7 @@ async fn hashes_of_a_block_confirm_no_foreign_event_or_record() {
 
 /// Returns the addresses of eight networks whose score or rule occurs in a haul as a hashed key.
 fn addresses_of_neighbours(haul: &Haul) -> BTreeSet<String> {
-    let mut addresses = BTreeMap::new();
+    let mut addresses = HashMap::new();
     for number in 0..8 * 256 {
         let address = format!("{NETWORK}{}.{}", number / 256, number % 256);
         let subject = Subject::parse("ip", &address).unwrap();
@@ -455,7 +454,7 @@ fn unsalted(world: &World) -> Vec<Digest> {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_answer_contains_a_foreign_address_id_root_or_salt() {
     for (tenant, sees_acme) in [("globex", false), ("acme", true)] {
-        let (world, haul, _) = World::observed_by(tenant).await;
+        let (world, haul) = World::observed_by(tenant).await;
         assert_eq!(haul.contains_text(NETWORK), sees_acme);
         assert_eq!(haul.confirm(unsalted(&world)).is_empty(), !sees_acme);
     }
@@ -464,7 +463,10 @@ async fn no_answer_contains_a_foreign_address_id_root_or_salt() {
 #[tokio::test(flavor = "multi_thread")]
 async fn questions_about_a_true_and_a_false_candidate_have_the_same_answers() {
     for (tenant, sees_acme) in [("globex", false), ("acme", true)] {
-        let (_world, _, client) = World::observed_by(tenant).await;
+        let world = World::twin(TRUE_HOST, TRUE_NONCE);
+        let client = serve(world.node.engine.clone(), settings())
+            .await
+            .with_token(&world.keys[tenant]);
         let paths = |host| {
             let (address, id) = (
                 format!("{NETWORK}1.{host}"),
@@ -496,7 +498,7 @@ async fn questions_about_a_true_and_a_false_candidate_have_the_same_answers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn receiver_learns_the_blocked_addresses_but_no_event_reason_or_row_of_a_source() {
-    let (world, haul, _) = World::observed_by(PARTNER).await;
+    let (world, haul) = World::observed_by(PARTNER).await;
     let learned =
         [1, 2, 3].map(|subnet| haul.contains_text(&format!("{NETWORK}{subnet}.{TRUE_HOST}")));
     assert_eq!(learned, [true, true, false]);

@@ -11,9 +11,10 @@ use cybermesh_model::rows::{Space, keys};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::{Digest, Kid};
+use futures::{StreamExt as _, stream};
 use prost::Message;
 use serde_json::Value;
-use tonic::{Response, Status};
+use tonic::{Code, Response, Status};
 
 use crate::api::access::client::Client;
 use crate::api::access::model::{SCOPES, automatic_rule};
@@ -21,6 +22,8 @@ use crate::api::access::model::{SCOPES, automatic_rule};
 /// The client asks for 48 absent keys at each height. Their paths end at most leaves of a small
 /// tree.
 const ABSENT_KEYS: u8 = 48;
+/// The node runs 16 reads at a time.
+const CALLS_IN_FLIGHT: usize = 16;
 
 /// The bytes of all answers and refusals. The haul does not parse them, so it cannot overlook a
 /// field.
@@ -46,34 +49,32 @@ impl Haul {
             };
             from = self.add(grpc.rows(request).await).unwrap().next;
         }
+
+        let mut subtrees = Vec::new();
         for scope in SCOPES {
-            for space in Space::ALL {
-                let request = pb::SubtreeRequest {
-                    subtree: keys::subtree(space, scope),
-                    ..Default::default()
-                };
-                self.add(grpc.subtree(request).await);
-                self.add(
-                    grpc.row(pb::RowRequest {
-                        key: keys::subtree(space, scope),
-                        height: 0,
-                    })
-                    .await,
-                );
-            }
+            subtrees.extend(Space::ALL.map(|space| keys::subtree(space, scope)));
         }
+        let mut row_keys = subtrees.clone();
         for number in 0..ABSENT_KEYS {
             let subject = Subject::parse("ip", &format!("192.0.2.{number}")).unwrap();
             let scope = SCOPES[usize::from(number) % SCOPES.len()];
-            let unregistered = keys::by_kid(Space::Keys, &Kid(sha256(&[&[number]])));
-            for key in [
-                unregistered,
+            row_keys.extend([
+                keys::by_kid(Space::Keys, &Kid(sha256(&[&[number]]))),
                 keys::score(scope, &subject),
                 automatic_rule(&subject, scope),
-            ] {
-                self.add(grpc.row(pb::RowRequest { key, height: 0 }).await);
-            }
+            ]);
         }
+
+        let read_subtree = async |subtree| {
+            let request = pb::SubtreeRequest {
+                subtree,
+                ..Default::default()
+            };
+            grpc.clone().subtree(request).await
+        };
+        let read_row = async |key| grpc.clone().row(pb::RowRequest { key, height: 0 }).await;
+        self.add_all(subtrees.into_iter().map(read_subtree)).await;
+        self.add_all(row_keys.into_iter().map(read_row)).await;
         self.add_json(&client.get("/v1/rules?proof=true").await.json().await);
     }
 
@@ -157,6 +158,23 @@ impl Haul {
         }
     }
 
+    /// Makes several calls at a time, so that they share their system calls and wake-ups.
+    async fn add_all<M: Message>(
+        &mut self,
+        calls: impl Iterator<Item = impl Future<Output = Result<Response<M>, Status>>>,
+    ) {
+        let mut results = stream::iter(calls).buffer_unordered(CALLS_IN_FLIGHT);
+        while let Some(result) = results.next().await {
+            // A call that the node was too busy for would hide a leak.
+            let code = result.as_ref().err().map(Status::code);
+            assert!(
+                !matches!(code, Some(Code::ResourceExhausted | Code::Unavailable)),
+                "{code:?}"
+            );
+            self.add(result);
+        }
+    }
+
     fn add<M: Message>(&mut self, result: Result<Response<M>, Status>) -> Option<M> {
         self.0.insert(match &result {
             Ok(reply) => reply.get_ref().encode_to_vec(),
@@ -201,20 +219,26 @@ impl Haul {
     pub fn confirm(&self, guesses: impl IntoIterator<Item = Digest>) -> BTreeSet<Digest> {
         let guesses: BTreeSet<_> = guesses.into_iter().collect();
         // A table of the first two bytes spares most lookups.
-        let mut begins = vec![false; 1 << 16];
-        let begin = |bytes: &[u8]| (usize::from(bytes[0]) << 8) | usize::from(bytes[1]);
+        let mut begins = [[false; 256]; 256];
         for guess in &guesses {
-            begins[begin(guess.as_bytes())] = true;
+            let [first, second, ..] = *guess.as_bytes();
+            begins[usize::from(first)][usize::from(second)] = true;
         }
-        let windows = self
-            .0
-            .iter()
-            .flat_map(|bytes| bytes.windows(32))
-            .filter(|window| begins[begin(window)]);
-        windows
-            .filter_map(Digest::from_slice)
-            .filter(|hash| guesses.contains(hash))
-            .collect()
+
+        // This loop is unoptimised and sees megabytes, so it avoids iterators.
+        let mut confirmed = BTreeSet::new();
+        for bytes in &self.0 {
+            let mut rest = bytes.as_slice();
+            while rest.len() >= 32
+                && let [first, tail @ ..] = rest
+            {
+                if begins[*first as usize][tail[0] as usize] {
+                    confirmed.extend(guesses.get(&Digest::from_slice(&rest[..32]).unwrap()));
+                }
+                rest = tail;
+            }
+        }
+        confirmed
     }
 }
 

@@ -3,8 +3,10 @@
 //! The test reads the source, because a registry shows a metric with labels only after its first
 //! use.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 
 use regex::Regex;
 
@@ -64,13 +66,13 @@ fn sources(path: &Path) -> Vec<PathBuf> {
 }
 
 fn capture<'a>(pattern: &str, source: &'a str) -> Option<&'a str> {
-    Some(
-        Regex::new(pattern)
-            .unwrap()
-            .captures(source)?
-            .get(1)?
-            .as_str(),
-    )
+    // Compiling a pattern takes far longer than matching it.
+    static COMPILED: Mutex<BTreeMap<String, Regex>> = Mutex::new(BTreeMap::new());
+    let mut compiled = COMPILED.lock().unwrap();
+    let regex = compiled
+        .entry(pattern.into())
+        .or_insert_with(|| Regex::new(pattern).unwrap());
+    Some(regex.captures(source)?.get(1)?.as_str())
 }
 
 fn row(name: &str, kind: &str, labels: String, help: &str) -> [String; 4] {
