@@ -15,9 +15,9 @@ use cybermesh_engine::{
 };
 use cybermesh_executor::block::genesis::GenesisState;
 use cybermesh_fixtures::cluster::{self, Member};
-use cybermesh_fixtures::keys::NamedSigner;
+use cybermesh_fixtures::keys::{NamedSigner, seed};
 use cybermesh_fixtures::vectors::governed;
-use cybermesh_keys::{Fast, Signer, sign_statement};
+use cybermesh_keys::{Fast, KeyRole, KeySet, Signer, sign_statement};
 use cybermesh_proto::consensus::{AttestationStatement, HeartbeatStatement, ItemKind, Validator};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::{Algorithm, Scheme};
@@ -305,7 +305,7 @@ impl Cluster {
         self.metrics = prometheus::Registry::new();
         let engine = Engine::start(EngineParts {
             genesis: Arc::clone(&self.genesis),
-            signer: self.members[index].signer.clone(),
+            signer: Arc::new(production_signer(&self.members[index])),
             // Idle blocks every second keep the tests short.
             core: Config {
                 base_idle: Duration::from_secs(3),
@@ -530,4 +530,15 @@ pub fn now() -> TimeUs {
         .duration_since(std::time::UNIX_EPOCH)
         .unwrap();
     TimeUs::new(u64::try_from(since.as_micros()).unwrap())
+}
+
+/// Returns the member's keys as a node loads them. The fixtures' deterministic signer is several
+/// times slower.
+fn production_signer(member: &Member) -> KeySet {
+    // The third key identifies a network peer, which these tests don't use.
+    let algorithms = [Algorithm::Ed25519, Algorithm::MlDsa65, Algorithm::MlDsa44];
+    let seed_of = |nth: usize| seed(member.entry.name.as_str(), algorithms[nth]);
+    let keys = KeySet::from_seeds(KeyRole::Validator, Algorithm::MlDsa65, seed_of).unwrap();
+    assert_eq!(keys.key_list(), member.signer.key_list());
+    keys
 }
