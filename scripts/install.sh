@@ -28,7 +28,7 @@ copy() {
     $sudo mkdir -p "$directory" && $sudo install "$staged/bin/cybermesh" "$directory/" && rm -r "$staged" && "$directory/cybermesh" --version
 }
 
-if [ "$profile" = dev ]; then announce trial/bin/cybermesh 8; else announce dist/release/cybermesh 20; fi
+if [ "$profile" = dev ]; then announce trial/bin/cybermesh 10; else announce dist/release/cybermesh 20; fi
 begin install install
 build_binary "$profile" || finish
 step copy copy || finish

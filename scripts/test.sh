@@ -11,7 +11,7 @@
 profile=${PROFILE:-test}
 [[ $profile =~ ^(quick|test|gate|nightly)$ ]] || target=test give_up "PROFILE is $profile, but must be quick, test, gate or nightly"
 [ "$profile" != gate ] || unset ONLY LIST FULL BINARY_UNDER_TEST BLESS
-announce debug/cybermesh-sim 14
+announce debug/cybermesh-sim 13
 begin "$profile" cargo-nextest
 
 step verifier sh scripts/wasm.sh || finish
