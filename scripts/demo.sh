@@ -21,7 +21,7 @@ build_verifier_meanwhile() {
     fi
 }
 [ -e "$CARGO_TARGET_DIR/console/verifier.wasm" ] || [ -n "${DEMO_EXIT:-}" ] ||
-    echo "The console's verifier is being built in the background. The console works in about 2 minutes."
+    echo "The console's verifier is being built in the background. The console works in a few minutes, or later on a busy machine."
 # In a process group of its own, the build can be ended as a whole. The next run continues it.
 set -m
 build_verifier_meanwhile </dev/null &

@@ -212,7 +212,7 @@ fn print_addresses(cluster: &LocalCluster) {
         return;
     };
     println!("\n  Kafka    {broker}, an embedded test broker that loses all records on exit");
-    println!("           for librdkafka clients such as kcat; Java clients need `make up-local`");
+    println!("           for librdkafka clients such as kcat; other clients need `make up-local`");
     for (index, bridge) in cluster.bridges.iter().enumerate() {
         let pid = bridge.pid().map(|pid| pid.to_string()).unwrap_or_default();
         println!(
