@@ -27,12 +27,12 @@ def _validators(name: str) -> list:
 class Chain:
     """`trust` is the genesis with its hash, and `published` has the partition and the value of each outbound record."""
 
-    def __init__(self):
+    def __init__(self, network: str = "lab"):
         self.validators, self.protocol, self.height = "first", 1, 0
         self.epoch_changes, self.published = [], []
         first = _validators(self.validators)
         genesis = cbor.encode(
-            [1, "lab", ZERO, 0, 1, first, None, [1024], TOPICS, [], [], [], self.protocol, None]
+            [1, network, ZERO, 0, 1, first, None, [1024], TOPICS, [], [], [], self.protocol, None]
         )
         self.head = [1, 0, 1, first, self.protocol, hashes.tagged(hashes.GENESIS_CONTENT, genesis)]
         self.id = hashes.tagged(hashes.GENESIS, cbor.encode(self.head))
@@ -40,7 +40,9 @@ class Chain:
         # The number of decisions with records, and the hash of the newest one.
         self.commits, self.last_commit = 0, self.id
 
-    def decide(self, tx_root=ZERO, outbox=(0, ZERO, ZERO, ZERO), following=None) -> tuple:
+    def decide(
+        self, tx_root=ZERO, outbox=(0, ZERO, ZERO, ZERO), following=None, state_root=ZERO, time_us=0
+    ) -> tuple:
         """Returns the next decision and its certificate as lists. `following` has the next validators and version."""
         self.height += 1
         validators, protocol = following or (self.validators, self.protocol)
@@ -49,8 +51,9 @@ class Chain:
             for name in (self.validators, validators)
         ]
         place = [len(self.epoch_changes), self.height, self.height]
-        roots = [[1, tx_root], ZERO, [0, ZERO], list(outbox)]
-        decision = [1, self.id, *place, ZERO, self.height, ZERO, ZERO, *roots, *sets, self.protocol, protocol]
+        roots = [[1, tx_root], state_root, [0, ZERO], list(outbox)]
+        decision = [1, self.id, *place, ZERO, time_us or self.height, ZERO, ZERO, *roots, *sets]
+        decision += [self.protocol, protocol]
 
         statement = [*place, Decision.from_cbor(decision).hash()]
         message = hashes.pae(hashes.ATTESTATION, cbor.encode([self.id, *statement]))

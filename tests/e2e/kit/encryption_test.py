@@ -271,7 +271,7 @@ def the_time_of_the_event_selects_the_key(cluster: Cluster) -> None:
         (second_ms + DAY_MS + 1000, [second] * 5),
     ):
         clock = SimpleNamespace(time=lambda: clock_ms / 1000, monotonic=time.monotonic)
-        ages = [patch(f"cybermesh.{module}.AGE_S_MAX", 10**9) for module in ("readers", "nodes")]
+        ages = [patch(f"cybermesh.{module}.AGE_S_MAX", 10**9) for module in ("readers", "cluster")]
         with patch("cybermesh.readers.time", clock), ages[0], ages[1]:
             assert_equal([recipient(reader, created_at_ms=ms) for ms in times], expected, f"at {clock_ms}")
     assert_equal(recipient(reader, tenant="globex"), "reader.no_key", "an event of another tenant")
@@ -282,7 +282,7 @@ def slow_node_is_not_asked_next(cluster: Cluster) -> None:
     for slow_s, expected in ((3600, 2), (-1, 1)):
         asked = []
         with lying_node(cluster, lambda proof: asked.append(proof) or proof) as node:
-            with patch("cybermesh.readers.SLOW_S", slow_s), patch("cybermesh.readers.REFRESH_S", -1):
+            with patch("cybermesh.cluster.SLOW_S", slow_s), patch("cybermesh.readers.REFRESH_S", -1):
                 reader = cluster.reader(nodes=[node, *cluster.urls])
                 assert_equal(recipient(reader), recipient(reader))
         assert_equal(len(asked), expected, "the questions to the first node")

@@ -8,7 +8,7 @@ The names in `__all__` are the public, typed interface. The modules below them a
 - `cbor`, `schema`, `messages` and `framing` implement the encodings.
 - `hashes`, `ed25519`, `mldsa`, `keys`, `key_file` and `encryption` implement the cryptography.
 - `bundle`, `events`, `certificates`, `genesis`, `receipt`, `outbox`, `records` and `state` verify messages.
-- `home`, `kafka`, `nodes`, `producer`, `readers`, `streams` and `tokens` connect to a cluster.
+- `cluster`, `home`, `kafka`, `nodes`, `producer`, `readers`, `streams` and `tokens` connect to a cluster.
 - `follower`, `rules` and `decided` follow its records.
 """
 

@@ -7,15 +7,16 @@ import re
 from collections.abc import Generator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
+from .cluster import Cluster, NoAnswer, status_of
 from .events import read_event, read_proven_event
 from .follower import EXPIRED, Gap, Record
 from .messages import EventRecord, SignedEvent, parse
-from .nodes import BAD_ANSWER, Nodes, Status
+from .nodes import Node
 from .outcomes import OUTCOMES
 from .receipt import verify_receipt
-from .refusal import ensure
 
 LABELS = {
     "Verdict.Confirm.v1": "confirm",
@@ -99,7 +100,7 @@ def follow_events(records: Generator[Record | Gap, None, None]) -> Generator[Dec
 
 
 def follow_verdicts(
-    events: Generator[Decided | Gap, None, None], nodes: Nodes, chain: bytes
+    events: Generator[Decided | Gap, None, None], cluster: Cluster
 ) -> Generator[Verdict | Gap, None, None]:
     """Yields the applied verdicts among these events, and the gaps."""
     with closing(events):
@@ -113,38 +114,47 @@ def follow_verdicts(
             ):
                 judged_id = bytes.fromhex(urn[1])
                 place = decided.position, decided.height, decided.time_ms
-                judged, lacks = _fetch(nodes, chain, judged_id, event.tenant)
+                judged, lacks = _fetch(cluster, judged_id, event.tenant)
                 yield Verdict(*place, LABELS[event.type], event, judged_id, judged, lacks)
 
 
-def _fetch(nodes: Nodes, chain: bytes, event_id: bytes, tenant: str) -> tuple[Event | None, str]:
-    """Returns an event of the tenant, and what it lacks. Every node is asked before anything counts as lacking."""
-    event, statuses, failure = None, {}, "endpoints.json has no HTTP address"
-    for node in list(nodes.all):
-        try:
-            receipt = verify_receipt(node.read(f"/v1/events/{event_id.hex()}", RECEIPT), chain)
-            # The receipt of a redriven event proves the redrive, which has no id.
-            statuses[node] = 200
-            ensure(receipt.item == event_id, "receipt.transaction", "the receipt is of another item")
-            event = read_proven_event(parse(SignedEvent, receipt.content, "event.malformed").event)
-            # The chain records a verdict about any id, so an analyst could otherwise label another tenant's events.
-            if event.tenant != tenant:
-                return None, UNKNOWN
-            if not receipt.payload_left_out:
-                return event, ""
-        except BAD_ANSWER as error:
-            statuses.setdefault(node, error.status if isinstance(error, Status) else 0)
-            failure = f"{node.address}: {error!r}"
-            # The next verdict need not wait for this node.
-            nodes.all.remove(node)
-            nodes.all.append(node)
+class _Incomplete(OSError):
+    """A valid receipt lacks the event or its payload, which another node may have."""
 
-    if event:
-        return event, PAYLOAD
-    # A refusal is no error, because the verdict of another tenant would then stop the follower for good.
-    refusals = {410: EXPIRED, 403: FORBIDDEN, 404: UNKNOWN, 200: UNKNOWN}
-    refused = [status for status in statuses.values() if status in refusals]
-    # Up to f nodes may lie, so their refusals alone must not cost a label.
-    if len(refused) > max(len(nodes.all) - 1, 0) // 3:
-        return None, next(lacks for status, lacks in refusals.items() if status in refused)
-    raise OSError(f"too few nodes answer for the event {event_id.hex()}; {failure}")
+    def __init__(self, note: str, event: Event | None = None):
+        super().__init__(note)
+        self.event = event
+
+
+def _fetch(cluster: Cluster, event_id: bytes, tenant: str) -> tuple[Event | None, str]:
+    """Returns an event of the tenant, and what it lacks."""
+    try:
+        return cluster.first(f"the event {event_id.hex()}", partial(_proven_event, event_id, tenant))
+    except NoAnswer as failure:
+        incomplete = [error.event for error in failure.errors if isinstance(error, _Incomplete)]
+        if event := next(filter(None, incomplete), None):
+            return event, PAYLOAD
+
+        # A refusal is no error, because the verdict of another tenant would then stop the follower for good.
+        refusals = {410: EXPIRED, 403: FORBIDDEN, 404: UNKNOWN}
+        refused = [refusals[status] for status in map(status_of, failure.errors) if status in refusals]
+        refused += [UNKNOWN] * len(incomplete)
+        # Up to f nodes may lie, so their refusals alone must not cost a label.
+        if len(refused) > cluster.faults:
+            return None, next(lacks for lacks in refusals.values() if lacks in refused)
+        raise OSError(f"too few nodes answer: {failure}") from None
+
+
+def _proven_event(event_id: bytes, tenant: str, node: Node) -> tuple[Event | None, str]:
+    receipt = verify_receipt(node.read(f"/v1/events/{event_id.hex()}", RECEIPT), node.chain)
+    # The receipt of a redriven event proves the redrive, which has no id.
+    if receipt.item != event_id:
+        raise _Incomplete("the receipt is of another item")
+
+    event = read_proven_event(parse(SignedEvent, receipt.content, "event.malformed").event)
+    # The chain records a verdict about any id, so an analyst could otherwise label another tenant's events.
+    if event.tenant != tenant:
+        return None, UNKNOWN
+    if receipt.payload_left_out:
+        raise _Incomplete("the payload is left out", event)
+    return event, ""

@@ -5,6 +5,8 @@ stored chain is refused as `receipt.epoch_change_fork`. An epoch that is known t
 receipt omits its epoch change.
 """
 
+from copy import copy
+
 from .certificates import Committee
 from .consensus import Decision
 from .limits import EPOCH_CHANGES_MAX, KIB
@@ -73,6 +75,12 @@ class KnownEpochs:
         self.committees.append(self.committees[-1].follow(epoch_change))
         if len(self.ends) == epoch:
             self.ends.append(end)
+
+    def copy(self) -> "KnownEpochs":
+        """Returns a copy that can be extended on its own."""
+        other = copy(self)
+        other.committees, other.ends = list(self.committees), list(self.ends)
+        return other
 
     def committee(self, epoch: int) -> Committee:
         """The committee of an epoch, if the epoch changes lead to it."""

@@ -11,16 +11,16 @@ import re
 import time
 from collections.abc import Generator, Iterator
 from contextlib import closing, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
 
 from . import cbor
 from .announced import decode_value
+from .cluster import Answer, Cluster
 from .consensus import Decision
-from .epochs import KnownEpochs
 from .genesis import Genesis
 from .kafka import Entry, Partitions
-from .nodes import BAD_ANSWER, Node, Nodes, Rows
+from .nodes import Node
 from .receipt import prove
 from .records import COMMITS, EPOCHS, CommitsRecord, check_emitted, read_record
 from .refusal import Refusal, ensure
@@ -69,14 +69,14 @@ class Gap:
 class Follower:
     """The position in one topic. `height` and `decision` are those of the last height whose records are all done."""
 
-    def __init__(self, genesis: Genesis, topic: str, settings: dict, nodes: Nodes, patience_s: float):
+    def __init__(self, genesis: Genesis, topic: str, settings: dict, cluster: Cluster, patience_s: float):
         names = [name for name, _ in genesis.topics]
         if topic not in names or topic in (COMMITS[0], EPOCHS[0]):
             raise ValueError(f"{topic} is not a topic of the chain's records, such as control.events.v1")
         self.chain, self.topic, self.index = genesis.committee.chain, topic, names.index(topic)
         self.partitions = [(topic, number) for number in range(genesis.topics[self.index][1])]
-        self.settings, self.nodes, self.patience_s = settings, nodes, patience_s
-        self.rows, self.epochs_asked = Rows(self.chain, KnownEpochs(genesis.committee, [], None)), -inf
+        self.settings, self.cluster, self.patience_s = settings, cluster, patience_s
+        self.epochs_asked = -inf
 
         self.height, self.decision, self.seqs = 0, self.chain, [0] * len(self.partitions)
         # The search for the next record of each partition begins at this offset.
@@ -94,8 +94,8 @@ class Follower:
                 self._resume(position)
             yield from self.follow(kafka)
 
-    def start_now(self, kafka: Partitions, what: str, read_state):
-        """Moves to a node's newest height, and returns the result of `read_state(node, decision)` for that height."""
+    def start_now(self, kafka: Partitions, what: str, read_state) -> Answer:
+        """Moves to the newest height, and returns the result of `read_state(node, decision)` for that height."""
         for partition in self.offsets:
             oldest, end = kafka.bounds(partition)
             self.offsets[partition] = max(oldest, end - OVERLAP)
@@ -103,12 +103,13 @@ class Follower:
         def read(node: Node) -> tuple:
             seqs, decision = self._newest(node)
             ensure(decision.height >= self.height, "state_proof.height", "the state is behind the follower")
-            return seqs, decision, read_state(node, decision)
+            return (seqs, read_state(node, decision)), decision
 
-        self.seqs, decision, state = self.nodes.ask(what, read)
+        answer = self.cluster.read(what, read)
+        (self.seqs, state), decision = answer.value, answer.decision
         self.height, self.holes = decision.height, {}
         self.decision = decision.hash() if decision.outbox.count else decision.outbox.previous
-        return state
+        return replace(answer, value=state)
 
     def follow(self, kafka: Partitions) -> Iterator[Record | Gap]:
         """Yields the records after the follower's position without end."""
@@ -132,7 +133,7 @@ class Follower:
                 note = f"Kafka lacks the heights after {self.height}, which a node proves"
                 yield Gap(self.position(), cause, note)
             try:
-                owed, _ = self.nodes.ask("a recent state", self._newest)
+                owed = self.cluster.read_recent("a recent state", self._newest).value
             except OSError as error:
                 yield Gap(self.position(), UNREACHABLE, str(error))
 
@@ -158,7 +159,7 @@ class Follower:
     def _newest(self, node: Node) -> tuple[list[int], Decision]:
         """Returns the topic's heads in a recent state of the node, and the decision of that state."""
         key = HEADS_SPACE + self.index.to_bytes(2)
-        row, decision = self.rows.read(node, f"heads/{self.topic}", "", key, time.time())
+        row, decision = node.row(f"heads/{self.topic}", "", key)
         return self._padded(cbor.decode(row)[0] if row else []), decision
 
     def _padded(self, heads: list[int]) -> list[int]:
@@ -194,30 +195,24 @@ class Follower:
             commit = decode_value(CommitsRecord, entry.value)
             if self.height < commit.decision.height < below:
                 self._prove(commit, entry.fetched + EPOCH_WAIT_S)
+                self.cluster.raise_floor(commit.decision)
                 return commit
         return None
 
     def _prove(self, commit: CommitsRecord, due: float) -> None:
         """Proves a decision. Its epoch counts as unknown only by answers that the nodes gave after `due`."""
         try:
-            prove(commit.decision, commit.decision_proof, self.chain, self.rows.known)
+            prove(commit.decision, commit.decision_proof, self.chain, self.cluster.known)
         except Refusal as refusal:
             if refusal.code != "receipt.epoch_unknown" or self.epochs_asked >= due:
                 raise
             time.sleep(max(0.0, due - time.monotonic()))
             self._ask_for_epochs()
-            prove(commit.decision, commit.decision_proof, self.chain, self.rows.known)
+            prove(commit.decision, commit.decision_proof, self.chain, self.cluster.known)
 
     def _ask_for_epochs(self) -> None:
-        """Asks every node, because one node could hide that keys are retired."""
-        self.epochs_asked, failures = time.monotonic(), []
-        for node in self.nodes.all:
-            try:
-                self.rows.follow_epochs(node)
-            except BAD_ANSWER as error:
-                failures.append(f"{node.address}: {error!r}")
-        if len(failures) == len(self.nodes.all):
-            raise OSError(f"no node proves the validators; {'; '.join(failures)}")
+        self.epochs_asked = time.monotonic()
+        self.cluster.update_epochs()
 
     def _next_record(self, kafka: Partitions, number: int, head: int, decision: Decision) -> Iterator:
         """Yields the next record of a partition, or skips the missing records up to `head`. A new hole gives a gap."""

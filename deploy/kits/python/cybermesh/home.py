@@ -3,16 +3,17 @@
 import json
 import os
 import ssl
-import time
 from collections.abc import Generator, Mapping
+from functools import cached_property
 from pathlib import Path
 
 from . import cbor
+from .cluster import Cluster
 from .decided import Decided, Verdict, follow_events, follow_verdicts
+from .epochs import KnownEpochs
 from .follower import NOW, PATIENCE_S, Follower, Gap, Record
 from .genesis import open_genesis
 from .key_file import open_key_file
-from .nodes import Nodes, Rows
 from .producer import LINGER_MS, SignedProducer
 from .readers import Reader
 from .rules import RuleUpdate, follow_rules
@@ -56,7 +57,7 @@ class Home:
             file.read_text("utf-8").strip() if file.exists() else None
         )
         self.patience_s: float = PATIENCE_S
-        self._producer, self._rows = endpoints.get("producer"), Rows(self.chain)
+        self._producer = endpoints.get("producer")
 
     def producer(
         self,
@@ -110,7 +111,7 @@ class Home:
 
     def verdicts(self, position: str = NOW) -> Generator[Verdict | Gap, None, None]:
         """Works like `events`, but yields only the analysts' verdicts, each with the event that it judges."""
-        return follow_verdicts(self.events(position), self._nodes(), self.chain)
+        return follow_verdicts(self.events(position), self._cluster)
 
     def records(self, topic: str, position: str = NOW) -> Generator[Record | Gap, None, None]:
         """Works like `events` for any topic of `control.*` but commits and epochs, and leaves the values encoded."""
@@ -123,17 +124,22 @@ class Home:
             f"stream/{kid.hex()}/{stream}",
             STREAMS_SPACE + f"{tenant}\0".encode() + kid + stream.to_bytes(4),
         )
-        row, _ = self._nodes().ask(
-            "the stream's highest number", lambda node: self._rows.read(node, name, tenant, key, time.time())
+        answer = self._cluster.read_recent(
+            "the stream's highest number", lambda node: node.row(name, tenant, key)
         )
-        return 0 if row is None else cbor.decode(row)[1]
+        return 0 if answer.value is None else cbor.decode(answer.value)[1]
 
-    def _nodes(self) -> Nodes:
-        return Nodes(self.nodes, self.tls, self.token)
+    @cached_property
+    def _cluster(self) -> Cluster:
+        return Cluster(self.nodes, self.tls, self.token, self.chain)
 
     def _follower(self, topic: str) -> Follower:
         genesis = open_genesis(self.genesis, self.chain)
-        return Follower(genesis, topic, self.kafka, self._nodes(), self.patience_s)
+        # The follower adds the epoch ends that it finds in Kafka, so it shares its epochs with no other thread.
+        cluster = Cluster(
+            self.nodes, self.tls, self.token, self.chain, KnownEpochs(genesis.committee, [], None)
+        )
+        return Follower(genesis, topic, self.kafka, cluster, self.patience_s)
 
 
 def _tls(directory: Path) -> ssl.SSLContext:

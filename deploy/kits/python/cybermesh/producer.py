@@ -164,13 +164,15 @@ class SignedProducer:
             return undelivered
 
     def close(self, seconds: float = WAIT_S) -> None:
-        """Flushes, and closes the file. Raises `OSError` if the broker lacks a bundle, which the next start sends again."""
+        """Flushes, and closes the file. Raises `OSError` for unconfirmed bundles, which may still take effect."""
         with self.lock:
             undelivered = self.flush(seconds)
             self.seqs.file.close()
         if undelivered:
             raise OSError(
-                f"the broker has not taken {undelivered} bundles; the next producer sends them again"
+                f"the outcome of {undelivered} bundles is unknown, because the broker has not confirmed them; "
+                "the next producer resends them, so don't send their events again; "
+                "check with `cybermesh event show ID`"
             )
 
     def __enter__(self) -> "SignedProducer":
@@ -183,7 +185,13 @@ class SignedProducer:
         if not awaited.done():
             with self.lock:
                 if any(entry.future is awaited for entry in self.gathered):
-                    self._close()
+                    try:
+                        self._close()
+                    except Exception as error:
+                        error.add_note(
+                            "the event stays queued and may still take effect, so don't send it again"
+                        )
+                        raise
 
     def _gather(self, entry: _Gathered) -> None:
         if not self.gathered:

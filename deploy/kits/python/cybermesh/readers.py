@@ -2,21 +2,20 @@
 
 import threading
 import time
-from collections import deque
 from collections.abc import Iterable
 from functools import partial
 from ssl import SSLContext
 
+from .cluster import AGE_S_MAX, Cluster
+from .consensus import Decision
 from .encryption import encrypt
 from .limits import KIB, NAME_BYTES_MAX, PERIODS_MAX, READER_KEY_BYTES
-from .nodes import AGE_S_MAX, BAD_ANSWER, Node, Rows
+from .nodes import Node
 from .refusal import ensure
 from .schema import NUMBER, Fixed, ListOf, Record, Text, decode_canonical
 
 # An idle chain decides every 10 s.
 REFRESH_S = 10
-# A node that needs more than 2 s holds up `send`, so the next refresh asks another one.
-SLOW_S = 2
 DAY_MS = 86_400_000
 READERS_SPACE = b"\x27"
 
@@ -49,10 +48,10 @@ class Reader:
         tls: SSLContext | None = None,
         token: str | None = None,
     ):
-        self.name, self.tenant, self._rows = name, tenant, Rows(chain)
-        self._nodes, self._lock = deque(Node(node, tls, token) for node in nodes), threading.Lock()
+        self.name, self.tenant = name, tenant
+        self._cluster, self._lock = Cluster(nodes, tls, token, chain), threading.Lock()
         self._row = self._absent = ReaderRow(name=name, revision=0, periods=[])
-        self._decided_s, self._asked_s, self._failure = 0.0, 0.0, "no node is named"
+        self._decided_s, self._asked_s, self._failure = 0.0, 0.0, "the newest state is too old"
 
     def cipher_for(self, event):
         """Returns a function that encrypts the event's present payload, and takes the event once it has its number."""
@@ -76,7 +75,7 @@ class Reader:
             ensure(
                 is_recent,
                 "reader.no_key",
-                f"no node proves recent keys of the reader {self.name}; {self._failure}",
+                f"the reader {self.name} has no recent keys: {self._failure}",
             )
         ensure(
             key is not None,
@@ -96,22 +95,18 @@ class Reader:
         return next(keys, None)
 
     def _refresh(self, now_s: float) -> None:
-        for _ in range(len(self._nodes)):
-            try:
-                began_s = time.monotonic()
-                self._fetch(self._nodes[0], now_s)
-                if time.monotonic() - began_s > SLOW_S:
-                    self._nodes.rotate(-1)
-                break
-            except BAD_ANSWER as error:
-                self._failure = f"{self._nodes[0].address}: {error}"
-                self._nodes.rotate(-1)
+        try:
+            answer = self._cluster.read_recent("the keys", self._fetch)
+            # If this machine's clock is slow, the keys still expire on time.
+            decided_s = min(answer.decision.time_us / 1e6, now_s - answer.age_s)
+            self._row, self._decided_s = answer.value, max(self._decided_s, decided_s)
+        except OSError as error:
+            self._failure = str(error)
         self._asked_s = time.monotonic()
 
-    def _fetch(self, node: Node, now_s: float) -> None:
+    def _fetch(self, node: Node) -> tuple[ReaderRow, Decision]:
         key = READERS_SPACE + f"{self.tenant}\0{self.name}".encode()
-        value, decision = self._rows.read(node, f"reader/{self.name}", self.tenant, key, now_s)
-        decided_s = decision.time_us / 1e6
+        value, decision = node.row(f"reader/{self.name}", self.tenant, key)
         row = self._absent if value is None else decode_canonical(ReaderRow, value)
         ensure(row.revision >= self._row.revision, "state_proof.height", "the state is old; check the node")
-        self._row, self._decided_s = row, max(self._decided_s, decided_s)
+        return row, decision

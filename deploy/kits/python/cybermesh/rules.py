@@ -12,13 +12,14 @@ from functools import partial
 from urllib.parse import quote
 
 from . import cbor
+from .cluster import AGE_S_MAX
 from .consensus import Decision
 from .follower import UNREACHABLE, Follower, Gap
 from .kafka import Partitions
 from .limits import KIB
 from .messages import RuleRecord, parse
-from .nodes import AGE_S_MAX, BAD_ANSWER, Node, from_base64
-from .refusal import ensure
+from .nodes import Node, from_base64
+from .refusal import Refusal, ensure
 from .state import EntryProof, SubtreeList
 
 START, CHANGE = "start", "change"
@@ -63,6 +64,7 @@ class RuleUpdate:
 
     `cause` is `start` for the first list, `change` for a change, and otherwise the cause of a `Gap`, with its `note`.
     The cause `unreachable` comes without rules, and every other gap with a new list.
+    `stale_s` is 0, unless the chain seems to have stopped. It is then the age of the list in seconds.
     """
 
     height: int
@@ -70,6 +72,7 @@ class RuleUpdate:
     is_whole: bool
     rules: list[Rule]
     note: str = ""
+    stale_s: float = 0.0
 
 
 def follow_rules(follower: Follower, scope: str) -> Generator[RuleUpdate, None, None]:
@@ -79,8 +82,10 @@ def follow_rules(follower: Follower, scope: str) -> Generator[RuleUpdate, None, 
     cause, note = START, ""
     with closing(Partitions(follower.settings)) as kafka:
         while True:
-            rules = follower.start_now(kafka, f"the rules of {scope}", partial(_listed, scopes))
-            yield RuleUpdate(follower.height, cause, True, rules, note)
+            listed = follower.start_now(kafka, f"the rules of {scope}", partial(_listed, scopes))
+            yield RuleUpdate(
+                follower.height, cause, True, listed.value, note, listed.age_s if listed.is_old else 0.0
+            )
 
             for record in follower.follow(kafka):
                 if not isinstance(record, Gap):
@@ -130,7 +135,7 @@ def _of_row(key: bytes, value: bytes) -> Rule:
         name or "",
     )
     # A later protocol version may change the explanation, and the rule is valid without it.
-    with suppress(*BAD_ANSWER, AttributeError):
+    with suppress(Refusal, ValueError, LookupError, TypeError, AttributeError):
         _, reason, _, _, _, cause, *_ = cbor.decode(explanation)
         policy, clause = ("/".join(cause[0]), cause[2]) if cause else ("", "")
         return replace(rule, policy=policy, clause=clause, reason=reason.decode())
