@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use cybermesh_client::Nodes;
+use cybermesh_client::Cluster;
 use cybermesh_kafka::{Connection, KafkaError};
 use cybermesh_service::Failure;
 use tokio::sync::mpsc;
@@ -31,7 +31,7 @@ pub struct Settings {
 pub(crate) struct Bridge<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) metrics: &'a Arc<Metrics>,
-    pub(crate) nodes: Arc<Nodes>,
+    pub(crate) cluster: Cluster,
     /// Each member keeps a clone until it has left its group.
     pub(crate) members: &'a mpsc::Sender<()>,
 }
@@ -40,7 +40,7 @@ impl Bridge<'_> {
     /// Returns the name of a group. The name has the chain's hash, so a new chain inherits no
     /// offsets.
     pub(crate) fn group(&self, direction: Direction) -> String {
-        let chain = self.nodes.cluster().chain.0.to_string();
+        let chain = self.cluster.chain.0.to_string();
         format!("{}.{}.{chain:.8}", self.settings.group, direction.name())
     }
 }

@@ -112,7 +112,7 @@ impl Letter {
 enum Step {
     Answered {
         job: Job,
-        delivery: Delivery,
+        delivery: Delivery<Vec<Number>>,
         is_late: bool,
     },
     JobDue(Job),
@@ -179,11 +179,7 @@ impl<'a> Assignment<'a> {
 
     fn on_record(&mut self, tp: TopicPartition, record: Record) {
         let position = (tp, record.offset);
-        match Content::of(
-            &position.0.topic,
-            &record,
-            self.bridge.nodes.cluster().chain,
-        ) {
+        match Content::of(&position.0.topic, &record, self.bridge.cluster.chain) {
             Ok(Content::Motion(motion)) => {
                 if self.backlog.open(&position, record.memory_size()) {
                     self.motions.push_back((position.clone(), record, motion));
@@ -263,10 +259,9 @@ impl<'a> Assignment<'a> {
         }
     }
 
-    fn on_delivery(&mut self, mut job: Job, delivery: Delivery) {
+    fn on_delivery(&mut self, mut job: Job, delivery: Delivery<Vec<Number>>) {
         match delivery {
-            Delivery::Used(numbers) => self.on_used(job, &numbers),
-            Delivery::Applied => self.finish(&job.position),
+            Delivery::Decided(numbers) => self.on_used(job, &numbers),
             Delivery::Refused(refusal) => {
                 self.letters
                     .push(Letter::new(job.position, &job.record, &refusal))
@@ -342,12 +337,12 @@ impl<'a> Assignment<'a> {
     }
 
     fn submit(&mut self) {
-        let nodes = &self.bridge.nodes;
+        let cluster = &self.bridge.cluster;
         while let Some(job) = self.backlog.take() {
             self.running.push(Box::pin(async move {
                 let began = Instant::now();
-                let delivery = nodes
-                    .deliver_from(job.position.0.partition, &job.bundle)
+                let delivery = cluster
+                    .submit_from_partition(job.position.0.partition, &job.bundle)
                     .await;
                 Ok(Step::Answered {
                     job,
@@ -363,12 +358,14 @@ impl<'a> Assignment<'a> {
             && let Some((position, record, motion)) = self.motions.pop_front()
         {
             self.is_motion_in_flight = true;
-            let nodes = &self.bridge.nodes;
+            let cluster = &self.bridge.cluster;
             self.running.push(Box::pin(async move {
                 Ok(Step::MotionEnded(
                     position,
                     record,
-                    nodes.deliver_motion(&motion).await,
+                    cluster
+                        .submit_motion(motion.signed.id(), &motion.bytes)
+                        .await,
                 ))
             }));
         }

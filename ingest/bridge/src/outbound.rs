@@ -7,9 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use cybermesh_client::{
-    Backoff, Cluster, Detail, HeightSource, Nodes, PATIENCE, ReadHeights as _, SourceError,
-};
+use cybermesh_client::{Backoff, Cluster, Detail, ReadHeights as _, SourceError};
 use cybermesh_forward::sinks::control::{COMMITS, CONTROL, ControlSink, position_in};
 use cybermesh_forward::{
     Begin, ReadAhead, SinkFiles, SinkMetrics, SinkPosition, Task, TaskOptions, Timing,
@@ -43,7 +41,7 @@ pub async fn resend_control(
     topics: Vec<String>,
     on_progress: fn(SinkPosition),
 ) -> Result<[Height; 2], Failure> {
-    let known = crate::topics::outbound_topics(cluster.client().await?.light_client().genesis());
+    let known = crate::topics::outbound_topics(&cluster.genesis().await?);
     let known: Vec<_> = known.into_iter().map(|spec| spec.name).collect();
     if let Some(unknown) = topics.iter().find(|name| !known.contains(name)) {
         let remedy = format!("use one of: {}", known.join(", "));
@@ -53,13 +51,12 @@ pub async fn resend_control(
         ));
     }
 
-    let nodes = Arc::new(Nodes::new(cluster, PATIENCE));
     let report = move |place: &Committed| {
         if let Some(position) = position_in(place) {
             on_progress(position);
         }
     };
-    let sink = ControlSink::new(connection, nodes, Committed::default(), report);
+    let sink = ControlSink::new(connection, cluster, Committed::default(), report);
     let remedy = "remove the cause and run the command again; repeats do no harm";
     Box::pin(sink.resend(from, topics))
         .await
@@ -119,12 +116,8 @@ async fn write(bridge: &Bridge<'_>, progress: Option<watch::Sender<Progress>>) -
 
         let place = checked(bridge, place).await;
         let connection = bridge.settings.connection.clone();
-        let sink = ControlSink::new(connection, Arc::clone(&bridge.nodes), place, on_progress);
-        let source = ReadAhead::new(HeightSource::new(
-            CONTROL,
-            &bridge.nodes.preferred(),
-            Detail::Commits,
-        ));
+        let sink = ControlSink::new(connection, bridge.cluster.clone(), place, on_progress);
+        let source = ReadAhead::new(bridge.cluster.follow(CONTROL, Detail::Commits));
         Task::new(source, sink, options(bridge))
             .run(pending())
             .await;
@@ -150,7 +143,7 @@ fn options(bridge: &Bridge<'_>) -> TaskOptions {
 /// Drops a position that the chain does not have.
 async fn checked(bridge: &Bridge<'_>, mut place: Committed) -> Committed {
     match position_in(&place) {
-        Some(position) if is_certified(&bridge.nodes.preferred(), position).await => {
+        Some(position) if is_certified(&bridge.cluster, position).await => {
             tracing::info!(
                 event = "bridge_writes",
                 after_height = position.height.get()
@@ -173,7 +166,7 @@ async fn checked(bridge: &Bridge<'_>, mut place: Committed) -> Committed {
 
 async fn is_certified(cluster: &Cluster, position: SinkPosition) -> bool {
     let read_at_ms = now_ms();
-    let mut source = HeightSource::new(CONTROL, cluster, Detail::Records);
+    let mut source = cluster.follow(CONTROL, Detail::Records);
     let mut backoff = Backoff::default();
 
     loop {

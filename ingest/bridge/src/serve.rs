@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh_client::{Backoff, Client, ClientError, Cluster, Nodes};
+use cybermesh_client::{Backoff, Client, Cluster};
 use cybermesh_kafka::TopicSpec;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_service::metrics::start_alone;
@@ -58,11 +58,11 @@ pub fn serve(
         let (members, mut all_left) = mpsc::channel(1);
         let work = async {
             loop {
-                let nodes = Arc::new(Nodes::new(find()?, PROOF_INTERVAL));
+                let cluster = find()?.with_proof_interval(PROOF_INTERVAL);
                 while_connected(&Bridge {
                     settings,
                     metrics,
-                    nodes,
+                    cluster,
                     members: &members,
                 })
                 .await;
@@ -86,7 +86,7 @@ pub fn serve(
 
 async fn while_connected(bridge: &Bridge<'_>) {
     let is_connected = async || {
-        timeout(CONTACT_TIMEOUT, bridge.nodes.reach_enough())
+        timeout(CONTACT_TIMEOUT, bridge.cluster.reach_enough())
             .await
             .is_ok()
     };
@@ -97,8 +97,9 @@ async fn while_connected(bridge: &Bridge<'_>) {
     };
 
     let work = async {
-        bridge.nodes.reach_enough().await;
-        let genesis = bridge.nodes.ask(genesis_if_allowed).await;
+        bridge.cluster.reach_enough().await;
+        let cluster = &bridge.cluster;
+        let genesis = cluster.retry(|| cluster.read(genesis_if_allowed)).await;
         tokio::select! {
             never = keep_up(bridge, Direction::In, inbound_topics(&genesis)) => never,
             never = keep_up(bridge, Direction::Out, outbound_topics(&genesis)) => never,
@@ -116,7 +117,7 @@ async fn while_connected(bridge: &Bridge<'_>) {
 }
 
 /// A bridge without its rights must not take partitions from the others.
-async fn genesis_if_allowed(mut client: Client) -> Result<TrustedGenesis, ClientError> {
+async fn genesis_if_allowed(mut client: Client) -> Result<TrustedGenesis, Failure> {
     client.may_submit_and_follow().await?;
     Ok(client.light_client().genesis().clone())
 }

@@ -78,7 +78,7 @@ impl Forwarder<'_> {
             }
             prepared.push(self.prepare(settings, runtime, &registry)?);
             // Each sink starts at another node, which spreads the load.
-            self.cluster.nodes.rotate_left(1);
+            self.cluster = self.cluster.rotated(1);
         }
 
         let metrics = self
@@ -139,7 +139,7 @@ impl Forwarder<'_> {
         } else {
             Detail::Records
         };
-        let source = HeightSource::new(name, &self.cluster, detail);
+        let source = self.cluster.follow(name, detail);
 
         let options = TaskOptions {
             files,
@@ -156,15 +156,7 @@ impl Forwarder<'_> {
 /// Refuses a key with which consumers would reject every envelope. Without an answer from a node,
 /// the sink starts.
 async fn check_registration(cluster: &Cluster, sink: &str, kid: Kid) -> Result<(), Failure> {
-    let ask = async {
-        Ok::<_, Failure>(
-            cluster
-                .client()
-                .await?
-                .row(RowName::Key(kid).key(), 0)
-                .await?,
-        )
-    };
+    let ask = cluster.row(RowName::Key(kid).key());
     let late = |_| Err(Failure::new(Exit::Unhealthy, "no node answered in time"));
     let proven_row = match tokio::time::timeout(KEY_CHECK_MAX, ask)
         .await

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh_client::submitter::{StreamState, first_recent_state};
+use cybermesh_client::submitter::{StreamState, recent_state};
 use cybermesh_client::{Counter, DECISION_AGE_MS_MAX, KeySigner, RejectClauses};
 use cybermesh_proto::reader::Reader;
 use cybermesh_service::Failure;
@@ -96,7 +96,7 @@ impl Key {
                 .as_ref()
                 .map_or(0, |known| known.decided_at_ms)
         };
-        match first_recent_state(&self.signer, 0).await {
+        match recent_state(&self.signer, 0).await {
             Ok(state) if state.decided_at_ms < known_ms() => {}
             Ok(state) => drop(self.proven.send_replace(Some(Arc::new(state)))),
             Err(error) => tracing::debug!(event = "gateway_policies_unread", %error),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cybermesh_client::schedule::{Periods, Schedule};
-use cybermesh_client::{KeySigner, UnsignedEvent, read_row, send, sign_bundle};
+use cybermesh_client::{KeySigner, UnsignedEvent, read_row, sign_bundle};
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::RowName;
 use cybermesh_proto::consensus::ItemKind;
@@ -107,12 +107,8 @@ impl<'a> Reporter<'a> {
     /// Updates the parameters, and gets one report applied. Returns whether it shows the source as
     /// behind.
     async fn report(&self, parameters: &mut Parameters) -> Result<bool, Failure> {
-        let cluster = self.signer.cluster.beginning_at(None);
-        let row = cluster
-            .client()
-            .await?
-            .row(RowName::Parameters.key(), 0)
-            .await?;
+        let cluster = &self.signer.cluster;
+        let row = cluster.row(RowName::Parameters.key()).await?;
         *parameters = parameters_or(row.proof.value.as_ref().map(Blob::as_slice), *parameters);
 
         let Counts {
@@ -149,19 +145,9 @@ impl<'a> Reporter<'a> {
         let event = UnsignedEvent::new(event, self.signer.kid(), 0, 1).map_err(unapplied)?;
         let signer = Arc::clone(self.signer);
         let bundle = blocking(move || sign_bundle(&signer.keys, [event.bytes])).await??;
-        let item = ItemKind::Event.item(bundle);
-        let item =
-            item.ok_or_else(|| unapplied(Refusal::new(Code::WireTooLarge, "it exceeds an item")))?;
 
         let within = Duration::from_millis(periods(parameters).receipt_wait_ms());
-        let sent = send(
-            &cluster.channels,
-            &cluster.nodes,
-            cluster.chain,
-            &item,
-            within,
-        )
-        .await?;
+        let sent = cluster.submit(ItemKind::Event, bundle, within).await?;
         match sent.proven.verified.outcome {
             outcome if outcome == Code::AgentApplied => Ok(unread_age_ms > parameters.max_age_ms),
             outcome => Err(unapplied(outcome.refusal("the report"))),

@@ -7,12 +7,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh_client::ClientError;
+use cybermesh_client::Cluster;
 use cybermesh_client::schedule::Schedule;
 use cybermesh_model::rows::RuleAction;
 use cybermesh_proto::message::{Enforcement, EnforcementFailure};
 use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Height};
+use cybermesh_service::Failure;
 use cybermesh_service::time::now_ms;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -64,17 +65,17 @@ pub(crate) struct Enforcer {
     checked: Instant,
     started: Instant,
     schedule: Schedule,
-    /// The index of the node that gets the next acknowledgement.
-    node: usize,
+    /// The nodes, in the order in which they get acknowledgements.
+    cluster: Cluster,
     signed_ms: u64,
     /// A due statement that waits for the files, with the time at which the outputs got its rules.
     unwritten: Option<(Instant, Enforcement)>,
     /// The one acknowledgement that may be on its way.
-    sending: JoinSet<(Acknowledgement, Result<(), ClientError>)>,
+    sending: JoinSet<(Acknowledgement, Result<String, Failure>)>,
 }
 
 impl Enforcer {
-    pub(crate) fn new(parts: Parts, node: usize) -> Self {
+    pub(crate) fn new(parts: Parts, cluster: Cluster) -> Self {
         let started = Instant::now();
         Self {
             parts,
@@ -83,7 +84,7 @@ impl Enforcer {
             checked: started,
             started,
             schedule: Schedule::default(),
-            node,
+            cluster,
             signed_ms: 0,
             unwritten: None,
             sending: JoinSet::new(),
@@ -278,7 +279,6 @@ impl Enforcer {
         self.signed_ms = now_ms().max(self.signed_ms.saturating_add(1));
 
         let acknowledgement = Acknowledgement {
-            node: member.membership.ticket.nodes[self.node].clone(),
             enforcement: Enforcement {
                 height: written.height,
                 changed_height: written.changed_height,
@@ -291,38 +291,40 @@ impl Enforcer {
             wait_ms: self.parts.followed.borrow().periods.receipt_wait_ms(),
         };
 
+        let cluster = self.cluster.clone();
         self.sending.spawn(async move {
-            let result = acknowledgement.send(&member).await;
+            let result = Box::pin(acknowledgement.send(&cluster, &member)).await;
             (acknowledgement, result)
         });
     }
 
-    fn on_sent(&mut self, sent: Acknowledgement, result: Result<(), ClientError>) {
+    fn on_sent(&mut self, sent: Acknowledgement, result: Result<String, Failure>) {
         let outcomes = &self.parts.metrics.acknowledgements;
-        let Err(error) = result else {
-            let height = sent.enforcement.height;
-            tracing::debug!(event = "agent_acknowledged", node = %sent.node.name, height = height.get());
-            outcomes
-                .with_label_values(&[Code::AgentApplied.name()])
-                .inc();
-            self.parts
-                .status
-                .send_modify(|status| status.acknowledged = Some((height, now_ms())));
-            return self.schedule.applied(sent.enforcement, self.uptime_ms());
+        let error = match result {
+            Ok(node) => {
+                let height = sent.enforcement.height;
+                tracing::debug!(event = "agent_acknowledged", node, height = height.get());
+                outcomes
+                    .with_label_values(&[Code::AgentApplied.name()])
+                    .inc();
+                self.parts
+                    .status
+                    .send_modify(|status| status.acknowledged = Some((height, now_ms())));
+                return self.schedule.applied(sent.enforcement, self.uptime_ms());
+            }
+            Err(error) => error,
         };
 
         let (code, cause) = describe(&error);
         // A restarted agent does not know how recent its last acknowledgement is.
         if code == Code::AgentTooOften.name() {
-            tracing::debug!(event = "agent_not_acknowledged", node = %sent.node.name, code, cause);
+            tracing::debug!(event = "agent_not_acknowledged", code, cause);
         } else {
-            tracing::warn!(event = "agent_not_acknowledged", node = %sent.node.name, code, cause);
+            tracing::warn!(event = "agent_not_acknowledged", code, cause);
         }
 
         outcomes.with_label_values(&[code]).inc();
         self.schedule.failed(self.uptime_ms());
-        // No refusal has a proof, so each failure moves on to the next node.
-        self.node = (self.node + 1) % self.parts.member.membership.ticket.nodes.len();
     }
 
     fn uptime_ms(&self) -> u64 {
@@ -467,7 +469,8 @@ mod tests {
             followed,
             stored,
         };
-        let mut enforcer = Enforcer::new(parts, 0);
+        let cluster = parts.member.cluster().unwrap();
+        let mut enforcer = Enforcer::new(parts, cluster);
         assert!(enforcer.step().now_or_never().is_none() && enforcer.active.is_none());
         assert!(writer.has_changed().unwrap() && *writer.borrow() == set);
     }

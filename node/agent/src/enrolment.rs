@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{Request, StatusCode, header};
-use cybermesh_client::{Backoff, ClientError};
-use cybermesh_proto::consensus::quorum;
+use cybermesh_client::{ClientError, Cluster, Delivery, Endpoint, Vote};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::body::read_body;
@@ -17,11 +16,11 @@ use cybermesh_service::logs::shortened;
 use cybermesh_service::{Exit, Failure};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::home::Home;
 use crate::membership::{Member, Membership, Name};
-use crate::ticket::{Ticket, TicketNode};
+use crate::ticket::Ticket;
 
 /// A node gets 15 s to decide an enrolment. The next node then finds it decided, or submits it
 /// again.
@@ -44,59 +43,43 @@ struct Problem {
     detail: String,
 }
 
-/// The last answer of each node to the enrolment, if that answer was a refusal which time does not
-/// change.
-pub(crate) struct Refusals(Vec<Option<Refusal>>);
+/// Submits the enrolment until enough nodes accept or refuse it. `cluster` has no login.
+pub(crate) async fn submit(cluster: &Cluster, membership: &Membership) -> Result<(), Failure> {
+    match cluster
+        .submit_to(|node| vote(cluster, membership, node))
+        .await
+    {
+        Delivery::Decided(()) => Ok(()),
+        Delivery::Busy => Err(Failure::unhealthy("the nodes are busy", "try again")),
+        Delivery::Refused(refusal) => Err(Failure {
+            because: Some(refusal),
+            ..Failure::new(
+                Exit::Access,
+                format!("the nodes refuse to enrol {}", membership.path),
+            )
+        }),
+    }
+}
 
-impl Refusals {
-    pub(crate) fn new(nodes: usize) -> Self {
-        Self(vec![None; nodes])
+async fn vote(
+    cluster: &Cluster,
+    membership: &Membership,
+    node: Endpoint,
+) -> Result<Vote<()>, ClientError> {
+    let unreachable = |cause: String| ClientError::unreachable(&node.name, cause);
+    let answer = timeout(ANSWER_TIMEOUT, post(cluster, membership, &node)).await;
+    let (status, body) =
+        answer.map_err(|_| unreachable("the enrolment got no answer in time".into()))??;
+    if status.is_success() {
+        return Ok(Vote::reported(()));
     }
 
-    /// Fails if a quorum of the nodes has refused the enrolment with one code.
-    pub(crate) fn check(&self, path: &str) -> Result<(), Failure> {
-        let quorum = self.0.len() - quorum::faults(self.0.len());
-        let refusals = || self.0.iter().flatten();
-        let is_agreed = |refusal: &&Refusal| {
-            refusals()
-                .filter(|other| other.code == refusal.code)
-                .count()
-                >= quorum
-        };
-        let Some(refusal) = refusals().find(is_agreed) else {
-            return Ok(());
-        };
-        let what = format!("the nodes refuse to enrol {path}");
-        Err(Failure {
-            exit: Exit::Access,
-            what,
-            because: Some(refusal.clone()),
-            remedy: None,
-        })
+    let refusal =
+        refusal_in(&body).ok_or_else(|| unreachable(format!("the enrolment got {status}")))?;
+    if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS {
+        return Ok(Vote::refused(refusal));
     }
-
-    /// Sends the enrolment to the node with this index, and notes the answer.
-    pub(crate) async fn ask(
-        &mut self,
-        membership: &Membership,
-        index: usize,
-    ) -> Result<(), ClientError> {
-        let node = &membership.ticket.nodes[index];
-        self.0[index] = None;
-        let unreachable = |cause: String| ClientError::unreachable(&node.name, cause);
-        let answer = timeout(ANSWER_TIMEOUT, post(membership, node)).await;
-        let (status, body) =
-            answer.map_err(|_| unreachable("the enrolment got no answer in time".into()))??;
-        if status.is_success() {
-            return Ok(());
-        }
-        let refusal =
-            refusal_in(&body).ok_or_else(|| unreachable(format!("the enrolment got {status}")))?;
-        if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS {
-            self.0[index] = Some(refusal.clone());
-        }
-        Err(ClientError::refused(&node.name, refusal))
-    }
+    Err(ClientError::refused(&node.name, refusal))
 }
 
 /// Explains the refused enrolment of an agent that the nodes once knew.
@@ -119,8 +102,9 @@ fn refusal_in(body: &[u8]) -> Option<Refusal> {
 }
 
 async fn post(
+    cluster: &Cluster,
     membership: &Membership,
-    node: &TicketNode,
+    node: &Endpoint,
 ) -> Result<(StatusCode, Vec<u8>), ClientError> {
     let tenant = utf8_percent_encode(tenant_of(&membership.path), NON_ALPHANUMERIC);
     let body = serde_json::json!({ "bundle": membership.enrolment }).to_string();
@@ -128,9 +112,10 @@ async fn post(
         .header(header::CONTENT_TYPE, "application/json")
         .body(Body::from(body))
         .map_err(|error| ClientError::unsent(Refusal::new(Code::ApiArgument, error.to_string())))?;
-    let channels = membership.ticket.channels().map_err(ClientError::unsent)?;
-    let (head, body) = channels
-        .request(&node.name, &node.http, request)
+    let address = node.http.as_deref().unwrap_or_default();
+    let (head, body) = cluster
+        .channels()
+        .request(&node.name, address, request)
         .await?
         .into_parts();
     match read_body(body, ANSWER_BYTES_MAX).await {
@@ -149,19 +134,17 @@ pub async fn enrol(
     let home = Home::create(home)?;
     let _lock = home.lock().await?;
     let mut member = Member::join(&home, ticket, Name::exactly(name), attributes)?;
-    let mut refusals = Refusals::new(ticket.info.nodes.len());
-    let mut backoff = Backoff::default();
-    let deadline = Instant::now() + ENROL_TIMEOUT;
-    for node in (0..ticket.info.nodes.len()).cycle() {
-        let Err(error) = refusals.ask(&member.membership, node).await else {
-            break;
-        };
-        refusals.check(&member.membership.path)?;
-        if Instant::now() >= deadline {
-            return Err(error.into());
-        }
-        backoff.wait().await;
-    }
+    let cluster = member.cluster_without_login()?;
+    let submitted = timeout(ENROL_TIMEOUT, submit(&cluster, &member.membership)).await;
+    submitted.map_err(|_| {
+        let what = format!(
+            "the outcome is unknown: too few nodes have confirmed the enrolment of {}",
+            member.membership.path
+        );
+        Failure::new(Exit::OutcomeUnknown, what).with_remedy(
+            "check the way to the nodes, and run the command again; it enrols only once",
+        )
+    })??;
     member.confirm(&home)?;
     Ok(member.membership.path)
 }
@@ -171,21 +154,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn agent_gives_up_only_when_a_quorum_names_one_code() {
-        let mut refusals = Refusals::new(4);
-        let mut refuse = |node, code| {
-            refusals.0[node] = Some(Refusal::new(code, ""));
-            refusals
-                .check("acme/a")
-                .err()
-                .and_then(|failure| failure.refusal_code())
-        };
-        assert_eq!(refuse(0, Code::TicketUsedUp), None);
-        assert_eq!(refuse(0, Code::TicketUsedUp), None);
-        assert_eq!(refuse(1, Code::TicketUsedUp), None);
-        assert_eq!(refuse(2, Code::TicketExpired), None);
-        assert_eq!(refuse(3, Code::TicketUsedUp), Some(Code::TicketUsedUp));
-        let failure = removed("acme/a", &refusals.check("acme/a").unwrap_err());
+    fn refused_enrolment_of_a_known_agent_means_that_it_was_removed() {
+        let refused = ClientError::refused("node-1", Refusal::new(Code::TicketUsedUp, ""));
+        let failure = removed("acme/a", &refused.into());
         assert!(failure.what.starts_with("acme/a was removed"), "{failure}");
         assert_eq!(failure.refusal_code(), Some(Code::AgentUnknown));
     }

@@ -1,35 +1,41 @@
-//! Follows one node at a time, and takes the next node when that one fails, lies, falls silent or
-//! has old proofs.
+//! Follows the rows of the agent from a node that is up to date.
 //!
-//! Every new stream asks only for the changes since the agent's height. A node that the agent has
-//! left for a fault rests for up to 30 s. When all nodes have old proofs, the chain stands still,
-//! and the agent stays a minute with each.
+//! [`Cluster::read`] chooses the node by the first proof of its stream. The agent leaves that node
+//! when it fails, lies or falls silent, or when another node proves a height that the stream lacks.
+//! Every new stream asks only for the changes since the agent's height.
 
 use std::convert::Infallible;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use cybermesh_api::pb::agent_update::Part;
 use cybermesh_api::pb::{AgentStatus, Proven, SubtreeUpdate};
 use cybermesh_client::schedule::Periods;
-use cybermesh_client::{AgentStream, Backoff, Client, ClientError};
+use cybermesh_client::{
+    AGE_MS_MAX, AgentStream, Backoff, Client, ClientError, Cluster, Notice, behind,
+};
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::{Code, Refusal};
-use cybermesh_service::Failure;
 use cybermesh_service::logs::shortened;
+use cybermesh_service::process::lock;
 use cybermesh_service::time::{format_duration, now_ms};
+use cybermesh_service::{Exit, Failure};
 use cybermesh_verify::EpochMemory;
 use prost::Message as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::enrolment::{Refusals, removed};
+use crate::enrolment::{self, removed};
 use crate::follower::{Follower, RuleSet};
 use crate::home::{Home, log_failed_save};
 use crate::membership::{Member, Membership};
 use crate::metrics::Metrics;
-use crate::ticket::TicketNode;
 
-/// A node gets 10 s to open the stream.
+/// A node gets 10 s for the first proof of its stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// After 15 s without enough confirmations of its enrolment, the agent tries its login anyway. It
+/// may reach only one node.
+const ENROL_TIMEOUT: Duration = Duration::from_secs(15);
 /// A node sends a round every 15 s, and gets 10 s more.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(25);
 /// A download gets a further second for each 64 KiB. The follower bounds the rows by the proven
@@ -37,18 +43,19 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(25);
 const DOWNLOAD_BYTES_PER_SECOND: u64 = 64 * 1024;
 /// A round takes at most 360 s with all its downloads. An honest node gives up a minute earlier.
 const ROUND_TIMEOUT_MAX: Duration = Duration::from_secs(360);
-/// A proof is old after 60 s. An idle chain makes a block every 10 s, and a failed leader costs 15
+/// The agent reports a problem when its proof is 60 s old. An idle chain makes a block every 10 s, and a failed leader costs 15
 /// s.
 const PROOF_AGE_MAX_MS: u64 = 60_000;
 /// A proof may be dated 60 s ahead. A clock that is further behind would take old proofs for fresh
 /// ones.
 const PROOF_AHEAD_MAX_MS: u64 = 60_000;
-/// While no node has a fresh proof, the agent stays 60 s with each node.
-const STALLED_STAY: Duration = Duration::from_secs(60);
-/// A node rests 1 s after its first fault, and twice as long after each further one.
-const REST_MIN: Duration = Duration::from_secs(1);
-/// A node rests at most 30 s.
-const REST_MAX: Duration = Duration::from_secs(30);
+/// An honest node sends a height at once if it is 9 s later than the last one that it has sent.
+const LAG_MS_MAX: u64 = 9000;
+/// A stream has 2 s for a height that another node has proven. This is also the first pause between
+/// two comparisons, and between two attempts that every node has refused.
+const GRACE: Duration = Duration::from_secs(2);
+/// Those pauses double up to 30 s, so that a fleet doesn't swamp a cluster in trouble.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// What the link knows.
 #[derive(Clone, Default)]
@@ -60,13 +67,6 @@ pub(crate) struct Followed {
     pub(crate) problem: Option<String>,
     pub(crate) reachability: Option<String>,
     pub(crate) periods: Periods,
-}
-
-/// The agent's experience with one node.
-#[derive(Clone, Copy)]
-struct NodeHistory {
-    rests_until: Instant,
-    next_rest: Duration,
 }
 
 /// The time that a node has for its next round.
@@ -90,26 +90,60 @@ impl Deadline {
 }
 
 /// One open stream.
-struct Visit<'a> {
-    node: &'a TicketNode,
+struct Visit {
     client: Client,
-    began: Instant,
+    stream: AgentStream,
     deadline: Deadline,
+    /// The decision of the round that is under way.
+    round: Option<Decision>,
+    /// The decision of the last complete round, while no other round is under way.
+    settled: watch::Sender<Option<Decision>>,
     /// The time of the first fresh proof.
     fresh_since: Option<Instant>,
+}
+
+/// The beginning of a stream.
+struct Opened {
+    client: Client,
+    stream: AgentStream,
+    status: Option<AgentStatus>,
+    decision: Decision,
+}
+
+/// Tells the log, the metrics and the agent's status why a node was left.
+#[derive(Clone)]
+struct Reporter {
+    followed: watch::Sender<Followed>,
+    metrics: Metrics,
+}
+
+impl Reporter {
+    fn count(&self, node: &str, failure: &Failure) {
+        let (code, cause) = describe(failure);
+        tracing::warn!(event = "agent_left_node", node, code, cause);
+        self.metrics.node_failures.with_label_values(&[code]).inc();
+    }
+
+    /// Reports that the agent has no stream.
+    fn disconnected(&self, node: &str, failure: &Failure) {
+        self.count(node, failure);
+        self.metrics.connected.set(0);
+        let (code, cause) = describe(failure);
+        self.followed.send_modify(|followed| {
+            followed.node = None;
+            followed.problem = Some(format!("{node}: {code}: {cause}"));
+        });
+    }
 }
 
 /// The agent's connection to the cluster.
 pub(crate) struct Link {
     home: Home,
     member: Member,
+    cluster: Cluster,
     follower: Follower,
     epochs: EpochMemory,
-    refusals: Refusals,
-    followed: watch::Sender<Followed>,
-    metrics: Metrics,
-    /// The number of nodes that the agent has left for old proofs since the last fresh proof.
-    old_visits: usize,
+    reporter: Reporter,
     /// Whether the present node has sent fresh proofs for a while.
     has_served: bool,
 }
@@ -122,120 +156,151 @@ impl Link {
         epochs: EpochMemory,
         followed: watch::Sender<Followed>,
         metrics: Metrics,
-    ) -> Self {
-        let refusals = Refusals::new(member.membership.ticket.nodes.len());
-        Self {
+    ) -> Result<Self, Failure> {
+        let reporter = Reporter { followed, metrics };
+        let for_notices = reporter.clone();
+        let cluster = member.cluster()?.on_notice(move |notice| match notice {
+            Notice::Skipped { node, why } => for_notices.count(node, why),
+            _ => notice.log(),
+        });
+        Ok(Self {
             home,
             member,
+            cluster,
             follower,
             epochs,
-            refusals,
-            followed,
-            metrics,
-            old_visits: 0,
+            reporter,
             has_served: false,
+        })
+    }
+
+    /// Follows one node after another, until the nodes agree to refuse the agent.
+    pub(crate) async fn run(mut self) -> Result<(), Failure> {
+        let mut must_enrol = !self.member.membership.enrolled;
+        let mut backoff = Backoff::default();
+        let mut pause = GRACE;
+        let mut failures = 0;
+        loop {
+            if must_enrol {
+                Box::pin(self.enrol()).await?;
+            }
+            let failure = Box::pin(self.visit()).await;
+            must_enrol = failure.refusal_code() == Some(Code::AgentUnknown);
+
+            failures += 1;
+            if std::mem::take(&mut self.has_served) {
+                (backoff, pause, failures) = (Backoff::default(), GRACE, 1);
+            }
+            // The end of an outage should show at once. Refusals and lies cost more to repeat.
+            if failure.exit == Exit::Unhealthy || failures <= self.cluster.nodes().len() {
+                backoff.wait().await;
+            } else {
+                wait(&mut pause).await;
+            }
         }
     }
 
-    /// Follows the nodes in turn, beginning with the one at `first`, until they agree to refuse the
-    /// agent.
-    pub(crate) async fn run(mut self, first: usize) -> Result<(), Failure> {
-        let nodes = self.member.membership.ticket.nodes.clone();
-        let fresh = NodeHistory {
-            rests_until: Instant::now(),
-            next_rest: REST_MIN,
-        };
-        let mut histories = vec![fresh; nodes.len()];
-        let mut backoff = Backoff::default();
-        for (index, node) in nodes.iter().enumerate().cycle().skip(first) {
-            if histories
-                .iter()
-                .all(|history| history.rests_until > Instant::now())
-            {
-                backoff.wait().await;
-            }
-            let history = &mut histories[index];
-            if history.rests_until > Instant::now() {
-                continue;
-            }
-
-            let Err(error) = self.visit(index, node).await;
-            self.leave(node, &error);
-            let Membership { path, enrolled, .. } = &self.member.membership;
-            // An enrolled agent sends its enrolment only to a node that has answered
-            // `agent.unknown`.
-            self.refusals
-                .check(path)
-                .map_err(|why| if *enrolled { removed(path, &why) } else { why })?;
-            if std::mem::take(&mut self.has_served) {
-                *history = fresh;
-                backoff = Backoff::default();
-            }
-
-            if !error.is_outage() {
-                history.rests_until = Instant::now() + history.next_rest;
-                history.next_rest = (history.next_rest * 2).min(REST_MAX);
-            }
-            backoff.wait().await;
+    async fn enrol(&self) -> Result<(), Failure> {
+        let membership @ Membership { path, enrolled, .. } = &self.member.membership;
+        let cluster = self.member.cluster_without_login()?;
+        match timeout(ENROL_TIMEOUT, enrolment::submit(&cluster, membership)).await {
+            Ok(Ok(())) => tracing::info!(event = "agent_enrolled", %path),
+            Ok(Err(why)) if *enrolled => return Err(removed(path, &why)),
+            Ok(Err(why)) => return Err(why),
+            Err(_elapsed) => {}
         }
         Ok(())
     }
 
-    /// Follows a node, and enrols first if no node has confirmed the agent or this node does not
-    /// know it.
-    async fn visit(&mut self, index: usize, node: &TicketNode) -> Result<Infallible, ClientError> {
-        if self.member.membership.enrolled {
-            let Err(error) = self.follow(node).await;
-            if error.refusal_code() != Some(Code::AgentUnknown) {
-                return Err(error);
+    /// Opens a stream, follows it, and returns the reason why it has ended.
+    async fn visit(&mut self) -> Failure {
+        let opened = match self.open().await {
+            Ok(opened) => opened,
+            Err(failure) => {
+                self.reporter.disconnected("all nodes", &failure);
+                return failure;
             }
-            self.leave(node, &error);
-        }
-        self.refusals.ask(&self.member.membership, index).await?;
-        tracing::info!(event = "agent_enrolled", path = %self.member.membership.path, node = %node.name);
+        };
         log_failed_save(self.member.confirm(&self.home));
-        self.follow(node).await
+
+        let node = opened.client.name().to_owned();
+        let (settled, watched) = watch::channel(None);
+        let cluster = self.cluster.clone();
+        let failure = tokio::select! {
+            Err(error) = self.follow(opened, settled) => error.into(),
+            lag_ms = until_behind(&cluster, watched) => behind(&node, lag_ms),
+        };
+        self.cluster.demote(&node);
+        self.reporter.disconnected(&node, &failure);
+        failure
     }
 
-    async fn follow(&mut self, node: &TicketNode) -> Result<Infallible, ClientError> {
-        let began = Instant::now();
-        let opened = timeout(OPEN_TIMEOUT, self.open(node)).await;
-        let (client, mut stream) =
-            opened.map_err(|_| silent(node, "the stream did not open in time"))??;
-        let deadline = Deadline::start();
+    async fn open(&mut self) -> Result<Opened, Failure> {
+        let since_height = self.follower.restart();
+        let path = &self.member.membership.path;
+        let known = &self.epochs;
+        let longest = &Mutex::new(known.clone());
+        let query = |mut client: Client| async move {
+            client.remember(known)?;
+            let opened = timeout(OPEN_TIMEOUT, first_proof(&mut client, path, since_height)).await;
+
+            let epochs = client.light_client().memory();
+            let mut longest = lock(longest);
+            if epochs.ends.len() > longest.ends.len() {
+                *longest = epochs;
+            }
+            Ok(opened.map_err(|_| silent(&client, "the stream did not open in time"))??)
+        };
+        let opened = self.cluster.read(query).await;
+
+        let epochs = match &opened {
+            Ok(opened) => opened.client.light_client().memory(),
+            Err(_) => lock(longest).clone(),
+        };
+        self.remember(epochs);
+        opened
+    }
+
+    /// Stores newer epochs. An epoch change retires keys, even if the decisions after it stay
+    /// unproven.
+    fn remember(&mut self, epochs: EpochMemory) {
+        if epochs.ends.len() > self.epochs.ends.len() {
+            tracing::info!(event = "agent_epoch", epoch = epochs.ends.len());
+            log_failed_save(self.home.save_epochs(&epochs));
+            self.epochs = epochs;
+        }
+    }
+
+    async fn follow(
+        &mut self,
+        opened: Opened,
+        settled: watch::Sender<Option<Decision>>,
+    ) -> Result<Infallible, ClientError> {
         let mut visit = Visit {
-            node,
-            client,
-            began,
-            deadline,
+            client: opened.client,
+            stream: opened.stream,
+            deadline: Deadline::start(),
+            round: None,
+            settled,
             fresh_since: None,
         };
+        if let Some(status) = &opened.status {
+            self.on_status(status);
+        }
+        self.begin_round(&mut visit, opened.decision)?;
+
         loop {
-            let received =
-                timeout_at(visit.deadline.at(), self.receive(&mut visit, &mut stream)).await;
-            received.map_err(|_| silent(node, "no complete round came in time"))??;
+            let received = timeout_at(visit.deadline.at(), self.receive(&mut visit)).await;
+            received.map_err(|_| silent(&visit.client, "no complete round came in time"))??;
             // A timeout does not end a stream that is always ready.
             if Instant::now() > visit.deadline.at() + ROUND_TIMEOUT {
-                return Err(silent(node, "the messages complete no round"));
+                return Err(silent(&visit.client, "the messages complete no round"));
             }
         }
     }
 
-    async fn open(&mut self, node: &TicketNode) -> Result<(Client, AgentStream), ClientError> {
-        let mut client = self.member.connect(node).await?;
-        client.remember(&self.epochs)?;
-        let stream = client
-            .agent_events(&self.member.membership.path, self.follower.restart())
-            .await?;
-        Ok((client, stream))
-    }
-
-    async fn receive(
-        &mut self,
-        visit: &mut Visit<'_>,
-        stream: &mut AgentStream,
-    ) -> Result<(), ClientError> {
-        match stream.next().await?.part {
+    async fn receive(&mut self, visit: &mut Visit) -> Result<(), ClientError> {
+        match visit.stream.next().await?.part {
             Some(Part::Agent(status)) => self.on_status(&status),
             Some(Part::Decision(proven)) => self.on_decision(visit, &proven).await?,
             Some(Part::Subtree(page)) => self.on_page(visit, page)?,
@@ -248,86 +313,154 @@ impl Link {
     }
 
     fn on_status(&self, status: &AgentStatus) {
-        self.followed.send_modify(|followed| {
+        self.reporter.followed.send_modify(|followed| {
             followed.reachability = Some(shortened(&status.reachability));
             followed.periods = Periods::new(status.ack_min_ms, status.ack_quiet_ms);
         });
     }
 
-    async fn on_decision(
-        &mut self,
-        visit: &mut Visit<'_>,
-        proven: &Proven,
-    ) -> Result<(), ClientError> {
+    async fn on_decision(&mut self, visit: &mut Visit, proven: &Proven) -> Result<(), ClientError> {
         let decision = visit.client.prove(Some(proven), 0).await;
-        // An epoch change retires keys, even if the decisions after it stay unproven.
-        let epochs = visit.client.light_client().memory();
-        if epochs.ends.len() > self.epochs.ends.len() {
-            tracing::info!(event = "agent_epoch", epoch = epochs.ends.len());
-            log_failed_save(self.home.save_epochs(&epochs));
-            self.epochs = epochs;
-        }
-        self.follower
-            .begin(&decision?)
-            .map_err(|refusal| invalid(visit.node, refusal))
+        self.remember(visit.client.light_client().memory());
+        self.begin_round(visit, decision?)
     }
 
-    fn on_page(&mut self, visit: &mut Visit<'_>, page: SubtreeUpdate) -> Result<(), ClientError> {
-        self.metrics.received_rows.inc_by(page.rows.len() as u64);
+    fn begin_round(&mut self, visit: &mut Visit, decision: Decision) -> Result<(), ClientError> {
+        visit.client.check(self.follower.begin(&decision))?;
+        visit.round = Some(decision);
+        // A download may take minutes, and has its own deadline.
+        visit.settled.send_replace(None);
+        Ok(())
+    }
+
+    fn on_page(&mut self, visit: &mut Visit, page: SubtreeUpdate) -> Result<(), ClientError> {
+        self.reporter
+            .metrics
+            .received_rows
+            .inc_by(page.rows.len() as u64);
         let is_full = page.full;
         let bytes: usize = page.rows.iter().map(|row| row.encoded_len()).sum();
-        let Some(set) = self
-            .follower
-            .add(page)
-            .map_err(|refusal| invalid(visit.node, refusal))?
-        else {
+        let Some(set) = visit.client.check(self.follower.add(page))? else {
             if is_full || self.follower.is_downloading() {
                 visit.deadline.downloaded_bytes += bytes as u64;
             }
             return Ok(());
         };
         visit.deadline = Deadline::start();
-        self.refusals = Refusals::new(self.member.membership.ticket.nodes.len());
+        visit.settled.send_replace(visit.round.take());
 
-        // An old proof is still no older than the agent's rules, so the agent takes it before it
-        // leaves.
+        // An old proof is still no older than the agent's rules, so the agent takes it.
         let height = set.height.get();
         let freshness = check_age(set.time_ms, now_ms());
-        self.metrics.connected.set(freshness.is_ok().into());
-        self.followed.send_modify(|followed| {
+        self.reporter
+            .metrics
+            .connected
+            .set(freshness.is_ok().into());
+        self.reporter.followed.send_modify(|followed| {
             followed.set = Some(set);
-            followed.node = Some(visit.node.name.clone());
+            followed.node = Some(visit.client.name().to_owned());
             followed.problem = freshness.as_ref().err().map(Refusal::to_string);
         });
 
-        let Err(refusal) = freshness else {
+        if freshness.is_ok() {
             if visit.fresh_since.is_none() {
-                tracing::info!(event = "agent_follows", node = %visit.node.name, height);
+                tracing::info!(event = "agent_follows", node = visit.client.name(), height);
             }
-            self.has_served =
-                visit.fresh_since.get_or_insert_with(Instant::now).elapsed() >= REST_MIN;
-            self.old_visits = 0;
-            return Ok(());
+            self.has_served = visit.fresh_since.get_or_insert_with(Instant::now).elapsed() >= GRACE;
+        }
+        Ok(())
+    }
+}
+
+/// Opens a stream, and reads it up to its first decision, which tells how current the node is.
+async fn first_proof(
+    client: &mut Client,
+    path: &str,
+    since_height: u64,
+) -> Result<Opened, ClientError> {
+    let mut stream = client.agent_events(path, since_height).await?;
+    let mut status = None;
+    loop {
+        match stream.next().await?.part {
+            Some(Part::Agent(sent)) => status = Some(sent),
+            Some(Part::Decision(proven)) => {
+                let decision = client.prove(Some(&proven), 0).await?;
+                return Ok(Opened {
+                    client: client.clone(),
+                    stream,
+                    status,
+                    decision,
+                });
+            }
+            Some(Part::Subtree(_)) => {
+                return Err(client.mismatch("rows come before their decision"));
+            }
+            None => {}
+        }
+        // The timeout can only end this loop if it yields.
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Waits until the cluster proves a height that the stream should have sent, and returns the lag.
+/// A stream that is cut off looks like a stopped chain, so the agent compares whenever its proof is
+/// over 15 s old.
+async fn until_behind(cluster: &Cluster, mut settled: watch::Receiver<Option<Decision>>) -> u64 {
+    let mut pause = GRACE;
+    loop {
+        let own = settled.borrow_and_update().clone();
+        let compare = async {
+            let Some(own) = &own else {
+                return std::future::pending().await;
+            };
+            let own_ms = own.time_us.ms();
+            let old_in_ms = own_ms.saturating_add(AGE_MS_MAX).saturating_sub(now_ms());
+            if old_in_ms > 0 {
+                pause = GRACE;
+            }
+            sleep(Duration::from_millis(old_in_ms.min(AGE_MS_MAX))).await;
+
+            loop {
+                // The followed node could show a current state here, and still hold the stream
+                // back. That proves its lag all the same.
+                let newest = cluster
+                    .read(|mut client: Client| async move { Ok(client.newest_decision().await?) });
+                let lag_ms = newest
+                    .await
+                    .map_or(0, |newest| newest.time_us.ms().saturating_sub(own_ms));
+                if lag_ms >= LAG_MS_MAX {
+                    return lag_ms;
+                }
+                wait(&mut pause).await;
+            }
         };
 
-        let is_stalled = self.old_visits >= self.member.membership.ticket.nodes.len();
-        if is_stalled && visit.began.elapsed() < STALLED_STAY {
-            return Ok(());
+        let lag_ms = tokio::select! {
+            lag_ms = compare => lag_ms,
+            Ok(()) = settled.changed() => continue,
+        };
+        // Only a round with a later proof excuses the node, and not a repeat of the old one.
+        let due_ms = own.map_or(0, |own| own.time_us.ms().saturating_add(lag_ms));
+        sleep(GRACE).await;
+        let has_caught_up = |now: &Decision| now.time_us.ms().saturating_add(LAG_MS_MAX) > due_ms;
+        if !settled.borrow().as_ref().is_none_or(has_caught_up) {
+            return lag_ms;
         }
-        self.old_visits = self.old_visits.saturating_add(1);
-        Err(invalid(visit.node, refusal))
     }
+}
 
-    fn leave(&self, node: &TicketNode, error: &ClientError) {
-        let (code, cause) = describe(error);
-        tracing::warn!(event = "agent_left_node", node = %node.name, code, cause);
-        self.metrics.node_failures.with_label_values(&[code]).inc();
-        self.metrics.connected.set(0);
-        self.followed.send_modify(|followed| {
-            followed.node = None;
-            followed.problem = Some(format!("{}: {code}: {cause}", node.name));
-        });
-    }
+/// Sleeps for `pause`, and doubles it.
+async fn wait(pause: &mut Duration) {
+    sleep(*pause).await;
+    *pause = PAUSE_MAX.min(*pause * 2);
+}
+
+#[allow(
+    clippy::disallowed_methods,
+    reason = "the comparisons with other nodes have fixed times"
+)]
+async fn sleep(pause: Duration) {
+    tokio::time::sleep(pause).await;
 }
 
 fn check_age(proof_ms: u64, now_ms: u64) -> Result<(), Refusal> {
@@ -348,29 +481,23 @@ fn check_age(proof_ms: u64, now_ms: u64) -> Result<(), Refusal> {
 }
 
 /// Returns the code of an error, or `unreachable`, and its cause without control characters.
-pub(crate) fn describe(error: &ClientError) -> (&'static str, String) {
-    match error {
-        ClientError::Refused { refusal, .. } | ClientError::InvalidReply { refusal, .. } => {
-            (refusal.code.name(), shortened(&refusal.note))
+pub(crate) fn describe(failure: &Failure) -> (&'static str, String) {
+    match &failure.because {
+        Some(refusal) => (refusal.code.name(), shortened(&refusal.note)),
+        None if failure.exit == Exit::OutcomeUnknown => {
+            (Code::NodeSilent.name(), shortened(&failure.what))
         }
-        ClientError::Unreachable { cause, .. } | ClientError::Undecided { cause, .. } => {
-            ("unreachable", shortened(cause))
-        }
+        None => ("unreachable", shortened(&failure.what)),
     }
 }
 
 /// Returns the error for a node that has not answered in time.
-pub(crate) fn silent(node: &TicketNode, note: &'static str) -> ClientError {
-    invalid(node, Refusal::new(Code::NodeSilent, note))
-}
-
-fn invalid(node: &TicketNode, refusal: Refusal) -> ClientError {
-    ClientError::invalid_reply(&node.name, refusal)
+fn silent(client: &Client, note: &'static str) -> ClientError {
+    ClientError::invalid_reply(client.name(), Refusal::new(Code::NodeSilent, note))
 }
 
 #[cfg(test)]
 mod tests {
-    use cybermesh_proto::consensus::Decision;
     use cybermesh_proto::wire::decode_canonical;
 
     use super::*;
@@ -392,7 +519,7 @@ mod tests {
     #[test]
     fn reply_of_an_unknown_format_is_called_unproven() {
         let refusal = decode_canonical::<Decision>(&[0x81, 2]).unwrap_err();
-        let (code, cause) = describe(&ClientError::invalid_reply("node-1", refusal));
+        let (code, cause) = describe(&ClientError::invalid_reply("node-1", refusal).into());
         assert!(
             code == "wire.version" && cause.contains("unproven"),
             "{cause}"

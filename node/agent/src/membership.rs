@@ -5,10 +5,11 @@
 //! path with every further ticket, and takes only the ticket's chain, nodes and CA.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use cybermesh_client::{Channels, Client, ClientError};
+use cybermesh_client::{ClientError, Cluster, Endpoint};
 use cybermesh_keys::SignError;
 use cybermesh_proto::event_type::AGENT_ENROL;
 use cybermesh_proto::message::pb::event::v1 as pb;
@@ -183,29 +184,29 @@ impl Member {
         home.write_json(MEMBERSHIP, &self.membership)
     }
 
-    /// Returns the transport for one node, which signs a new login whenever a call needs one.
-    fn log_in(&self, node: String) -> Result<Channels, ClientError> {
-        let Self {
-            membership: Membership { path, ticket, .. },
-            key,
-        } = self.clone();
-        Ok(ticket.channels().map_err(ClientError::unsent)?.with_tokens(
-            LOGIN_AGE_MS_MAX,
-            move || {
-                let token = login_token(&key, ticket.genesis, &path, &node, now_ms());
+    /// Returns a client that signs a new login whenever a call to a node needs one.
+    pub(crate) fn cluster(&self) -> Result<Cluster, Failure> {
+        let cluster = self.cluster_without_login()?;
+        let mut channels = cluster.channels().clone();
+        let member = Arc::new(self.clone());
+        for Endpoint { name, .. } in cluster.nodes() {
+            let (member, node) = (Arc::clone(&member), name.clone());
+            channels = channels.with_tokens_for(name, LOGIN_AGE_MS_MAX, move || {
+                let Membership { path, ticket, .. } = &member.membership;
+                let token = login_token(&member.key, ticket.genesis, path, &node, now_ms());
                 token.map_err(|error| Refusal::new(Code::AgentKey, error.to_string()))
-            },
-        ))
+            });
+        }
+        Ok(cluster.with_channels(channels))
     }
 
-    /// Connects to a node with a new login.
-    pub(crate) async fn connect(&self, node: &TicketNode) -> Result<Client, ClientError> {
-        Client::connect(
-            &self.log_in(node.name.clone())?,
-            &node.endpoint(),
-            self.membership.ticket.genesis,
-        )
-        .await
+    /// Returns a client for the enrolment, before which no node accepts a login.
+    pub(crate) fn cluster_without_login(&self) -> Result<Cluster, Failure> {
+        let ticket = &self.membership.ticket;
+        let nodes = ticket.nodes.iter().map(TicketNode::endpoint).collect();
+        let first = usize::from(self.key.kid().0.as_bytes()[0]);
+        let channels = ticket.channels().map_err(ClientError::unsent)?;
+        Ok(Cluster::new(ticket.genesis, nodes, channels).rotated(first))
     }
 }
 

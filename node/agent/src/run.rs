@@ -105,8 +105,6 @@ async fn run_until(args: RunArgs, stop: impl Future<Output = ()>) -> Result<(), 
         for_status.write_json(STATUS, status)
     }));
 
-    // A fleet spreads over the nodes by its keys.
-    let first = usize::from(member.key.kid().0.as_bytes()[0]) % ticket.nodes.len();
     let (link_state, followed) = watch::channel(Followed::default());
     let parts = Parts {
         home: home.clone(),
@@ -118,13 +116,13 @@ async fn run_until(args: RunArgs, stop: impl Future<Output = ()>) -> Result<(), 
         status,
     };
 
-    let mut enforcer = Enforcer::new(parts, first);
+    let mut enforcer = Enforcer::new(parts, member.cluster()?);
     if let Some(set) = restored {
         enforcer.restore(set).await;
     }
 
     let follower = Follower::new(path, ticket.peers, set, floor);
-    tasks.spawn(Link::new(home.clone(), member, follower, epochs, link_state, metrics).run(first));
+    tasks.spawn(Link::new(home.clone(), member, follower, epochs, link_state, metrics)?.run());
 
     let ended = drive(enforcer, tasks, stop).await;
     writers.join_all().await;

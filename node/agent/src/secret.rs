@@ -49,7 +49,7 @@ impl SecretKey {
     }
 
     /// Parses the output of [`Self::to_hex`].
-    pub(crate) fn from_hex(text: &str) -> Option<Self> {
+    pub fn from_hex(text: &str) -> Option<Self> {
         let mut secret = Zeroizing::new([0; 32]);
         hex::decode_to_slice(text, secret.as_mut()).ok()?;
         Self::derive(secret).ok()

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use cybermesh_client::Cluster;
+use cybermesh_client::{AGE_MS_MAX, Cluster, behind};
 use cybermesh_keys::Fast;
 use cybermesh_proto::consensus::{Decision, faults};
 use cybermesh_proto::merkle::Tiled as _;
@@ -115,11 +115,13 @@ pub async fn follow(
         })?;
     }
 
+    // The auditor doesn't fail over as other clients do. It asks every node, and verifies each by
+    // that node's own epochs, because a contradiction between them is what it is looking for.
     let mut nodes = Vec::new();
     let mut failures = Vec::new();
     for result in join_all(
         cluster
-            .nodes
+            .nodes()
             .iter()
             .map(|node| Node::connect(cluster, node, &directory)),
     )
@@ -132,6 +134,17 @@ pub async fn follow(
     }
     nodes.sort_by_key(|(_, newest)| Reverse(newest.decision.height));
 
+    let newest_ms = nodes
+        .first()
+        .map_or(0, |(_, newest)| newest.decision.time_us.ms());
+    let mut stale = Vec::new();
+    for (node, newest) in &nodes {
+        let lag_ms = newest_ms.saturating_sub(newest.decision.time_us.ms());
+        if lag_ms > AGE_MS_MAX {
+            stale.push(behind(&node.name, lag_ms));
+        }
+    }
+
     let start = directory.height();
     let by_speed = nodes
         .iter()
@@ -142,7 +155,7 @@ pub async fn follow(
         known,
         options,
         by_speed,
-        faults: faults(cluster.nodes.len()),
+        faults: faults(cluster.nodes().len()),
         failures,
         refused: None,
         kept: 0,
@@ -178,7 +191,7 @@ pub async fn follow(
             .failures
             .iter()
             .all(|failure| failure.exit == Exit::Unhealthy);
-    if are_down && cluster.nodes.len() > 1 {
+    if are_down && cluster.nodes().len() > 1 {
         alarm = Some(Failure::unhealthy(
             "no node is available",
             "check the cluster, and the network to it",
@@ -186,6 +199,7 @@ pub async fn follow(
     } else if current.is_empty() || (height < target && !has_caught_up) {
         alarm = alarm.or_else(|| Some(take_gravest(&mut round.failures, height)));
     }
+    round.failures.extend(stale);
     round.finish(target, alarm)
 }
 

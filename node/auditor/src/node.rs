@@ -57,7 +57,7 @@ impl Node {
     ) -> Result<(Self, Branch), Failure> {
         let name = endpoint.name.clone();
         let channel = within(&name, CALL_TIMEOUT, async {
-            Ok(cluster.channels.open(endpoint).await)
+            Ok(cluster.channels().open(endpoint).await)
         })
         .await??;
         let call = async {

@@ -308,15 +308,10 @@ impl LocalCluster {
     #[must_use]
     pub fn to_cluster(&self) -> cybermesh_client::Cluster {
         let Endpoints { nodes, brokers, .. } = self.endpoints();
-        let directory = self.directory.clone();
-        let channels = self.channels.clone();
-        cybermesh_client::Cluster {
-            chain: self.chain,
-            directory,
-            nodes,
-            brokers,
-            channels,
-        }
+        let mut cluster = cybermesh_client::Cluster::new(self.chain, nodes, self.channels.clone());
+        cluster.directory.clone_from(&self.directory);
+        cluster.brokers = brokers;
+        cluster
     }
 
     /// Connects to a node. The function returns `None` if the connection fails.

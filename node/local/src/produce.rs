@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use cybermesh_client::{Client, draft_bundle, next_seq, tenant_of_key};
+use cybermesh_client::{Client, Cluster, draft_bundle, next_seq, tenant_of_key};
 use cybermesh_keys::{KeySet, SignError, Signer as _};
 use cybermesh_model::rows::ProducerId;
 use cybermesh_proto::event::Demand;
@@ -122,24 +122,24 @@ impl Producer {
 /// Builds a producer for the keys from `file`. The tenant and the next sequence number of `stream`
 /// come from the chain.
 pub async fn registered(
-    client: &mut Client,
+    cluster: &Cluster,
     key_set: KeySet,
     file: &Path,
     stream: u32,
 ) -> Result<Producer, Failure> {
-    let tenant = tenant_of_key(client, &key_set, file).await?;
-    let seq = next_seq(
-        client,
-        ProducerId {
+    let query = async |mut client: Client| {
+        let tenant = tenant_of_key(&mut client, &key_set, file).await?;
+        let producer = ProducerId {
             tenant: &tenant,
             kid: key_set.key_list().kid(),
-        },
-        stream,
-    )
-    .await?;
-    let network = client.light_client().genesis().genesis().network.as_str();
+        };
+        let seq = next_seq(&mut client, producer, stream).await?;
+        Ok((client.genesis().network.to_string(), tenant, seq))
+    };
+    // An older state would show used numbers as free.
+    let (network, tenant, seq) = cluster.read_newest(query).await?;
     Ok(Producer {
         seq,
-        ..Producer::new(key_set, network, &tenant)
+        ..Producer::new(key_set, &network, &tenant)
     })
 }

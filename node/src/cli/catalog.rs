@@ -5,7 +5,7 @@ use clap::{Arg, Command};
 
 pub(super) const EXIT_CODES: &str = "0 ok, 1 error, 2 usage, 3 unhealthy, 4 access, 5 not found, \
     6 verification failed, 7 too new for this binary, 8 a motion needs more signatures, \
-    141 output closed by its reader";
+    9 sent but the outcome is unknown, 141 output closed by its reader";
 
 /// Options that stand in one struct, and are explained once.
 pub(super) struct CommonOptions {

@@ -1,10 +1,13 @@
 //! The options that select events and page through a list.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
 use cybermesh_answers::{TARGET_LABEL, at};
 use cybermesh_api::pb;
-use cybermesh_client::Cluster;
 use cybermesh_client::prefix::Prefix;
+use cybermesh_client::rights::registered_keys;
+use cybermesh_client::{Client, Cluster};
 use cybermesh_proto::Code;
 use cybermesh_service::time::parse_time;
 use cybermesh_service::{Failure, InvalidValue};
@@ -164,7 +167,7 @@ pub(crate) async fn with_whole_ids(
         let Some(prefix) = Prefix::parse(producer).filter(|id| id.whole().is_none()) else {
             continue;
         };
-        let (_, keys) = cluster.registered_keys().await?;
+        let (_, keys) = registered_keys(cluster).await?;
         if keys
             .values()
             .all(|key| key.subject.as_str() != producer.as_str())
@@ -262,9 +265,34 @@ pub(crate) fn with_kind(answer: Answer, kind: &str, rows: usize) -> Answer {
     )
 }
 
+/// The nodes that have served the pages of a search. A search fails over between two pages.
+#[derive(Default)]
+pub(crate) struct Sources(BTreeSet<String>);
+
+impl Sources {
+    /// Runs [`Cluster::read`], and notes the node that has answered.
+    pub(crate) async fn read<T, F>(
+        &mut self,
+        cluster: &Cluster,
+        query: impl Fn(Client) -> F,
+    ) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<T, Failure>>,
+    {
+        let named = async |client: Client| Ok((client.name().to_owned(), query(client).await?));
+        let (node, page) = cluster.read(named).await?;
+        self.0.insert(node);
+        Ok(page)
+    }
+}
+
 /// Says which part of the chain an answer covers, and that only the node vouches for its
 /// completeness.
-pub(crate) fn with_completeness(answer: Answer, node: &str, as_of: Option<&pb::AsOf>) -> Answer {
+pub(crate) fn with_completeness(
+    answer: Answer,
+    sources: &Sources,
+    as_of: Option<&pb::AsOf>,
+) -> Answer {
     let pb::AsOf {
         height,
         time,
@@ -274,7 +302,8 @@ pub(crate) fn with_completeness(answer: Answer, node: &str, as_of: Option<&pb::A
     let since = complete_since
         .map(|since| format!("{since}; the answer lacks the older part of the range"));
     let completeness = format!(
-        "reported by {node} and not verified, up to height {height}, {}",
+        "reported by {} and not verified, up to height {height}, {}",
+        Vec::from_iter(sources.0.clone()).join(" and "),
         time.unwrap_or_default()
     );
     answer
@@ -367,7 +396,12 @@ mod tests {
             complete_since: at(1000),
             ..Default::default()
         };
-        let json = with_completeness(Answer::new("none"), "node-1", Some(&as_of)).to_json();
+        let json = with_completeness(
+            Answer::new("none"),
+            &Sources(["node-1".into()].into()),
+            Some(&as_of),
+        )
+        .to_json();
         assert!(
             json["complete_since"]
                 .as_str()

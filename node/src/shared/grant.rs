@@ -64,12 +64,12 @@ impl GrantArgs {
         })
     }
 
-    async fn tenant(&self, rights: &ProvenRights) -> Result<String, Failure> {
+    async fn tenant(&self, rights: &mut ProvenRights) -> Result<String, Failure> {
         if let Some(tenant) = &self.tenant {
             return Ok(tenant.clone());
         }
 
-        let (_, keys) = rights.cluster.registered_keys().await?;
+        let keys = rights.registered_keys().await?;
         let tenants: BTreeSet<_> = keys.values().map(|key| key.tenant.as_str()).collect();
         match tenants.first() {
             Some(&only) if tenants.len() == 1 && only != ALL_TENANTS => Ok(only.to_owned()),

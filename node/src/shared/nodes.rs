@@ -19,7 +19,7 @@ use cybermesh_service::{Failure, files};
 
 use crate::login::Login;
 use crate::terminal::Answer;
-use crate::terminal::answer::note_dev;
+use crate::terminal::answer::{note_dev, print_notice};
 
 /// Options that select nodes. The defaults come from `endpoints.json` in $CYBERMESH_HOME, in the
 /// working directory, or of the running `cybermesh dev`.
@@ -134,13 +134,10 @@ impl NodeArgs {
             }
             (None, _) => self.channels(tls, false)?,
         };
-        Ok(Cluster {
-            chain,
-            directory,
-            nodes,
-            brokers: known.brokers,
-            channels,
-        })
+        let mut cluster = Cluster::new(chain, nodes, channels).on_notice(print_notice);
+        cluster.directory = directory;
+        cluster.brokers = known.brokers;
+        Ok(cluster)
     }
 
     /// Returns the chain of a command that asks no node, as [`GenesisArg::trusted`] does.

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use cybermesh_client::operator::Session;
+use cybermesh_client::operator::{Session, Urgency};
 use cybermesh_client::{Cluster, ProvenItem};
 use cybermesh_keys::KeySet;
 use cybermesh_server::home::OPERATOR_KEY;
@@ -60,14 +60,13 @@ impl KeyArgs {
 }
 
 impl Operator {
-    pub(crate) async fn connect(&self) -> Result<Session, Failure> {
+    pub(crate) async fn connect(&self, urgency: Urgency) -> Result<Session, Failure> {
         let cluster = self.nodes.find()?;
         let file = self.key.file(&cluster);
         let keys = self.key.open(&cluster)?;
 
         outcome::announce(self.within);
-        let client = cluster.client().await?;
-        let mut session = Session::open(client, cluster, keys.into(), &file, self.within).await?;
+        let mut session = Session::open(cluster, keys.into(), &file, self.within, urgency).await?;
         session.on_progress =
             |decided, all| progress::say(format!("{decided} of {all} commands are decided"));
         Ok(session)

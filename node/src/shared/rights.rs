@@ -1,6 +1,8 @@
 //! The answers of the commands that list and change rights.
 
+use cybermesh_client::Cluster;
 use cybermesh_client::rights::ProvenRights;
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::message::pb::control::v1::SetRights;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_service::Failure;
@@ -13,18 +15,27 @@ impl Signing {
     /// Approves the changes, if there are any.
     pub(crate) async fn set(
         &self,
-        rights: &mut ProvenRights,
+        cluster: &Cluster,
+        decision: &Decision,
         changes: SetRights,
     ) -> Result<Answer, Failure> {
         if changes == SetRights::default() {
-            return Ok(Answer::new("nothing to change").field("proven", as_of(&rights.decision)));
+            return Ok(Answer::new("nothing to change").field("proven", as_of(decision)));
         }
-        self.approve(
-            &rights.cluster,
-            &mut rights.client,
-            Action::SetRights(changes),
-        )
-        .await
+        self.approve(cluster, Action::SetRights(changes)).await
+    }
+
+    /// Works like [`Self::set`], with the changes that a query finds necessary.
+    pub(crate) async fn change(
+        &self,
+        query: impl AsyncFn(&mut ProvenRights) -> Result<SetRights, Failure>,
+    ) -> Result<Answer, Failure> {
+        let cluster = self.nodes.find()?;
+        let read = ProvenRights::read(&cluster, async |mut rights| {
+            Ok((query(&mut rights).await?, rights.decision))
+        });
+        let (changes, decision) = read.await?;
+        self.set(&cluster, &decision, changes).await
     }
 }
 

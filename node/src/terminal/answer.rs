@@ -1,13 +1,17 @@
 //! Prints the results and failures of commands, as aligned text, JSON, CSV or JSON lines.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use console::{Style, Term};
+use cybermesh_client::Notice;
 use cybermesh_proto::Code;
 use cybermesh_service::logs::{self, Levels, LogFormat};
-use cybermesh_service::time::{now_ms, utc_from_ms};
+use cybermesh_service::process::lock;
+use cybermesh_service::time::{format_duration, now_ms, utc_from_ms};
 use cybermesh_service::{Exit, Failure};
 use serde_json::{Map, Value, json};
 
@@ -280,7 +284,15 @@ impl Answer {
         } else {
             Style::new()
         };
-        let headline = screen.paint(&printable(&self.headline), style.bold());
+        let headline = match STATE_AGE_MS.load(Ordering::Relaxed) {
+            0 => printable(&self.headline),
+            age_ms => format!(
+                "{} (as of {} ago)",
+                printable(&self.headline),
+                format_duration(age_ms / 1000 * 1000)
+            ),
+        };
+        let headline = screen.paint(&headline, style.bold());
         let names: Vec<_> = self.fields.iter().map(|field| field.label).collect();
         let texts: Vec<_> = self
             .fields
@@ -370,6 +382,24 @@ pub fn print_failure(failure: &Failure, format: Format) -> ExitCode {
 pub static OWES_NOTE: AtomicBool = AtomicBool::new(true);
 /// Whether standard error is a log of JSON lines.
 pub static IS_LOG: AtomicBool = AtomicBool::new(false);
+
+/// The age of the state that the command has read, or 0 unless that state is old.
+static STATE_AGE_MS: AtomicU64 = AtomicU64::new(0);
+
+/// Prints a notice of the client: once in a command, or as a line of a daemon's log.
+pub fn print_notice(notice: &Notice) {
+    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    if tracing::dispatcher::has_been_set() {
+        return notice.log();
+    }
+
+    if let Notice::Old { age_ms } = notice {
+        STATE_AGE_MS.store(*age_ms, Ordering::Relaxed);
+    }
+    if lock(&PRINTED).insert(notice.topic()) {
+        progress::suspend(|| eprintln!("warning: {}", printable(&notice.to_string())));
+    }
+}
 
 /// Says once that the command has followed the pointer of `cybermesh dev`.
 pub fn note_dev(directory: &Path) {

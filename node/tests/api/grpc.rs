@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use cybermesh_api::pb;
-use cybermesh_client::{Channels, Client, ClientError, Endpoint, send};
+use cybermesh_client::{Channels, Client, ClientError, Endpoint};
 use cybermesh_engine::{ItemSender, NodeState};
 use cybermesh_model::rows::{RuleAction, Space, keys};
 use cybermesh_model::subject::Subject;
@@ -16,6 +16,7 @@ use cybermesh_verify::Assurance;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 
+use crate::api::test_node::send;
 use crate::api::test_node::{Node, endpoint_at, serve_grpc};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,17 +43,13 @@ async fn submitted_event_is_applied_with_receipt() {
     let (_stop_deciding, _deciding) = node.spawn_deciding();
     // The first node is unreachable, so the client sends the same bytes to the second node.
     let nodes = [endpoint_at("127.0.0.1:1"), endpoint];
-    let sent = send(&Channels::default(), &nodes, chain, &event, TIMEOUT)
-        .await
-        .unwrap();
+    let sent = send(&nodes, chain, &event).await.unwrap();
     assert_eq!(
         (sent.proven.verified.outcome.code(), sent.attempts),
         (Some(Code::EventApplied), 2)
     );
     assert_eq!(sent.proven.item, event);
-    let again = send(&Channels::default(), &nodes[1..], chain, &event, TIMEOUT)
-        .await
-        .unwrap();
+    let again = send(&nodes[1..], chain, &event).await.unwrap();
     assert_eq!(
         again.proven.verified.outcome,
         Code::EventApplied,

@@ -1,10 +1,9 @@
 //! Tests the answers of a pruned node.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use cybermesh_client::motion::Motion;
-use cybermesh_client::{Channels, Cluster, Endpoints, Nodes};
+use cybermesh_client::{Channels, Cluster, Endpoints};
 use cybermesh_harness::{Request, cli};
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_node_api::http;
@@ -208,23 +207,22 @@ async fn rejected_motion_does_not_count_as_applied_when_only_its_repetition_is_k
     };
 
     let (endpoint, _stop) = serve_grpc(node.engine.clone()).await;
-    let cluster = Cluster {
-        chain: node.chain_id(),
-        directory: ".".into(),
-        nodes: vec![endpoint],
-        brokers: Vec::new(),
-        channels: Channels::default(),
-    };
-    let nodes = Nodes::new(cluster, Duration::from_millis(1));
+    let cluster = Cluster::new(node.chain_id(), vec![endpoint], Channels::default());
 
-    let delivery = timeout(TIMEOUT, nodes.deliver_motion(&motion))
-        .await
-        .unwrap();
+    let delivery = timeout(
+        TIMEOUT,
+        cluster.submit_motion(motion.signed.id(), &motion.bytes),
+    )
+    .await
+    .unwrap();
     assert_eq!(delivery.unwrap_err().code, Code::GovernanceKeyUnknown);
 
     node.prune(2, 2);
-    let delivery = timeout(TIMEOUT, nodes.deliver_motion(&motion))
-        .await
-        .unwrap();
+    let delivery = timeout(
+        TIMEOUT,
+        cluster.submit_motion(motion.signed.id(), &motion.bytes),
+    )
+    .await
+    .unwrap();
     assert_eq!(delivery.unwrap_err().code, Code::GovernanceRepeated);
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use cybermesh_api::codec::is_stream;
 use cybermesh_api::status;
 use cybermesh_proto::Code;
+use cybermesh_service::Exit;
 use cybermesh_service::body::read_body;
 use futures::future::BoxFuture;
 use tonic::Status;
@@ -21,6 +22,7 @@ use tonic::transport::Channel;
 use super::backoff::Backoff;
 use super::replies;
 use super::token::Token;
+use super::traffic::Traffic;
 
 /// Timeout for a gRPC call, above the 30 s that a node may wait for an outcome.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(45);
@@ -36,6 +38,7 @@ pub struct NodeChannel {
     pub(super) node: Arc<str>,
     pub(super) channel: Channel,
     pub(super) token: Option<Arc<Token>>,
+    pub(super) traffic: Traffic,
 }
 
 impl Service<Request<Body>> for NodeChannel {
@@ -68,7 +71,10 @@ impl Service<Request<Body>> for NodeChannel {
 
 async fn send_once(
     NodeChannel {
-        node, mut channel, ..
+        node,
+        mut channel,
+        traffic,
+        ..
     }: NodeChannel,
     request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
@@ -76,8 +82,18 @@ async fn send_once(
     poll_fn(|context| channel.poll_ready(context))
         .await
         .map_err(to_status)?;
+    traffic.note_activity();
     let response = channel.call(request).await.map_err(to_status)?;
-    Ok(replies::guard(node, timeout, response))
+    let response = replies::guard(node, timeout, response);
+
+    traffic.note_date(response.headers());
+    match refusal_code(&response) {
+        // A node must not hold a request by refusing each call for its rate.
+        Some(Code::ApiRate) => traffic.lock().active_at = None,
+        Some(code) if Exit::of(code) == Exit::Access => traffic.lock().was_denied = true,
+        _ => traffic.note_activity(),
+    }
+    Ok(response)
 }
 
 /// Sends a call, and repeats it after a pause while the node refuses it for its rate limit.
@@ -94,7 +110,7 @@ async fn send_within_rate(
     loop {
         let body = Body::new(axum::body::Body::from(message.clone()));
         let response = send_once(channel.clone(), Request::from_parts(head.clone(), body)).await?;
-        if attempts == ATTEMPTS_MAX || !exceeds_rate(&response) {
+        if attempts == ATTEMPTS_MAX || refusal_code(&response) != Some(Code::ApiRate) {
             return Ok(response);
         }
         attempts += 1;
@@ -102,13 +118,11 @@ async fn send_within_rate(
     }
 }
 
-/// Returns whether the node has refused the call for its rate limit.
-fn exceeds_rate(response: &Response<Body>) -> bool {
+/// Returns the code with which the node has refused the call.
+fn refusal_code(response: &Response<Body>) -> Option<Code> {
     // A node that refuses a call before its first reply puts the status into the headers.
-    let Some(status) = Status::from_header_map(response.headers()) else {
-        return false;
-    };
-    status::to_refusal(&status).is_some_and(|refusal| refusal.code == Code::ApiRate)
+    let status = Status::from_header_map(response.headers())?;
+    Some(status::to_refusal(&status)?.code)
 }
 
 fn to_status(error: impl std::error::Error + Send + Sync + 'static) -> Status {
@@ -167,6 +181,7 @@ mod tests {
             node: "node-1".into(),
             channel,
             token: Some(Arc::new(token)),
+            traffic: Traffic::default(),
         };
         let request = pb::RowRequest {
             key: vec![7],

@@ -1,6 +1,7 @@
 //! Opens gRPC channels and HTTP connections to nodes: plaintext for loopback, or TLS for other
 //! hosts. A token never leaves the machine without TLS.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
@@ -16,6 +17,7 @@ use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
+use rustls::CertificateError::{BadSignature, ExpiredContext, NotValidYetContext, UnknownIssuer};
 use rustls::client::WantsClientCert;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -33,6 +35,7 @@ use super::channel::CALL_TIMEOUT;
 use super::{ClientError, NodeChannel};
 use crate::error::Result;
 use crate::token::{Token, bearer};
+use crate::traffic::Traffic;
 
 /// Timeout for opening a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,6 +50,8 @@ const SMALL_WINDOW_BYTES: u32 = 256 * 1024;
 pub struct Channels {
     tls: Option<Arc<ClientConfig>>,
     token: Option<Arc<Token>>,
+    /// The tokens that only one node accepts, by its name.
+    node_tokens: BTreeMap<String, Arc<Token>>,
     is_on_small_host: bool,
 }
 
@@ -138,16 +143,33 @@ impl Channels {
         }
     }
 
+    /// Works like [`Self::with_tokens`], for tokens that only the named node may get.
+    #[must_use]
+    pub fn with_tokens_for<F>(mut self, node: &str, keep_ms: u64, source: F) -> Self
+    where
+        F: Fn() -> Result<String, Refusal> + Send + Sync + 'static,
+    {
+        let token = Self::default().with_tokens(keep_ms, source).token;
+        self.node_tokens
+            .extend(token.map(|token| (node.to_owned(), token)));
+        self
+    }
+
+    fn token_for(&self, node: &str) -> Option<&Arc<Token>> {
+        self.node_tokens.get(node).or(self.token.as_ref())
+    }
+
     /// Opens a channel that sends the token with every call.
     pub async fn open(&self, node: &super::Endpoint) -> Result<NodeChannel> {
         // The channel adds the header itself. This call only refuses an unsafe address, or a token
         // that is not available, before anything is sent.
-        self.authorization(&node.grpc).await?;
+        self.authorization(&node.name, &node.grpc).await?;
         let channel = connect(self, &node.name, &node.grpc).await?;
         Ok(NodeChannel {
             node: node.name.as_str().into(),
             channel,
-            token: self.token.clone(),
+            token: self.token_for(&node.name).cloned(),
+            traffic: Traffic::default(),
         })
     }
 
@@ -165,7 +187,7 @@ impl Channels {
         let host = HeaderValue::from_str(address)
             .map_err(|cause| ClientError::unreachable(node, cause.to_string()))?;
         request.headers_mut().insert(header::HOST, host);
-        if let Some(authorization) = self.authorization(address).await? {
+        if let Some(authorization) = self.authorization(node, address).await? {
             request
                 .headers_mut()
                 .insert(header::AUTHORIZATION, authorization);
@@ -173,7 +195,7 @@ impl Channels {
 
         let mut sender = match timeout(CONNECT_TIMEOUT, self.connect_http(address)).await {
             Ok(Ok(sender)) => sender,
-            Ok(Err(error)) => return Err(ClientError::unreachable(node, root_cause(&error))),
+            Ok(Err(error)) => return Err(not_connected(node, &error)),
             Err(_elapsed) => {
                 return Err(ClientError::unreachable(node, "the connection timed out"));
             }
@@ -222,8 +244,8 @@ impl Channels {
     }
 
     /// Returns the header with the token. Refuses to send a token to another machine without TLS.
-    async fn authorization(&self, address: &str) -> Result<Option<HeaderValue>> {
-        let Some(token) = &self.token else {
+    async fn authorization(&self, node: &str, address: &str) -> Result<Option<HeaderValue>> {
+        let Some(token) = self.token_for(node) else {
             return Ok(None);
         };
         if self.tls.is_none() && !is_loopback(address) {
@@ -302,7 +324,27 @@ pub async fn connect(channels: &Channels, node: &str, address: &str) -> Result<C
                 .await
         }
     };
-    connected.map_err(|error| ClientError::unreachable(node, root_cause(&error)))
+    connected.map_err(|error| not_connected(node, &error))
+}
+
+/// Explains a failed connection.
+fn not_connected(node: &str, error: &(dyn std::error::Error + 'static)) -> ClientError {
+    let mut causes = std::iter::successors(Some(error), |error| error.source());
+    let tls = causes.find_map(|error| error.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref());
+    match tls {
+        // Each new cluster has a CA of the same name, so its certificates have a "bad signature".
+        Some(rustls::Error::InvalidCertificate(BadSignature | UnknownIssuer)) => {
+            let note = "its certificate is not from the CA that this client trusts";
+            ClientError::invalid_reply(node, Refusal::new(Code::ChainOther, note))
+        }
+        Some(rustls::Error::InvalidCertificate(
+            ExpiredContext { .. } | NotValidYetContext { .. },
+        )) => {
+            let cause = format!("{}; check this machine's clock", root_cause(error));
+            ClientError::unreachable(node, cause)
+        }
+        _ => ClientError::unreachable(node, root_cause(error)),
+    }
 }
 
 /// Returns the innermost cause, such as `Connection refused` instead of `transport error`.

@@ -122,6 +122,14 @@ impl ClientError {
     }
 }
 
+/// Returns the error for an item that has left this process, but has no outcome.
+pub fn unknown_outcome(id: ItemId, cause: &str) -> Failure {
+    let what = format!("the outcome is unknown: {id} may still be applied; {cause}");
+    Failure::new(Exit::OutcomeUnknown, what).with_remedy(format!(
+        "check with `cybermesh event show {id}` before you repeat the command, and see `cybermesh status`"
+    ))
+}
+
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
         match error {
@@ -129,10 +137,15 @@ impl From<ClientError> for Failure {
                 error.to_string(),
                 "start the node, or give --node another name or gRPC port; `cybermesh status` lists all nodes",
             ),
-            ClientError::Undecided { .. } => Self::unhealthy(
-                error.to_string(),
-                "see `cybermesh status`; ask for the outcome later with `cybermesh event show ID`",
-            ),
+            ClientError::Undecided { node, id, cause } => {
+                unknown_outcome(id, &format!("{node} has accepted it, but {cause}"))
+            }
+            ClientError::InvalidReply { node, refusal } if refusal.code == Code::ChainOther => {
+                let what = format!("this directory belongs to another cluster than {node}");
+                Self::failed_check(what, refusal).with_remedy(
+                    "point CYBERMESH_HOME at the running cluster's directory; a cluster that was recreated has a new one",
+                )
+            }
             // A node's refusal is no failed verification. It takes its exit code and its remedy
             // from its code.
             ClientError::Refused { node, refusal } => Self {

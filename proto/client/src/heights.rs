@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::{Code, Height};
+use cybermesh_service::{Exit, Failure};
 use cybermesh_verify::heights::Detail;
 use futures::future::OptionFuture;
 use tokio::task::JoinSet;
@@ -52,18 +53,27 @@ pub struct HeightSource {
     offers: HeightOffers,
 }
 
+impl Cluster {
+    /// Streams verified heights, beginning at the node that has answered best. `sink_name` labels
+    /// the log lines.
+    #[must_use]
+    pub fn follow(&self, sink_name: &str, detail: Detail) -> HeightSource {
+        HeightSource::new(sink_name, self, detail)
+    }
+}
+
 #[allow(
     clippy::disallowed_methods,
     reason = "the questions to other nodes have fixed times"
 )]
 impl HeightSource {
-    /// Creates a source that begins at the first node of `cluster`.
-    #[must_use]
-    pub fn new(sink_name: &str, cluster: &Cluster, detail: Detail) -> Self {
+    fn new(sink_name: &str, cluster: &Cluster, detail: Detail) -> Self {
+        // The probes compare nodes by their place in this list.
+        let cluster = cluster.with_nodes(cluster.preferred_nodes());
         Self {
-            queries: Arc::new(Queries::new(sink_name, cluster.clone())),
+            nodes: cluster.nodes().to_vec(),
+            queries: Arc::new(Queries::new(sink_name, cluster)),
             detail,
-            nodes: cluster.nodes.clone(),
             next: Height::ZERO,
             stream: None,
             rival: None,
@@ -110,7 +120,7 @@ impl HeightSource {
     /// Asks the next of the other nodes for its newest height, also while earlier questions are
     /// open.
     fn probe(&mut self) {
-        let nodes = &self.queries.cluster.nodes;
+        let nodes = self.queries.cluster.nodes();
         self.probed = (self.probed + 1) % nodes.len();
         if nodes[self.probed].grpc == self.nodes[0].grpc {
             self.probed = (self.probed + 1) % nodes.len();
@@ -155,7 +165,12 @@ impl HeightSource {
 
     /// Continues with the rival, whose node is the last. The slow node takes that place.
     fn promote_rival(&mut self) {
-        tracing::warn!(event = "node_too_slow", sink = %self.queries.sink, node = %self.nodes[0].name);
+        let slow = &self.nodes[0].name;
+        let why = Failure::new(
+            Exit::Unhealthy,
+            format!("{slow} is slow to send heights to {}", self.queries.sink),
+        );
+        self.queries.cluster.skip(slow, why);
         let last = self.nodes.len() - 1;
         self.nodes.swap(0, last);
         self.stream = self.rival.take();
@@ -198,7 +213,7 @@ impl HeightSource {
             &self.queries.sink,
             from,
             claims,
-            &self.queries.cluster.nodes,
+            self.queries.cluster.nodes(),
         )
     }
 }
@@ -212,7 +227,7 @@ impl ReadHeights for HeightSource {
             self.next = from;
         }
 
-        let mut failures = Vec::new();
+        let mut failures: Vec<NodeFailure> = Vec::new();
         while let Some(untried) = self
             .nodes
             .iter()
@@ -227,6 +242,9 @@ impl ReadHeights for HeightSource {
                     if let Some(last) = heights.last() {
                         self.next = last.decision.height.next();
                         self.pace.advance(last.decision.time_us);
+                    }
+                    for (node, error) in failures {
+                        self.queries.cluster.skip(&node.name, error.into());
                     }
                     self.offers.clear();
                     return Ok(heights);
@@ -249,10 +267,13 @@ impl ReadHeights for HeightSource {
     }
 
     async fn newest(&mut self) -> Result<Decision, SourceError> {
-        self.queries
-            .newest()
-            .await
-            .map_err(|failures| unavailable("its newest decision", &failures))
+        let newest = self.queries.cluster.newest_decision().await;
+        newest.map_err(|failure| {
+            let advice = advice(failure.exit == Exit::Access);
+            SourceError::Unavailable(format!(
+                "no node has sent its newest decision{advice}: {failure}"
+            ))
+        })
     }
 }
 
@@ -260,14 +281,17 @@ fn has_failed(node: &Endpoint, failures: &[NodeFailure]) -> bool {
     failures.iter().any(|(failed, _)| failed.grpc == node.grpc)
 }
 
-fn unavailable(wanted: &str, failures: &[NodeFailure]) -> SourceError {
-    let is_denied = failures.iter().any(|(_, error)| error.is_denial());
-    // The advice comes first, because the log cuts long texts.
-    let advice = if is_denied {
+/// The advice comes first in a message, because the log cuts long texts.
+const fn advice(is_denied: bool) -> &'static str {
+    if is_denied {
         " (heights need the role auditor for tenant `*`, without limits; a bridge needs the role bridge)"
     } else {
         ""
-    };
+    }
+}
+
+fn unavailable(wanted: &str, failures: &[NodeFailure]) -> SourceError {
+    let advice = advice(failures.iter().any(|(_, error)| error.is_denial()));
     let causes: Vec<_> = failures
         .iter()
         .map(|(_, error)| error.to_string())

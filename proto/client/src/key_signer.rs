@@ -29,13 +29,12 @@ impl KeySigner {
     /// function returns `false` if no node is reachable.
     pub fn check_registration(&self, network: &str, tenant: &str) -> Result<bool, Failure> {
         let kid = self.kid();
-        let asked = block_on(async {
-            let mut client = self.cluster.client().await?;
+        let asked = block_on(self.cluster.read(async |mut client| {
             Ok((
                 client.genesis().network.to_string(),
                 client.key_row(kid).await?,
             ))
-        });
+        }));
         let (chain_network, proven_row) = match asked {
             Ok(answer) => answer,
             Err(error) => {

@@ -13,33 +13,31 @@ use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::scope::binds;
 use cybermesh_service::Failure;
 
-use crate::rpc::Client;
-use crate::stored::read_row;
+use crate::{Client, read_row};
 
-impl Client {
-    /// Reads the agent with this path, and fails if there is none.
-    pub async fn existing_agent(&mut self, path: &str) -> Result<(Decision, AgentRow), Failure> {
-        let row = self.row(keys::agent(path), 0).await?;
-        let Some(value) = row.proof.value else {
-            let what = format!(
-                "no agent has the path {path} at height {}",
-                row.decision.height
-            );
-            return Err(
-                Failure::not_found(what).with_remedy("`cybermesh agent list` shows all paths")
-            );
-        };
-        Ok((row.decision, read_row(value.as_slice())?))
-    }
+/// Reads the agent with this path, and fails if there is none.
+pub async fn existing_agent(
+    client: &mut Client,
+    path: &str,
+) -> Result<(Decision, AgentRow), Failure> {
+    let row = client.row(keys::agent(path), 0).await?;
+    let Some(value) = row.proof.value else {
+        let what = format!(
+            "no agent has the path {path} at height {}",
+            row.decision.height
+        );
+        return Err(Failure::not_found(what).with_remedy("`cybermesh agent list` shows all paths"));
+    };
+    Ok((row.decision, read_row(value.as_slice())?))
+}
 
-    /// Returns whether a principal is proven absent. A client that may not read rights gets
-    /// `false`.
-    pub async fn is_unknown_principal(&mut self, name: &str) -> Result<bool, Failure> {
-        match self.row(keys::by_name(Space::Principals, name), 0).await {
-            Ok(row) => Ok(row.proof.value.is_none()),
-            Err(error) if error.is_denial() => Ok(false),
-            Err(error) => Err(error.into()),
-        }
+/// Returns whether a principal is proven absent. A client that may not read rights gets
+/// `false`.
+pub async fn is_unknown_principal(client: &mut Client, name: &str) -> Result<bool, Failure> {
+    match client.row(keys::by_name(Space::Principals, name), 0).await {
+        Ok(row) => Ok(row.proof.value.is_none()),
+        Err(error) if error.is_denial() => Ok(false),
+        Err(error) => Err(error.into()),
     }
 }
 

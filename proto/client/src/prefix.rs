@@ -5,8 +5,8 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use cybermesh_api::pb;
-use cybermesh_proto::{Digest, ItemId};
-use cybermesh_service::Failure;
+use cybermesh_proto::{Code, Digest, ItemId, Refusal};
+use cybermesh_service::{Exit, Failure};
 
 use crate::{Client, ParseError};
 
@@ -98,8 +98,22 @@ impl Prefix {
         let ids = client.reply_of(reply)?.ids;
 
         // `pick` compares all digits, so a node cannot answer with an id that lacks the prefix.
-        self.pick("item", ids.iter().filter_map(|id| Digest::from_slice(id)))
-            .map(ItemId)
+        match self.pick("item", ids.iter().filter_map(|id| Digest::from_slice(id))) {
+            Ok(id) => Ok(ItemId(id)),
+            // The list has no proof. As a refusal, the error gets checked with the other nodes.
+            Err(failure) => {
+                let code = if failure.exit == Exit::NotFound {
+                    Code::ApiNotFound
+                } else {
+                    Code::ApiArgument
+                };
+                let note = format!("{} has searched its items", client.name());
+                Err(Failure {
+                    because: Some(Refusal::new(code, note)),
+                    ..failure
+                })
+            }
+        }
     }
 }
 
@@ -111,8 +125,6 @@ impl fmt::Display for Prefix {
 
 #[cfg(test)]
 mod tests {
-    use cybermesh_service::Exit;
-
     use super::*;
 
     fn id_beginning_with(digits: &str) -> Digest {

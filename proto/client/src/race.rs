@@ -2,7 +2,7 @@
 //!
 //! A [`Race`] begins at the first node of the client's [`Order`]. It asks the next node when the
 //! caller wants another answer, or after a second without one, and keeps waiting for the nodes that
-//! it has asked. A late or failing node moves to the end of the order, even if it answers first
+//! it has asked. A late node moves to the end of the order, even if it answers first
 //! after all: it may only report what the next node has achieved.
 //!
 //! Right after a slow answer, a race can wait up to 8 s before it asks the next node. Its first
@@ -13,13 +13,13 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use cybermesh_service::process::lock;
-use futures::future::BoxFuture;
+use futures::StreamExt as _;
+use futures::future::{Join, Ready, join, ready};
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt, StreamExt};
 use tokio::time::{Instant, timeout_at};
 
 use crate::backoff::Backoff;
-use crate::error::ClientError;
+use crate::traffic::Traffic;
 
 /// A node has 1 s before the next one is asked, which is several times the way to a decision.
 pub const PATIENCE: Duration = Duration::from_secs(1);
@@ -104,9 +104,6 @@ impl CommonOrder {
     }
 }
 
-/// The answer of one node, with the node's index.
-type Answer<T> = (usize, Result<T, ClientError>);
-
 /// The times at which a node was asked, and at which it answered.
 #[derive(Clone, Copy)]
 pub(crate) struct RoundTrip {
@@ -115,40 +112,40 @@ pub(crate) struct RoundTrip {
 }
 
 /// The attempts of one request. Dropping the race cancels them.
-pub(crate) struct Race<'a, T> {
+pub(crate) struct Race<'a, A, F: Future> {
     order: &'a Order,
-    attempt: Box<dyn Fn(usize) -> BoxFuture<'a, Answer<T>> + Send + 'a>,
-    running: FuturesUnordered<BoxFuture<'a, Answer<T>>>,
-    /// The nodes that have not answered yet, each with the time of its request.
-    open: BTreeMap<usize, Instant>,
+    attempt: A,
+    running: FuturesUnordered<Join<Ready<usize>, F>>,
+    /// The nodes that have not answered yet, each with the time of its request and its progress.
+    open: BTreeMap<usize, (Instant, Traffic)>,
+    /// Whether another round follows the first.
+    repeats: bool,
     /// The nodes of this round.
     asked: BTreeSet<usize>,
     /// The node that was asked last, until it answers.
     awaited: Option<usize>,
     /// The time at which that node loses its place.
     late_at: Option<Instant>,
-    /// The time at which the next node is asked.
-    due: Instant,
+    /// The time at which the next node is asked, if any is left.
+    due: Option<Instant>,
     patience: Duration,
     backoff: Backoff,
     /// The times of the newest answer.
     pub(crate) round_trip: Option<RoundTrip>,
 }
 
-impl<'a, T> Race<'a, T> {
-    pub(crate) fn new<F>(order: &'a Order, attempt: impl Fn(usize) -> F + Send + 'a) -> Self
-    where
-        F: Future<Output = Result<T, ClientError>> + Send + 'a,
-    {
+impl<'a, A: Fn(usize, Traffic) -> F, F: Future> Race<'a, A, F> {
+    pub(crate) fn new(order: &'a Order, attempt: A) -> Self {
         Self {
             order,
-            attempt: Box::new(move |node| attempt(node).map(move |result| (node, result)).boxed()),
+            attempt,
+            repeats: true,
             running: FuturesUnordered::new(),
             open: BTreeMap::new(),
             asked: BTreeSet::new(),
             awaited: None,
             late_at: None,
-            due: Instant::now(),
+            due: Some(Instant::now()),
             patience: PATIENCE,
             backoff: Backoff::default(),
             round_trip: None,
@@ -168,45 +165,90 @@ impl<'a, T> Race<'a, T> {
         self
     }
 
-    /// Returns the next answer. After a round over all nodes, the race pauses and begins another
-    /// round.
-    pub(crate) async fn next(&mut self) -> Answer<T> {
+    /// Asks each node only once. The caller must not wait for more answers than there are nodes.
+    pub(crate) const fn once(mut self) -> Self {
+        self.repeats = false;
+        self
+    }
+
+    /// Asks all nodes that this round has not asked yet.
+    pub(crate) fn ask_all(&mut self) {
+        while let Some(node) = self.unasked_node() {
+            self.ask(node);
+        }
+        (self.awaited, self.late_at, self.due) = (None, None, None);
+    }
+
+    /// Returns the nodes that have owed an answer for longer than a node's patience, and were asked
+    /// before the one that has answered last.
+    pub(crate) fn silent(&self) -> Vec<usize> {
+        let mut silent = Vec::new();
+        for (node, (asked_at, traffic)) in &self.open {
+            let active_at = traffic.lock().active_at.unwrap_or(*asked_at);
+            let is_overtaken = self
+                .round_trip
+                .is_some_and(|last| *asked_at + PATIENCE <= last.asked_at);
+            let is_left_behind = self.due.is_none() && active_at.elapsed() >= PATIENCE;
+            if is_overtaken || is_left_behind {
+                silent.push(*node);
+            }
+        }
+        silent
+    }
+
+    /// Returns the next answer, with the node's index. After a round over all nodes, the race
+    /// pauses and begins another round.
+    pub(crate) async fn next(&mut self) -> (usize, F::Output) {
         loop {
             let now = Instant::now();
             if self.late_at.is_some_and(|late_at| now >= late_at) {
-                self.late_at = None;
-                if let Some(late) = self.awaited {
-                    self.order.demote(late);
-                }
+                self.on_late(now);
             }
-            if now >= self.due {
+            if self.due.is_some_and(|due| now >= due) {
                 self.ask_next_node();
             }
 
             // An empty set of attempts would end at once. The endless tail makes the pause between
             // two rounds last until `wake_at`.
             let mut answers = (&mut self.running).chain(futures::stream::pending());
-            let wake_at = self.late_at.unwrap_or(self.due);
-            let Ok(Some((node, result))) = timeout_at(wake_at, answers.next()).await else {
+            let answer = match self.late_at.or(self.due) {
+                Some(wake_at) => timeout_at(wake_at, answers.next()).await.ok().flatten(),
+                None => answers.next().await,
+            };
+            let Some((node, result)) = answer else {
                 continue;
             };
 
             let answered_at = Instant::now();
-            self.round_trip = self.open.remove(&node).map(|asked_at| RoundTrip {
+            self.round_trip = self.open.remove(&node).map(|(asked_at, _)| RoundTrip {
                 asked_at,
                 answered_at,
             });
-            if result.is_err() {
-                self.order.demote(node);
-            }
 
             // If the caller wants another answer after this one, the next node is asked at once.
             if self.awaited == Some(node) {
-                self.awaited = None;
-                self.late_at = None;
-                self.due = answered_at;
+                (self.awaited, self.late_at, self.due) = (None, None, Some(answered_at));
             }
             return (node, result);
+        }
+    }
+
+    /// Demotes the awaited node, unless it is making progress with a request of many calls.
+    fn on_late(&mut self, now: Instant) {
+        self.late_at = None;
+        let Some(node) = self.awaited else { return };
+        let Some((asked_at, traffic)) = self.open.get(&node) else {
+            return;
+        };
+
+        let active_at = traffic.lock().active_at.unwrap_or(*asked_at);
+        // The limit keeps a node from holding the request with a trickle of replies.
+        let extended = (active_at + PATIENCE).min(*asked_at + PATIENCE_MAX);
+        if extended > now {
+            self.late_at = Some(extended);
+            self.due = self.due.max(Some(extended));
+        } else {
+            self.order.demote(node);
         }
     }
 
@@ -217,38 +259,50 @@ impl<'a, T> Race<'a, T> {
             self.patience = PATIENCE_MAX.min(self.patience * 2);
         }
 
-        self.awaited = self
-            .order
-            .lock()
-            .iter()
-            .copied()
-            .find(|node| !self.asked.contains(node));
-        let Some(node) = self.awaited else {
+        self.awaited = self.unasked_node();
+        if let Some(node) = self.awaited {
+            let now = self.ask(node);
+            self.late_at = Some(now + PATIENCE);
+            self.due = Some(now + self.patience);
+        } else if self.repeats {
             // The next round begins after a pause, and skips the nodes that still owe an answer.
             self.asked = self.open.keys().copied().collect();
-            self.due = Instant::now() + self.backoff.next_pause(None);
-            return;
-        };
+            self.due = Some(Instant::now() + self.backoff.next_pause(None));
+        } else {
+            self.due = None;
+        }
+    }
 
+    fn unasked_node(&self) -> Option<usize> {
+        let order = self.order.lock();
+        order
+            .iter()
+            .copied()
+            .find(|node| !self.asked.contains(node))
+    }
+
+    fn ask(&mut self, node: usize) -> Instant {
         let now = Instant::now();
+        let traffic = Traffic::default();
         self.asked.insert(node);
-        self.open.insert(node, now);
-        self.running.push((self.attempt)(node));
-        self.late_at = Some(now + PATIENCE);
-        self.due = now + self.patience;
+        self.open.insert(node, (now, traffic.clone()));
+        self.running
+            .push(join(ready(node), (self.attempt)(node, traffic)));
+        now
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::future::{pending, ready};
+    use std::future::pending;
 
+    use futures::FutureExt as _;
     use tokio::sync::Notify;
 
     use super::*;
 
     /// Returns the node that gives the next answer.
-    async fn next_node<T>(race: &mut Race<'_, T>) -> usize {
+    async fn next_node<F: Future>(race: &mut Race<'_, impl Fn(usize, Traffic) -> F, F>) -> usize {
         let (node, _) = race.next().await;
         node
     }
@@ -257,9 +311,11 @@ mod tests {
     async fn hanging_node_is_left_and_not_asked_first_again() {
         let order = Order::new(3);
         let asked = &Mutex::new(Vec::new());
-        let attempt = |node| async move {
+        let attempt = |node, _| async move {
             asked.lock().unwrap().push(node);
-            if node == 0 { pending().await } else { Ok(()) }
+            if node == 0 {
+                pending::<()>().await;
+            }
         };
 
         assert_eq!(next_node(&mut Race::new(&order, attempt)).await, 1);
@@ -274,10 +330,10 @@ mod tests {
         let order = Order::new(3);
         // Node 0 answers only after node 1 was asked, and node 1 never answers.
         let decided = &Notify::new();
-        let mut race = Race::new(&order, |node| async move {
+        let mut race = Race::new(&order, |node, _| async move {
             if node == 0 {
                 decided.notified().await;
-                return Ok(());
+                return;
             }
             decided.notify_one();
             pending().await
@@ -332,7 +388,7 @@ mod tests {
 
     fn patience_after(earlier: Option<RoundTrip>) -> Duration {
         let order = Order::new(3);
-        Race::new(&order, |_| ready(Ok(()))).after(earlier).patience
+        Race::new(&order, |_, _| ready(())).after(earlier).patience
     }
 
     #[tokio::test]
@@ -370,7 +426,7 @@ mod tests {
     async fn silent_node_loses_its_place_before_a_longer_wait_ends() {
         let order = Order::new(3);
         let slow = answer_after(Duration::from_secs(9));
-        let mut race = Race::<()>::new(&order, |_| pending()).after(Some(slow));
+        let mut race = Race::new(&order, |_, _| pending::<()>()).after(Some(slow));
         assert!(race.next().now_or_never().is_none());
         assert_eq!(*order.lock(), [0, 1, 2]);
 
@@ -385,41 +441,44 @@ mod tests {
     #[tokio::test]
     async fn round_trip_does_not_contain_the_wait_for_an_earlier_node() {
         let order = Order::new(2);
-        let mut race = Race::new(
-            &order,
-            async |node| if node == 0 { pending().await } else { Ok(()) },
-        );
+        let mut race = Race::new(&order, async |node, _| {
+            if node == 0 {
+                pending::<()>().await;
+            }
+        });
         assert_eq!(next_node(&mut race).await, 1);
-        assert!(race.round_trip.unwrap().asked_at > race.open[&0]);
+        assert!(race.round_trip.unwrap().asked_at > race.open[&0].0);
     }
 
     #[tokio::test]
     async fn lone_slow_node_is_asked_once_and_its_answer_counts() {
         let order = Order::new(1);
-        let mut race = Race::new(&order, |_| ready(Ok(7)));
+        let mut race = Race::new(&order, |_, _| ready(7));
         for _ in 0..5 {
             race.ask_next_node();
         }
 
         assert_eq!(race.running.len(), 1);
-        assert!(matches!(race.next().await, (0, Ok(7))));
+        assert!(matches!(race.next().await, (0, 7)));
     }
 
     #[tokio::test]
-    async fn failing_node_comes_last_in_the_next_round() {
-        let order = Order::new(3);
-        let mut race = Race::new(&order, |node| {
-            ready(if node == 0 {
-                Err(ClientError::unreachable("node-1", "down"))
-            } else {
-                Ok(())
-            })
-        });
+    async fn node_that_makes_progress_is_given_more_time_but_not_for_ever() {
+        let order = Order::new(2);
+        let mut race = Race::new(&order, |_, _| pending::<()>());
+        assert!(race.next().now_or_never().is_none());
+        let (asked_at, traffic) = race.open[&0].clone();
+        let second = |seconds| asked_at + Duration::from_secs(seconds);
 
-        let mut answered = Vec::new();
-        for _ in 0..6 {
-            answered.push(next_node(&mut race).await);
-        }
-        assert_eq!(answered, [0, 1, 2, 1, 2, 0]);
+        traffic.lock().active_at = Some(second(3));
+        race.on_late(second(3));
+        assert_eq!(
+            (race.due, order.lock().clone()),
+            (Some(second(4)), vec![0, 1])
+        );
+
+        traffic.lock().active_at = Some(second(8));
+        race.on_late(second(8));
+        assert_eq!(*order.lock(), [1, 0]);
     }
 }

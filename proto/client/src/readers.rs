@@ -83,9 +83,9 @@ impl Client {
     /// Reads all readers of a tenant, ascending by name. The list is proven to be complete, and
     /// includes removed readers.
     pub async fn readers(&mut self, tenant: &str) -> Result<(Decision, Vec<Reader>), Failure> {
-        let id = keys::subtree(Space::Readers, tenant);
+        // If the node drops the height between two pages, the cluster asks the next node.
         let list = self
-            .at_one_height(async |client| Ok(client.subtree(&id, 0).await?))
+            .subtree(&keys::subtree(Space::Readers, tenant), 0)
             .await?;
         check_recent(&list.decision)?;
         let readers = list

@@ -24,16 +24,14 @@ use tokio::time::Instant;
 
 use super::{Channels, ClientError, Endpoint, NodeChannel};
 use crate::error::{Result, reply_of};
+use crate::traffic::{Position, Traffic};
 
 /// A client makes at most 64 calls at once, half of what a node allows for a connection.
-pub(crate) const CALLS_MAX: usize = 64;
+pub const CALLS_MAX: usize = 64;
 
 /// A connection to one node, with the epochs that the client has verified so far.
 #[derive(Clone)]
 pub struct Client {
-    /// The client refuses decisions from before this Unix time, because a node could hide newer
-    /// rows behind an old decision. The default is 0, which accepts every decision.
-    pub oldest_ms: u64,
     name: String,
     channel: NodeChannel,
     pub(super) node: NodeClient<NodeChannel>,
@@ -63,12 +61,24 @@ pub struct ProvenItem {
 }
 
 /// The values of proven rows, by their keys.
-pub(crate) type Values = BTreeMap<Vec<u8>, Vec<u8>>;
+pub type Values = BTreeMap<Vec<u8>, Vec<u8>>;
 
 impl Client {
     /// Connects to a node, fetches its genesis, and verifies the genesis against `chain`.
     pub async fn connect(channels: &Channels, node: &Endpoint, chain: ChainId) -> Result<Self> {
-        let channel = channels.open(node).await?;
+        Self::connect_observed(channels, node, chain, &Traffic::default()).await
+    }
+
+    pub(crate) async fn connect_observed(
+        channels: &Channels,
+        node: &Endpoint,
+        chain: ChainId,
+        traffic: &Traffic,
+    ) -> Result<Self> {
+        let channel = NodeChannel {
+            traffic: traffic.clone(),
+            ..channels.open(node).await?
+        };
         let mut client =
             NodeClient::new(channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
         let name = node.name.clone();
@@ -76,16 +86,44 @@ impl Client {
 
         // Every later check rests on the genesis. It must hash to the chain id, or a node could
         // present a chain whose validators it controls.
-        let genesis = TrustedGenesis::read(&genesis, chain);
-        let genesis = genesis.map_err(|refusal| ClientError::invalid_reply(&name, refusal))?;
+        let genesis = TrustedGenesis::read(&genesis, chain).map_err(|refusal| {
+            let refusal = match decode_canonical::<Genesis>(&genesis) {
+                Ok(other) if other.head().chain() != chain => {
+                    let note = format!("it serves the chain {}, not {chain}", other.head().chain());
+                    Refusal::new(Code::ChainOther, note)
+                }
+                _ => refusal,
+            };
+            ClientError::invalid_reply(&name, refusal)
+        })?;
 
         Ok(Self {
-            oldest_ms: 0,
             name,
             channel,
             node: client,
             light_client: LightClient::new(genesis),
         })
+    }
+
+    /// Lets the connection record its observations for another attempt.
+    pub(crate) fn observed_by(mut self, traffic: &Traffic) -> Self {
+        self.channel.traffic = traffic.clone();
+        self.node = NodeClient::new(self.channel()).max_decoding_message_size(ANSWER_BYTES_MAX);
+        self
+    }
+
+    /// Takes over the epochs that a clone of this connection has verified.
+    pub(crate) fn catch_up(&mut self) {
+        let epochs = self.channel.traffic.lock().epochs.take();
+        if let Some(epochs) = epochs.filter(|epochs| epochs.epoch() > self.light_client.epoch()) {
+            self.light_client = epochs;
+        }
+    }
+
+    /// Dates the running query by a decision that the caller has verified itself, and that the node
+    /// has presented as its newest.
+    pub fn date_by(&self, decision: &Decision) {
+        self.channel.traffic.note_position(Position::of(decision));
     }
 
     /// Returns the connection, for the calls of another service.
@@ -137,13 +175,34 @@ impl Client {
         )?;
         let newest = match &status.proof {
             Some(proof) => Some(self.prove(proof.decision.as_ref(), 0).await?),
-            None => None,
+            // A new chain is still in the state of its genesis.
+            None => {
+                let time_ms = self.genesis().time_us.ms();
+                self.channel.traffic.note_position(Position {
+                    time_ms,
+                    ..Position::default()
+                });
+                None
+            }
         };
         // The chain id and the proven height replace what the node claims about them.
         Ok((
             status.verified(self.light_client.genesis().chain(), newest.as_ref()),
             newest,
         ))
+    }
+
+    /// Returns the node's newest certified decision.
+    pub async fn newest_decision(&mut self) -> Result<Decision> {
+        let (_, newest) = self.status().await?;
+        newest
+            .ok_or_else(|| ClientError::unreachable(&self.name, "it has no certified decision yet"))
+    }
+
+    /// Returns the node's unproven report about this client's principal and rights.
+    pub async fn identity(&mut self) -> Result<pb::IdentityReply> {
+        let answer = self.node.identity(pb::IdentityRequest {}).await;
+        self.reply_of(answer)
     }
 
     /// Returns the node's unproven report about its peers.
@@ -172,7 +231,7 @@ impl Client {
 
     /// Reads at most 200 keys at the newest certified height. Each key that the answer leaves out
     /// is proven absent.
-    pub(crate) async fn values(&mut self, keys: Vec<Vec<u8>>) -> Result<(Decision, Values)> {
+    pub async fn values(&mut self, keys: Vec<Vec<u8>>) -> Result<(Decision, Values)> {
         let answer = self
             .node
             .rows(pb::RowsRequest {
@@ -211,9 +270,9 @@ impl Client {
         Ok(())
     }
 
-    /// Returns the verified changes that end the first `count` epochs. The client must not have
-    /// proven anything yet.
+    /// Returns the verified changes that end the first `count` epochs.
     pub async fn epoch_changes(mut self, count: u64) -> Result<Vec<EpochChange>> {
+        self.light_client = LightClient::new(self.light_client.genesis().clone());
         let mut changes = Vec::new();
         while self.light_client.epoch().get() < count {
             for bytes in self.follow().await? {
@@ -307,7 +366,8 @@ impl Client {
         Ok((block, proof))
     }
 
-    pub(crate) async fn unverified_height(
+    /// Returns a page of a block as the node sends it.
+    pub async fn unverified_height(
         &self,
         height: u64,
         first: u64,
@@ -459,11 +519,7 @@ impl Client {
 
     /// Verifies a receipt from the genesis on. A node can neither forge the outcome, nor answer
     /// with the receipt of another item, nor leave out the payload of an event.
-    pub(super) fn check_receipt(
-        &self,
-        bytes: Vec<u8>,
-        id: ItemId,
-    ) -> Result<(ProvenItem, Receipt)> {
+    pub fn check_receipt(&self, bytes: Vec<u8>, id: ItemId) -> Result<(ProvenItem, Receipt)> {
         // A receipt brings its own epoch changes, so retired validators could leave out the one
         // that ended their epoch.
         let memory = self.light_client.memory();
@@ -550,13 +606,9 @@ impl Client {
         let checked = claimed.check(&mut self.light_client, height, &Fast);
         let decision = self.check(checked)?;
 
-        // An old decision would hide newer rows. The node may only be behind, or our clock may be
-        // wrong, so this does not count as an invalid reply.
-        if decision.time_us.ms() < self.oldest_ms {
-            return Err(ClientError::unreachable(
-                &self.name,
-                "its state is too old by this machine's clock",
-            ));
+        // An old decision has valid proofs too, so the cluster checks the age of each result.
+        if height == 0 {
+            self.date_by(&decision);
         }
         Ok(decision)
     }
@@ -580,6 +632,7 @@ impl Client {
         // validators of its own. An empty list is refused, too.
         let followed = replies::follow_epochs(&mut self.light_client, &epoch_changes, &PureRust);
         self.check(followed)?;
+        self.channel.traffic.lock().epochs = Some(self.light_client.clone());
         Ok(epoch_changes)
     }
 
@@ -593,15 +646,13 @@ impl Client {
         Ok(self.reply_of(answer)?.epoch_changes)
     }
 
-    pub(super) fn reply_of<T>(
-        &self,
-        answer: Result<tonic::Response<T>, tonic::Status>,
-    ) -> Result<T> {
+    /// Takes the message out of the answer to a raw call.
+    pub fn reply_of<T>(&self, answer: Result<tonic::Response<T>, tonic::Status>) -> Result<T> {
         reply_of(&self.name, answer)
     }
 
     /// Blames this node for a failed check of its reply.
-    pub(super) fn check<T>(&self, result: Result<T, Refusal>) -> Result<T> {
+    pub fn check<T>(&self, result: Result<T, Refusal>) -> Result<T> {
         result.map_err(|refusal| ClientError::invalid_reply(&self.name, refusal))
     }
 
@@ -611,7 +662,7 @@ impl Client {
     }
 }
 
-pub(crate) fn receipt_request(id: ItemId) -> pb::ItemRequest {
+fn receipt_request(id: ItemId) -> pb::ItemRequest {
     pb::ItemRequest {
         id: id.0.as_bytes().to_vec(),
         receipt: true,

@@ -64,6 +64,6 @@ pub trait ReadHeights: Send {
         from: Height,
     ) -> impl Future<Output = Result<Vec<ProvenHeight>, SourceError>> + Send;
 
-    /// Returns the highest decision that any node proves. The call asks all nodes.
+    /// Returns the newest decision of n − f nodes.
     fn newest(&mut self) -> impl Future<Output = Result<Decision, SourceError>> + Send;
 }

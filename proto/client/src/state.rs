@@ -315,7 +315,7 @@ impl Client {
 
     /// Runs `read`, which chooses a height and makes several calls at it. Begins again if the node
     /// drops that height.
-    pub(crate) async fn at_one_height<T>(
+    pub async fn at_one_height<T>(
         &mut self,
         read: impl AsyncFn(&mut Self) -> Result<T, Failure>,
     ) -> Result<T, Failure> {

@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use cybermesh_keys::{KeyRole, KeySet, Signer as _};
-use cybermesh_model::rows::{KeyRow, ProducerId, Row, Space, Stream, decode, keys};
+use cybermesh_model::rows::{Administrators, KeyRow, ProducerId, Row, Space, Stream, decode, keys};
 use cybermesh_proto::access::ADMINISTRATOR;
+use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::{Code, Kid, Refusal};
 use cybermesh_service::Failure;
 
@@ -24,8 +25,25 @@ impl Client {
         self.row(key, 0).await?.read()
     }
 
+    /// Returns the node's newest decision and its administrators, from a list that is proven to be
+    /// complete.
+    pub async fn administrators(&mut self) -> Result<(Decision, Administrators), Failure> {
+        let list = self
+            .subtree(&keys::single(Space::Administrators), 0)
+            .await?;
+        // A set's key is the height at which it starts. The list is complete, so a node cannot hide
+        // the newest set behind an earlier one.
+        let Some((_, newest)) = list.rows.iter().max() else {
+            return Err(Failure::not_found(format!(
+                "{} lists no administrators",
+                self.name()
+            )));
+        };
+        Ok((list.decision, read_row(newest)?))
+    }
+
     /// Reads the newest registration of a key.
-    pub(crate) async fn key_row(&mut self, kid: Kid) -> Result<ProvenRow, ClientError> {
+    pub async fn key_row(&mut self, kid: Kid) -> Result<ProvenRow, ClientError> {
         self.row(keys::by_kid(Space::Keys, &kid), 0).await
     }
 }

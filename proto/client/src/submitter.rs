@@ -19,9 +19,8 @@ use cybermesh_service::{Failure, traces};
 use futures::future::join_all;
 
 use self::state::StreamStateReader;
-pub use self::state::{Assessment, NoRecentState, StreamState, first_recent_state};
-use crate::nodes::{Delivery, Number};
-use crate::{Backoff, BundlePosition, BundleSize, KeySigner, UnsignedEvent};
+pub use self::state::{Assessment, StreamState, recent_state};
+use crate::{Backoff, BundlePosition, BundleSize, Delivery, KeySigner, Number, UnsignedEvent};
 
 /// An attempt sends at most 2 MiB of events, so that a slow link can finish a batch of large events
 /// in parts.
@@ -89,8 +88,8 @@ pub struct Submitter {
 }
 
 impl Submitter {
-    /// Creates the submitter of a stream. The submitter connects when it is first used, and begins
-    /// at a random node.
+    /// Creates the submitter of a stream. The submitter connects when it is first used. Its key
+    /// and stream choose the first node.
     pub fn new(signer: Arc<KeySigner>, name: &str, stream: u32) -> Self {
         let reader = Arc::new(StreamStateReader::new(&signer, stream));
         let bundle_size = Arc::new(Mutex::new(BundleSize::MAX));
@@ -115,7 +114,7 @@ impl Submitter {
 
     /// Asks the nodes, without end, for the state of the stream.
     pub async fn state(&self) -> StreamState {
-        let state = self.reader.nodes.first(|node| self.reader.read(node)).await;
+        let state = self.reader.cluster.retry(|| self.reader.read()).await;
         *lock(&self.bundle_size) = state.bundle_size;
         state
     }
@@ -185,9 +184,9 @@ impl Submitter {
     /// Delivers one bundle, and sets the results that are then known. Returns the refusal of the
     /// bundle, if any.
     async fn deliver(&self, bundle: Arc<Bundle>, events: &mut [&mut InFlight]) -> Option<Refusal> {
-        let nodes = &self.reader.nodes;
-        let (numbers, refusal) = match nodes.deliver(&bundle).await {
-            Delivery::Used(numbers) => (numbers, None),
+        let cluster = &self.reader.cluster;
+        let (numbers, refusal) = match cluster.submit_bundle(&bundle).await {
+            Delivery::Decided(numbers) => (numbers, None),
             Delivery::Refused(refusal) => {
                 if refusal.code == Code::QuotaExceeded {
                     self.over_quota_at_ms.store(now_ms(), Ordering::Relaxed);
@@ -195,10 +194,12 @@ impl Submitter {
                 // The numbers are read after the terms, so an event that was decided before a
                 // change counts as decided.
                 on_refusal(events, &refusal, &self.state().await);
-                (nodes.numbers(&bundle).await, Some(refusal))
+                (
+                    cluster.retry(|| cluster.numbers(&bundle)).await,
+                    Some(refusal),
+                )
             }
-            // Only a motion is applied without a number.
-            Delivery::Busy | Delivery::Applied => return None,
+            Delivery::Busy => return None,
         };
 
         for (event, number) in events.iter_mut().zip(numbers) {

@@ -32,6 +32,8 @@ pub enum Exit {
     TooNew = 7,
     /// A change is not active, because more administrators must sign its motion.
     NeedsSignatures = 8,
+    /// A command was sent and has no outcome yet, so it may still take effect.
+    OutcomeUnknown = 9,
     /// The reader has closed the output pipe.
     ClosedPipe = EXIT_CLOSED_PIPE,
 }

@@ -141,7 +141,17 @@ fn python_sdk() -> Vec<Test> {
             format!(r#""$PY" tests/e2e/kit/{name}_test.py "$BINARIES""#),
         )
     };
-    let mut tests = Vec::from(["producer", "cluster", "encryption", "readme", "kafka"].map(python));
+    let mut tests = Vec::from(
+        [
+            "producer",
+            "cluster",
+            "encryption",
+            "readme",
+            "kafka",
+            "failover",
+        ]
+        .map(python),
+    );
     let follow = r#"scripts/kafka.sh run "$PY" tests/e2e/kit/follow_test.py "$BINARIES""#;
     tests.push(suite(&[Kit], "follow", follow).needing(&[Need::Kafka]));
     tests

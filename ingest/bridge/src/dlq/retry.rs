@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::thread::park_timeout;
 use std::time::{Duration, Instant};
 
+use cybermesh_client::Cluster;
 use cybermesh_client::redrive::{self, Candidate, RedriveResult};
-use cybermesh_client::{ClientError, Cluster};
 use cybermesh_kafka::dlq_entry::{DlqEntry, Original};
 use cybermesh_kafka::source::Record;
 use cybermesh_kafka::{KafkaError, Sender};
@@ -14,8 +14,8 @@ use cybermesh_keys::KeySet;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::{Code, Digest, ItemId};
-use cybermesh_service::Failure;
 use cybermesh_service::dead_file::{DeadFile, LetterStage};
+use cybermesh_service::{Exit, Failure};
 
 use super::files::{FileRetry, KEPT, REQUESTED, Reason};
 use super::queues::Queues;
@@ -413,7 +413,7 @@ fn explain(candidate: &Candidate, denial: Option<Code>) -> (&'static str, String
         RedriveResult::Ready => return (NOT_REDRIVEN, "no node was asked".into()),
         RedriveResult::Impossible(why) => return (NOT_REDRIVEN, why.clone()),
         // The text of this error names the item, and would give each event a row.
-        RedriveResult::Failed(ClientError::Undecided { .. }) => {
+        RedriveResult::Failed(failure) if failure.exit == Exit::OutcomeUnknown => {
             return (
                 "undecided",
                 "no outcome came in time; the redrive may still be applied".into(),

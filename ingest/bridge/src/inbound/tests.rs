@@ -1,7 +1,7 @@
 //! Tests the inbound member and its offsets against the broker of the Kafka client. No node
 //! answers.
 
-use cybermesh_client::{Channels, Cluster, Endpoint, Nodes};
+use cybermesh_client::{Channels, Cluster, Endpoint};
 use cybermesh_effects::{Account, items};
 use cybermesh_kafka::source::parse_dead_letter;
 use cybermesh_kafka::{Committed, Group, read_at};
@@ -92,18 +92,11 @@ impl Bus {
             p2p: None,
             pid: None,
         };
-        let cluster = Cluster {
-            chain: ChainId(Digest::ZERO),
-            directory: ".".into(),
-            nodes: vec![node],
-            brokers: Vec::new(),
-            channels: Channels::default(),
-        };
-        let nodes = Arc::new(Nodes::new(cluster, INTERVAL));
+        let cluster = Cluster::new(ChainId(Digest::ZERO), vec![node], Channels::default());
         Bridge {
             settings: &self.settings,
             metrics: &self.metrics,
-            nodes,
+            cluster,
             members: &self.members,
         }
     }

@@ -12,9 +12,8 @@
 //! is skipped.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use cybermesh_client::{Detail, HeightSource, Nodes, ProvenHeight, ReadHeights as _, SourceError};
+use cybermesh_client::{Client, Cluster, Detail, ProvenHeight, ReadHeights as _, SourceError};
 use cybermesh_kafka::source::Record as KafkaRecord;
 use cybermesh_kafka::{Committed, Connection, KafkaError, Sender, TopicPartition};
 use cybermesh_proto::commits::{encode_value, type_of};
@@ -56,7 +55,7 @@ pub fn position_in(place: &Committed) -> Option<SinkPosition> {
 /// The writer of `control.*`. Its heights need [`Detail::Commits`].
 pub struct ControlSink {
     connection: Connection,
-    nodes: Arc<Nodes>,
+    cluster: Cluster,
     /// The offset after the newest commits record, with the position as its metadata.
     place: Committed,
     on_progress: Box<dyn Fn(&Committed) + Send>,
@@ -70,14 +69,14 @@ impl ControlSink {
     /// Creates a sink that continues at `place`, and tells each new place to `on_progress`.
     pub fn new(
         connection: Connection,
-        nodes: Arc<Nodes>,
+        cluster: Cluster,
         place: Committed,
         on_progress: impl Fn(&Committed) + Send + 'static,
     ) -> Self {
         let on_progress = Box::new(on_progress);
         Self {
             connection,
-            nodes,
+            cluster,
             place,
             on_progress,
             topics: Vec::new(),
@@ -97,7 +96,7 @@ impl ControlSink {
         topics: Vec<String>,
     ) -> SinkResult<[Height; 2]> {
         self.topics = topics;
-        let mut source = HeightSource::new(CONTROL, self.nodes.cluster(), Detail::Commits);
+        let mut source = self.cluster.follow(CONTROL, Detail::Commits);
         let mut newest = source.newest().await.map_err(unavailable)?.height;
         let mut first = from.unwrap_or(Height::ZERO).max(Height::new(1)).min(newest);
 
@@ -130,7 +129,7 @@ impl ControlSink {
 
     /// Returns the changes that end epochs in a batch. A batch that continues no position needs all
     /// earlier ones too.
-    async fn epoch_changes(nodes: &Nodes, batch: SinkBatch<'_>) -> Vec<EpochChange> {
+    async fn epoch_changes(cluster: &Cluster, batch: SinkBatch<'_>) -> Vec<EpochChange> {
         let (Some(first), Some(last)) = (batch.heights.first(), batch.heights.last()) else {
             return Vec::new();
         };
@@ -147,7 +146,8 @@ impl ControlSink {
             return Vec::new();
         }
 
-        let mut changes = nodes.ask(|client| client.epoch_changes(ended)).await;
+        let query = |client: Client| async move { Ok(client.epoch_changes(ended).await?) };
+        let mut changes = cluster.retry(|| cluster.read(query)).await;
         changes.retain(|change| change.decision.epoch.get() >= written);
         changes
     }
@@ -162,7 +162,7 @@ impl Sink for ControlSink {
         let Some(SinkPosition { height, block }) = batch.end() else {
             return Ok(());
         };
-        let changes = Self::epoch_changes(&self.nodes, batch).await;
+        let changes = Self::epoch_changes(&self.cluster, batch).await;
         let mut sampler = self.sampler.clone();
         let mut rounds = rounds(batch.heights, &changes, &mut sampler)?;
         for round in &mut rounds {

@@ -61,14 +61,8 @@ fn encryptor(directory: &Path, persons_max: u64) -> Encryptor {
     )
     .unwrap();
     let keys = KeySet::from_seeds(KeyRole::Producer, Algorithm::MlDsa44, |_| [1; 32]).unwrap();
-    let (chain, nodes, brokers) = (ChainId(Digest::ZERO), Vec::new(), Vec::new());
-    let cluster = Cluster {
-        chain,
-        directory: directory.into(),
-        nodes,
-        brokers,
-        channels: Default::default(),
-    };
+
+    let cluster = Cluster::new(ChainId(Digest::ZERO), Vec::new(), Default::default());
     Encryptor {
         source: "log".into(),
         reader: Some("soc".into()),

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cybermesh_client::Counter;
-use cybermesh_client::submitter::{Submitter, first_recent_state};
+use cybermesh_client::submitter::{Submitter, recent_state};
 use cybermesh_proto::Kid;
 use cybermesh_service::Failure;
 use cybermesh_service::credentials::Access;
@@ -227,7 +227,7 @@ async fn socket_counters(
             let first_seq = match start.first_seq {
                 Some(first_seq) => first_seq,
                 None => {
-                    let state = first_recent_state(signer, *stream).await;
+                    let state = recent_state(signer, *stream).await;
                     let state =
                         state.map_err(|error| Failure::unhealthy(error.to_string(), remedy))?;
                     state.stream.top.saturating_add(1)

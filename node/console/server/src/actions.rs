@@ -15,23 +15,21 @@
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use cybermesh_client::operator::{Session, hint, step_result, with_reason};
-use cybermesh_client::{Client, ClientError, Cluster, Endpoint};
+use cybermesh_client::{Client, ClientError, Cluster};
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_model::rows::{KeyRow, Space, keys};
 use cybermesh_proto::access::Permission;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Code, ItemId, Refusal};
 use cybermesh_service::process::{block_on, lock};
-use cybermesh_service::time::now_ms;
 use cybermesh_service::{Exit, Failure};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::time::timeout;
 
 use crate::admission::random_text;
 use crate::plan::{Plan, Preview, Request};
@@ -42,12 +40,10 @@ const ACTIONS_MAX: usize = 64;
 const OPEN_MAX: usize = ACTIONS_MAX / 2;
 /// A preview lasts 5 min, because a confirmation does not read its warnings again.
 const PREVIEW_LIFETIME: Duration = Duration::from_secs(300);
-/// A plan rests on states of the last 3 min. That leaves room for an idle chain and for a clock
-/// that is a little off.
+/// A plan rests on a state of the last 3 min. A dialog has no place for a warning about its age.
 const STATE_AGE_MS_MAX: u64 = 180_000;
-/// A node has 10 s for the rows of a plan, or for an outcome. A healthy cluster needs less than a
-/// second.
-const NODE_TIMEOUT: Duration = Duration::from_secs(10);
+/// One attempt waits 10 s for an outcome. A healthy cluster needs less than a second.
+const OUTCOME_WAIT_S: u64 = 10;
 
 /// The key with which a console signs.
 pub struct OperatorKey {
@@ -119,8 +115,7 @@ pub(crate) struct Actions {
     cluster: Cluster,
     key: Option<OperatorKey>,
     entries: Mutex<VecDeque<Entry>>,
-    /// The index of the node that is asked first.
-    preferred: AtomicUsize,
+
     /// Numbers never decrease, so a node cannot release a withheld command after its successor.
     next_seq: AtomicU64,
 }
@@ -141,7 +136,6 @@ impl Actions {
             cluster,
             key,
             entries: Mutex::default(),
-            preferred: 0.into(),
             next_seq: 0.into(),
         })
     }
@@ -155,8 +149,7 @@ impl Actions {
         };
 
         let row = keys::by_kid(Space::Keys, &key.keys.key_list().kid());
-        let registration =
-            hint(async { self.cluster.client().await?.get::<KeyRow>(row).await }).await;
+        let registration = hint(self.cluster.get::<KeyRow>(row)).await;
         identity["operator"] = match registration.flatten() {
             Some(row) => json!({ "name": row.subject.as_str(), "tenant": row.tenant.as_str() }),
             None => json!({ "name": key.file.to_string_lossy(), "tenant": null }),
@@ -229,69 +222,30 @@ impl Actions {
         Ok(action)
     }
 
-    /// Reads a plan from the first node that proves recent rows.
+    /// Reads a plan from a recent state.
     async fn plan(&self, request: &Request) -> Result<(Session, Plan), Failure> {
-        let nodes = &self.cluster.nodes;
-        let first = self.preferred.load(Ordering::Relaxed);
-        let mut failure = Failure::from(ClientError::unreachable(
-            "the cluster",
-            "no node answered in time",
-        ));
-        for (index, node) in nodes
-            .iter()
-            .enumerate()
-            .cycle()
-            .skip(first)
-            .take(nodes.len())
-        {
-            match timeout(NODE_TIMEOUT, Box::pin(self.plan_at(node, request))).await {
-                Ok(Ok(found)) => return Ok(found),
-                Ok(Err(cause)) => failure = cause,
-                Err(_) => {}
-            }
-            // A lagging node may lack a new rule, so a repeated request also goes to the next node.
-            self.preferred.store(index + 1, Ordering::Relaxed);
-            if failure.because.is_none() && matches!(failure.exit, Exit::Usage | Exit::NotFound) {
-                break;
-            }
-        }
-        Err(failure)
-    }
-
-    async fn plan_at(
-        &self,
-        node: &Endpoint,
-        request: &Request,
-    ) -> Result<(Session, Plan), Failure> {
         let no_key =
             || Failure::usage("this console only reads", "start it with an operator's key");
         let OperatorKey { file, keys } = self.key.as_ref().ok_or_else(no_key)?;
-        let mut client = Client::connect(&self.cluster.channels, node, self.cluster.chain).await?;
-        client.oldest_ms = now_ms().saturating_sub(STATE_AGE_MS_MAX);
-
-        // A refusal has no proof, so a refused command would stay open until it expires.
-        let permissions = self.cluster.identity_at(node).await?.permissions;
-        if !permissions
-            .iter()
-            .any(|name| name == Permission::Submit.name())
-        {
-            let refusal = Refusal::new(
-                Code::AuthzDenyPermission,
-                "no grant has the permission `submit`",
-            );
-            return Err(ClientError::refused(&node.name, refusal).into());
-        }
-
-        let cluster = self.cluster.beginning_at(Some(&node.name));
-        let mut session = Session::open(
-            client,
+        let cluster = self.cluster.clone();
+        let open = Session::open(
             cluster,
             Arc::clone(keys),
             file,
-            NODE_TIMEOUT.as_secs(),
-        )
-        .await?;
-        let plan = Plan::read(&mut session, request).await?;
+            OUTCOME_WAIT_S,
+            request.urgency(),
+        );
+        let mut session = Box::pin(open).await?;
+        if session.now_ms().saturating_sub(session.time_ms) > STATE_AGE_MS_MAX {
+            return Err(Failure::unhealthy(
+                "the newest state is old",
+                "see the page Cluster",
+            ));
+        }
+
+        // A refusal has no proof, so a refused command would stay open until it expires.
+        Box::pin(session.read(may_submit)).await?;
+        let plan = Box::pin(Plan::read(&mut session, request)).await?;
         Ok((session, plan))
     }
 
@@ -465,6 +419,21 @@ impl Actions {
     }
 }
 
+async fn may_submit(mut client: Client) -> Result<(), Failure> {
+    let permissions = client.identity().await?.permissions;
+    if permissions
+        .iter()
+        .any(|name| name == Permission::Submit.name())
+    {
+        return Ok(());
+    }
+    let refusal = Refusal::new(
+        Code::AuthzDenyPermission,
+        "no grant has the permission `submit`",
+    );
+    Err(ClientError::refused(client.name(), refusal).into())
+}
+
 fn find<'a>(entries: &'a mut VecDeque<Entry>, id: &str) -> Result<&'a mut Entry, Failure> {
     let found = entries.iter_mut().find(|entry| entry.action.id == id);
     found.ok_or_else(|| {
@@ -484,7 +453,8 @@ pub(crate) fn describe(failure: &Failure) -> String {
     match (failure.refusal_code(), failure.exit) {
         (Some(code), _) => format!("{}. {}", failure.what, code.meaning()),
         (None, Exit::Usage | Exit::NotFound | Exit::Access) => failure.what.clone(),
-        (None, _) => "no node has given a proof that is recent by this machine's clock".into(),
+        (None, Exit::OutcomeUnknown) => "the command was sent, and may still be applied".into(),
+        (None, _) => "no node has given a recent proof".into(),
     }
 }
 

@@ -3,19 +3,22 @@
 //! A node can only answer with data: the browser never gets a page, a script, a redirect or a
 //! cookie from it.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
-use cybermesh_client::{Channels, ClientError, Cluster};
-use cybermesh_proto::Code;
-use cybermesh_service::Failure;
+use cybermesh_client::{ClientError, Cluster, Endpoint};
+use cybermesh_proto::{Code, Refusal};
+use cybermesh_service::body::read_body;
 use cybermesh_service::problem::Problem;
+use cybermesh_service::process::lock;
+use cybermesh_service::{Exit, Failure};
 use hyper::body::Incoming;
+use serde::Deserialize;
 use tokio::time::timeout;
 
 /// A node has 6 s to begin its answer, because a page gives up after 8 s.
@@ -24,7 +27,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(6);
 /// The only headers that pass from the browser to the node.
 const REQUEST_HEADERS: [&str; 2] = ["accept", "last-event-id"];
 /// The only headers that pass from the node to the browser.
-const RESPONSE_HEADERS: [&str; 2] = ["content-type", "retry-after"];
+const RESPONSE_HEADERS: [&str; 3] = ["content-type", "retry-after", "date"];
 /// The content types of the API. A browser executes none of them.
 const CONTENT_TYPES: [&str; 4] = [
     "application/json",
@@ -33,25 +36,37 @@ const CONTENT_TYPES: [&str; 4] = [
     "text/event-stream",
 ];
 
-/// The nodes, and the credential for them.
+/// The header with which a page pins a request to a node, and which names the node that answered.
+const NODE: HeaderName = HeaderName::from_static("cybermesh-node");
+/// A refusal has at most 64 KiB, far more than a problem document.
+const REFUSAL_BYTES_MAX: usize = 64 * 1024;
+
+/// A page's complaint about a node. Only the page verifies proofs.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Complaint {
+    node: String,
+    why: Fault,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Fault {
+    Failed,
+    Refused,
+    Slow,
+    Stale,
+}
+
+/// The nodes that have an HTTP address.
 pub(crate) struct Upstream {
-    channels: Channels,
-    /// The name and the HTTP address of each node.
-    nodes: Vec<(String, String)>,
-    /// The index of the node that gets the next request first.
-    preferred: AtomicUsize,
+    cluster: Cluster,
 }
 
 impl Upstream {
-    pub(crate) fn new(
-        Cluster {
-            channels, nodes, ..
-        }: &Cluster,
-    ) -> Result<Self, Failure> {
-        let nodes: Vec<_> = nodes
-            .iter()
-            .filter_map(|node| Some((node.name.clone(), node.http.clone()?)))
-            .collect();
+    pub(crate) fn new(cluster: &Cluster) -> Result<Self, Failure> {
+        let mut nodes = cluster.nodes().to_vec();
+        nodes.retain(|node| node.http.is_some());
         if nodes.is_empty() {
             return Err(Failure::usage(
                 "endpoints.json names no `http` address",
@@ -59,69 +74,114 @@ impl Upstream {
             ));
         }
         Ok(Self {
-            channels: channels.clone(),
-            nodes,
-            preferred: AtomicUsize::new(0),
+            cluster: cluster.with_nodes(nodes),
         })
     }
 
-    /// Asks the next node from now on, and returns its name. Only the page can tell that a node's
-    /// proofs fail.
-    pub(crate) fn change_node(&self) -> &str {
-        let next = self.preferred.fetch_add(1, Ordering::Relaxed) + 1;
-        &self.nodes[next % self.nodes.len()].0
+    /// Returns the names of the nodes, the best one first.
+    pub(crate) fn names(&self) -> Vec<String> {
+        let nodes = self.cluster.preferred_nodes();
+        nodes.into_iter().map(|node| node.name).collect()
     }
 
-    /// Sends a new request with the same method and target to the first node that answers, or says
-    /// why each node failed.
+    /// Moves a node to the end of the order.
+    pub(crate) fn skip(&self, Complaint { node, why }: &Complaint) {
+        let what = match why {
+            Fault::Failed => "its answer to a page failed",
+            Fault::Refused => "it refused a request that another node served",
+            Fault::Slow => "it was slow to answer a page",
+            Fault::Stale => "its state is out of date",
+        };
+        self.cluster.skip(node, Failure::new(Exit::Unhealthy, what));
+    }
+
+    /// Sends a new request with the same method and target to the node that the page names, or else
+    /// to the first node that serves it.
     pub(crate) async fn answer(&self, from_browser: &Parts) -> Response {
-        let target = from_browser
-            .uri
-            .path_and_query()
-            .cloned()
-            .map(Uri::from)
-            .unwrap_or_default();
-        let first = self.preferred.load(Ordering::Relaxed);
-        let mut outages = Vec::new();
-        for (index, (name, address)) in self
-            .nodes
-            .iter()
-            .enumerate()
-            .cycle()
-            .skip(first)
-            .take(self.nodes.len())
-        {
-            let mut request = Request::new(Body::empty());
-            *request.method_mut() = from_browser.method.clone();
-            *request.uri_mut() = target.clone();
-            *request.headers_mut() = only(&REQUEST_HEADERS, &from_browser.headers);
-            match timeout(
-                ANSWER_TIMEOUT,
-                self.channels.request(name, address, request),
-            )
-            .await
-            {
-                Ok(Ok(response))
-                    if response.status().is_server_error()
-                        && outages.len() + 1 < self.nodes.len() =>
-                {
-                    outages.push(format!("{name} answered {}", response.status()));
-                }
-                Ok(Ok(response)) => return as_data(response),
-                // The page tells the analyst to log in again.
-                Ok(Err(ClientError::Refused { refusal, .. }))
-                    if refusal.code == Code::AuthnDenyExpired =>
-                {
-                    return Problem::from(refusal).into_response();
-                }
-                Ok(Err(outage)) => outages.push(outage.to_string()),
-                Err(_) => outages.push(format!("{name} did not answer within {ANSWER_TIMEOUT:?}")),
-            }
-            // The browser may give up during the next attempt, so its next request starts there.
-            self.preferred
-                .store((index + 1) % self.nodes.len(), Ordering::Relaxed);
+        let pinned = from_browser.headers.get(NODE);
+        let mut nodes = self.cluster.nodes().iter();
+        let result = match pinned.map(|name| nodes.find(|node| node.name == *name)) {
+            Some(None) => return Problem::argument("the console has no such node").into_response(),
+            Some(Some(node)) => self.forward(from_browser, node).await,
+            None => self.first_answer(from_browser).await,
+        };
+        match result {
+            Ok(response) => response,
+            // The page tells the analyst to log in again.
+            Err(Failure {
+                because: Some(refusal),
+                ..
+            }) if refusal.code == Code::AuthnDenyExpired => Problem::from(refusal).into_response(),
+            Err(failure) => Problem::bad_gateway(failure.to_string()),
         }
-        Problem::bad_gateway(outages.join("; "))
+    }
+
+    /// Returns the first success, or else the refusal that most nodes have given.
+    async fn first_answer(&self, from_browser: &Parts) -> Result<Response, Failure> {
+        let refusals = &Mutex::new(Vec::new());
+        let request = |node: Endpoint| async move {
+            let response = self.forward(from_browser, &node).await?;
+            if response.status().is_success() {
+                return Ok(response);
+            }
+
+            let (head, body) = response.into_parts();
+            let body = timeout(ANSWER_TIMEOUT, read_body(body, REFUSAL_BYTES_MAX)).await;
+            let Ok(Ok(body)) = body else {
+                return Err(
+                    ClientError::unreachable(&node.name, "its refusal does not end").into(),
+                );
+            };
+            let failure = refusal_of(&node.name, head.status, &body);
+            lock(refusals).push((
+                failure.clone(),
+                Response::from_parts(head, Body::from(body)),
+            ));
+            Err(failure)
+        };
+
+        let failure = match self.cluster.read_unproven(request).await {
+            Ok(response) => return Ok(response),
+            Err(failure) => failure,
+        };
+        let mut refusals = std::mem::take(&mut *lock(refusals)).into_iter();
+        let refusal = refusals.find(|(refused, _)| *refused == failure);
+        refusal.map(|(_, response)| response).ok_or(failure)
+    }
+
+    async fn forward(&self, from_browser: &Parts, node: &Endpoint) -> Result<Response, Failure> {
+        let target = from_browser.uri.path_and_query().cloned();
+        let mut request = Request::new(Body::empty());
+        *request.method_mut() = from_browser.method.clone();
+        *request.uri_mut() = target.map(Uri::from).unwrap_or_default();
+        *request.headers_mut() = only(&REQUEST_HEADERS, &from_browser.headers);
+
+        let address = node.http.as_deref().unwrap_or_default();
+        let sent = self
+            .cluster
+            .channels()
+            .request(&node.name, address, request);
+        let silent = |_| {
+            ClientError::unreachable(&node.name, format!("no answer within {ANSWER_TIMEOUT:?}"))
+        };
+        let mut response = as_data(timeout(ANSWER_TIMEOUT, sent).await.map_err(silent)??);
+        if let Ok(name) = HeaderValue::from_str(&node.name) {
+            response.headers_mut().insert(NODE, name);
+        }
+        Ok(response)
+    }
+}
+
+/// Converts an HTTP error, so that the refusals of several nodes can be compared.
+fn refusal_of(node: &str, status: StatusCode, body: &[u8]) -> Failure {
+    let problem = serde_json::from_slice::<serde_json::Value>(body).unwrap_or_default();
+    let number = problem["number"]
+        .as_u64()
+        .and_then(|number| number.try_into().ok());
+    let note = format!("it answered {status}");
+    match number.and_then(Code::from_number) {
+        Some(code) => ClientError::refused(node, Refusal::new(code, note)).into(),
+        None => ClientError::unreachable(node, note).into(),
     }
 }
 
@@ -164,68 +224,71 @@ fn only(names: &[&'static str], headers: &HeaderMap) -> HeaderMap {
 #[cfg(test)]
 mod tests {
     use axum::Router;
-    use cybermesh_proto::Refusal;
+    use cybermesh_client::Channels;
+    use cybermesh_proto::{ChainId, Digest};
     use tokio::net::TcpListener;
 
     use super::*;
 
-    #[tokio::test]
-    async fn ended_login_is_not_reported_as_an_outage() {
-        let channels =
-            Channels::default().with_tokens(0, || Err(Refusal::new(Code::AuthnDenyExpired, "")));
-        let nodes = vec![("node".to_owned(), "127.0.0.1:1".to_owned())];
-        let upstream = Upstream {
-            channels,
-            nodes,
-            preferred: AtomicUsize::new(0),
-        };
-        let (request, ()) = Request::new(()).into_parts();
-        assert_eq!(upstream.answer(&request).await.status().as_u16(), 401);
-    }
-
-    #[tokio::test]
-    async fn halted_node_is_skipped_and_the_page_can_leave_a_lying_one() {
+    /// Starts a node for each status, named after it. The status 0 never answers.
+    async fn upstream(statuses: &[u16], channels: Channels) -> Upstream {
         let mut nodes = Vec::new();
-        for status in [503, 200, 202] {
+        for &status in statuses {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            nodes.push((
-                status.to_string(),
-                listener.local_addr().unwrap().to_string(),
-            ));
-            let status = axum::http::StatusCode::from_u16(status).unwrap();
-            let answer = move || async move { (status, [("content-type", "application/json")]) };
+            nodes.push(Endpoint {
+                name: status.to_string(),
+                http: Some(listener.local_addr().unwrap().to_string()),
+                ..Endpoint::default()
+            });
+            let answer = move || async move {
+                match StatusCode::from_u16(status) {
+                    Ok(status) => (status, [("content-type", "application/json")]),
+                    Err(_) => std::future::pending().await,
+                }
+            };
             tokio::spawn(axum::serve(listener, Router::new().fallback(answer)).into_future());
         }
+        Upstream::new(&Cluster::new(ChainId(Digest::ZERO), nodes, channels)).unwrap()
+    }
 
-        let upstream = Upstream {
-            channels: Channels::default(),
-            nodes,
-            preferred: AtomicUsize::new(0),
-        };
-        let (request, ()) = Request::new(()).into_parts();
-        assert_eq!(upstream.answer(&request).await.status().as_u16(), 200);
-        assert_eq!(upstream.change_node(), "202");
-        assert_eq!(upstream.answer(&request).await.status().as_u16(), 202);
+    async fn status(upstream: &Upstream, pinned: Option<&'static str>) -> u16 {
+        let (mut request, ()) = Request::new(()).into_parts();
+        request
+            .headers
+            .extend(pinned.map(|name| (NODE, HeaderValue::from_static(name))));
+        upstream.answer(&request).await.status().as_u16()
     }
 
     #[tokio::test]
-    async fn hanging_node_is_replaced_by_the_next_one() {
-        let hanging = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let working = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let node = |listener: &TcpListener| {
-            (
-                "node".to_owned(),
-                listener.local_addr().unwrap().to_string(),
-            )
-        };
-        let upstream = Upstream {
-            channels: Channels::default(),
-            nodes: vec![node(&hanging), node(&working)],
-            preferred: AtomicUsize::new(0),
-        };
-        tokio::spawn(axum::serve(working, Router::new()).into_future());
-        let (request, ()) = Request::new(()).into_parts();
-        drop(upstream.answer(&request).await);
-        assert_eq!(upstream.preferred.load(Ordering::Relaxed), 1);
+    async fn ended_login_is_not_reported_as_an_outage() {
+        let ended = || Err(Refusal::new(Code::AuthnDenyExpired, ""));
+        let upstream = upstream(&[200], Channels::default().with_tokens(0, ended)).await;
+        assert_eq!(status(&upstream, None).await, 401);
+    }
+
+    #[tokio::test]
+    async fn silent_and_refusing_nodes_move_to_the_end() {
+        let upstream = upstream(&[0, 403, 200, 202], Channels::default()).await;
+        assert_eq!(status(&upstream, None).await, 200);
+        assert_eq!(upstream.names()[..2], ["200", "202"]);
+    }
+
+    #[tokio::test]
+    async fn page_can_pin_a_node_and_leave_a_lying_one() {
+        let upstream = upstream(&[200, 202, 503], Channels::default()).await;
+        assert_eq!(status(&upstream, Some("503")).await, 503);
+        assert_eq!(status(&upstream, Some("other")).await, 400);
+
+        upstream.skip(&Complaint {
+            node: "200".into(),
+            why: Fault::Failed,
+        });
+        assert_eq!(status(&upstream, None).await, 202);
+    }
+
+    #[tokio::test]
+    async fn refusal_of_all_nodes_reaches_the_page_unchanged() {
+        let upstream = upstream(&[404, 404, 404], Channels::default()).await;
+        assert_eq!(status(&upstream, None).await, 404);
     }
 }

@@ -202,7 +202,11 @@ async fn answer_locally(shared: &Shared, request: &Parts, body: &[u8]) -> Result
     let segments: Vec<_> = request.uri.path().split('/').skip(2).collect();
     Ok(match (request.method.as_str(), segments.as_slice()) {
         ("GET", ["session"]) => actions.identity().await,
-        ("POST", ["node"]) => json!({ "node": upstream.change_node() }),
+        ("GET", ["nodes"]) => json!({ "nodes": upstream.names() }),
+        ("POST", ["nodes"]) => {
+            upstream.skip(&parse(body)?);
+            json!({ "nodes": upstream.names() })
+        }
         ("GET", ["actions"]) => json!({ "actions": actions.unsettled() }),
         ("GET", ["actions", id]) => json!(actions.get(id)?),
         ("POST", ["actions"]) => json!(actions.preview(parse(body)?).await?),

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cybermesh_client::motion::apply_now;
-use cybermesh_client::{Cluster, Draft};
+use cybermesh_client::{Cluster, Delivery, Draft, Vote};
 use cybermesh_keys::KeyRole;
 use cybermesh_model::rows::Mode;
 use cybermesh_proto::consensus::ItemKind;
@@ -90,15 +90,10 @@ async fn govern(local: &LocalCluster, cluster: &Cluster) -> Result<(), Failure> 
 /// Submits the events in their order, waits until they are applied, and returns the findings that
 /// get a verdict.
 async fn report(cluster: &Cluster) -> Result<Vec<(ItemId, String)>, Failure> {
-    let client = cluster.client().await?;
-    let network = client
-        .light_client()
-        .genesis()
-        .genesis()
-        .network
-        .to_string();
+    let network = cluster.genesis().await?.genesis().network.to_string();
     let mut numbers = BTreeMap::new();
     let mut ids = Vec::new();
+    let mut bundles = Vec::new();
     let mut verdicts = Vec::new();
     for line in include_str!("events.jsonl").lines() {
         let Line {
@@ -124,16 +119,27 @@ async fn report(cluster: &Cluster) -> Result<Vec<(ItemId, String)>, Failure> {
                 &keys,
                 &Default::default(),
             )?;
-            let item = ItemKind::Event.item(signed.received().to_vec());
-            ids.push(
-                client
-                    .submit(&item.ok_or_else(|| failed("an event is too large"))?)
-                    .await?,
-            );
+            ids.push(signed.first().id());
+            bundles.push(signed.received().to_vec());
         }
         verdicts.extend(ids.last().copied().zip(verdict));
     }
-    let outcomes = client.outcomes(ids.iter().copied(), TIMEOUT).await;
+    // One node gets all events, because the story depends on their order.
+    let (ids, bundles) = (&ids, &bundles);
+    let submitted = cluster.submit_by(async |client| {
+        for bytes in bundles {
+            let item = ItemKind::Event.item(bytes.clone());
+            client
+                .submit(&item.ok_or_else(|| client.mismatch("an event is too large"))?)
+                .await?;
+        }
+        Ok(Vote::reported(
+            client.outcomes(ids.iter().copied(), TIMEOUT).await,
+        ))
+    });
+    let Ok(Delivery::Decided(outcomes)) = tokio::time::timeout(TIMEOUT, submitted).await else {
+        return Err(failed("the nodes have not decided its events"));
+    };
     match ids
         .iter()
         .find(|id| outcomes.get(id) != Some(&Ok(Outcome::of(Code::EventApplied))))

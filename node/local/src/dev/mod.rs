@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 
 use cybermesh_agent::{Ticket, enrol};
 use cybermesh_api::pb::NodeState;
-use cybermesh_client::survey::survey;
 use cybermesh_kafka::EmbeddedBroker;
 use cybermesh_proto::Code;
 use cybermesh_service::process::blocking;
@@ -62,7 +61,7 @@ pub async fn start(cluster: &mut LocalCluster) -> Result<(), Failure> {
 /// Stops and forgets each node whose removal a ready node proves, because a removed node never
 /// becomes ready.
 async fn skip_removed(cluster: &mut LocalCluster) {
-    let replies = survey(&cluster.to_cluster()).await;
+    let replies = cluster.to_cluster().survey().await;
     let ready = replies
         .iter()
         .flatten()

@@ -86,7 +86,7 @@ pub(super) async fn list(
         Some(path) => show(&cluster, path).await,
         None if *tickets => {
             cluster
-                .read(|state| list_tickets(state, scope.as_deref()))
+                .state(|state| list_tickets(state, scope.as_deref()))
                 .await
         }
         None => list_agents(&cluster, scope.as_deref()).await,
@@ -204,7 +204,7 @@ fn ticket_line(ticket: &TicketRow, now_ms: u64) -> Vec<String> {
 
 async fn show(cluster: &Cluster, path: &str) -> Result<Answer, Failure> {
     let (decision, agent) = cluster
-        .query(async |mut client| client.existing_agent(path).await)
+        .read(async |mut client| lookup::existing_agent(&mut client, path).await)
         .await?;
     let agent = pb::Agent::from(&agent);
     let last = agent.last.as_ref();
@@ -235,7 +235,7 @@ async fn ticket_id(cluster: &Cluster, text: &str) -> Result<Digest, Failure> {
     if let Some(id) = prefix.whole() {
         return Ok(id);
     }
-    let tickets = cluster.read(|state| lookup::tickets(state, None)).await?;
+    let tickets = cluster.state(|state| lookup::tickets(state, None)).await?;
     prefix.pick("ticket", tickets.iter().map(|ticket| ticket.kid.0))
 }
 
@@ -247,9 +247,10 @@ pub(super) async fn remove(arguments: &Remove) -> Result<Answer, Failure> {
         signing,
     } = arguments;
     let cluster = signing.nodes.find()?;
-    let mut client = cluster.client().await?;
     let action = if let Some(path) = path {
-        let (_, agent) = client.existing_agent(path).await?;
+        let (_, agent) = cluster
+            .read(async |mut client| lookup::existing_agent(&mut client, path).await)
+            .await?;
         Action::RemoveAgent(RemoveAgent {
             path: path.clone(),
             kid: agent.peer.kid.0.as_bytes().to_vec(),
@@ -265,7 +266,7 @@ pub(super) async fn remove(arguments: &Remove) -> Result<Answer, Failure> {
         })
     };
 
-    let answer = signing.approve(&cluster, &mut client, action).await?;
+    let answer = signing.approve(&cluster, action).await?;
     let removes_agents = path.is_some() || *with_agents;
     Ok(answer.optional(
         "warning",

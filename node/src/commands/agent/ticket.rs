@@ -95,26 +95,28 @@ pub(crate) async fn issue(arguments: &Issue) -> Result<Answer, Failure> {
     let nodes = nodes(&listed, node_address)?;
     let authority = authority.as_deref().map(read_authority).transpose()?;
 
-    let mut client = cluster.client().await?;
-    let decision = client
-        .read(|state| {
-            state
-                .tenants(Space::Tickets, Some(scope))
-                .map(|_| state.decision.clone())
-        })
-        .await?;
-    client.follow_past(&decision).await?;
+    // The ticket lists the ended epochs, so that its agents refuse their keys from the start.
+    let read = cluster.read_newest(async |mut client| {
+        let decision = client
+            .read(|state| {
+                state
+                    .tenants(Space::Tickets, Some(scope))
+                    .map(|_| state.decision.clone())
+            })
+            .await?;
+        client.follow_past(&decision).await?;
+        Ok((
+            client.genesis().network.to_string(),
+            client.light_client().memory(),
+        ))
+    });
+    let (network, epochs) = read.await?;
     let ticket = new_ticket(TicketInfo {
         scope: scope.clone(),
         peers: *peers,
         genesis: cluster.chain,
-        network: client
-            .light_client()
-            .genesis()
-            .genesis()
-            .network
-            .to_string(),
-        epoch_ends: client.light_client().memory().ends.into_vec(),
+        network,
+        epoch_ends: epochs.ends.into_vec(),
         nodes,
         authority,
     })?;
@@ -124,9 +126,7 @@ pub(crate) async fn issue(arguments: &Issue) -> Result<Answer, Failure> {
     if let Some(file) = out {
         ticket.save(file)?;
     }
-    let change = signing
-        .approve(&cluster, &mut client, ticket.action(*count, *ttl))
-        .await;
+    let change = signing.approve(&cluster, ticket.action(*count, *ttl)).await;
     if change.is_err()
         && let Some(file) = out
         && let Err(error) = std::fs::remove_file(file)

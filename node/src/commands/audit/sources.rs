@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use cybermesh_auditor::audit_log::{CHAIN, Node, Notes, read_chain};
-use cybermesh_client::{Client, ClientError, require_audit};
+use cybermesh_client::{AGE_MS_MAX, Client, ClientError, behind, require_audit};
 use cybermesh_node_api::access::LOCAL;
 use cybermesh_node_api::audit::{AllLines, Checker, Filter, Line, Record, Summary};
 use cybermesh_proto::access::is_principal;
@@ -16,7 +16,6 @@ use cybermesh_server::home::AUDIT;
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::parse_time;
 use cybermesh_service::{Exit, Failure};
-use futures::future::join_all;
 use tokio::time::timeout;
 
 use crate::shared::grant::parse_key_name;
@@ -120,13 +119,13 @@ impl Selection {
 /// endpoint. The function fails if the client is denied and no node accepts it.
 pub(super) async fn connect(arguments: &NodeArgs, notes: &mut Notes) -> Result<Vec<Node>, Failure> {
     let cluster = arguments.find()?;
-    let asked = cluster.nodes.iter().map(async |endpoint| {
-        let mut client = Client::connect(&cluster.channels, endpoint, cluster.chain).await?;
+    // Each node has a log of its own, so the command keeps a connection to each.
+    let asked = cluster.ask_each(async |mut client| {
         require_audit(&mut client).await?;
         let (_, newest) = client.status().await?;
         Ok::<_, ClientError>(Node { client, newest })
     });
-    let answers = join_all(asked).await;
+    let answers = asked.await;
 
     let denial = answers
         .iter()
@@ -139,10 +138,21 @@ pub(super) async fn connect(arguments: &NodeArgs, notes: &mut Notes) -> Result<V
     }
 
     let mut nodes = Vec::new();
-    for (endpoint, answer) in cluster.nodes.iter().zip(answers) {
+    for (endpoint, answer) in cluster.nodes().iter().zip(answers) {
         match answer {
             Ok(node) => nodes.push(node),
             Err(error) => notes.unread(&endpoint.name, &error.into()),
+        }
+    }
+
+    // The log of a node that is cut off is still worth reading.
+    let time_ms = |node: &Node| node.newest.as_ref().map(|newest| newest.time_us.ms());
+    let newest_ms = nodes.iter().filter_map(time_ms).max().unwrap_or(0);
+    for node in &nodes {
+        let lag_ms = newest_ms.saturating_sub(time_ms(node).unwrap_or(newest_ms));
+        if lag_ms > AGE_MS_MAX {
+            let name = node.client.name();
+            notes.fail(name, Exit::Unhealthy, &behind(name, lag_ms).to_string());
         }
     }
 
@@ -159,7 +169,7 @@ pub(super) async fn connect(arguments: &NodeArgs, notes: &mut Notes) -> Result<V
             .iter()
             .map(|validator| validator.name.as_str())
         {
-            if cluster.nodes.iter().all(|endpoint| endpoint.name != name) {
+            if cluster.nodes().iter().all(|endpoint| endpoint.name != name) {
                 notes.fail(
                     name,
                     Exit::Unhealthy,

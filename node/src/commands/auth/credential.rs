@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use cybermesh_client::rights::ProvenRights;
+use cybermesh_client::Cluster;
 use cybermesh_client::{Endpoints, OwnProducer};
 use cybermesh_keys::{KeyRole, Signer as _};
 use cybermesh_local::client_directory::{copy_file, write_client_directory};
@@ -12,6 +12,7 @@ use cybermesh_node_api::access::api_key;
 use cybermesh_proto::Digest;
 use cybermesh_proto::access::is_short_name;
 use cybermesh_proto::genesis::STANDING_MAX;
+use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{RegisterKey, Role};
@@ -106,9 +107,8 @@ impl CredentialArgs {
         &self,
         revoked_ms: u64,
         signing: &Signing,
-        ProvenRights {
-            cluster, client, ..
-        }: &ProvenRights,
+        cluster: &Cluster,
+        genesis: &TrustedGenesis,
     ) -> Result<NewCredential, Failure> {
         let mut random = [0; 32];
         getrandom::fill(&mut random)
@@ -157,7 +157,7 @@ impl CredentialArgs {
             }
 
             let nodes = if listed.is_empty() {
-                cluster.nodes.clone()
+                cluster.nodes().to_vec()
             } else {
                 listed
             };
@@ -166,7 +166,7 @@ impl CredentialArgs {
                 tls: tls.exists().then(|| CLIENT.into()),
                 ..Endpoints::new(cluster.chain, nodes)
             };
-            write_client_directory(directory, &endpoints, client.light_client().genesis())
+            write_client_directory(directory, &endpoints, genesis)
         })?;
         Ok(new)
     }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use credential::CredentialArgs;
 use cybermesh_answers::plural;
+use cybermesh_client::lookup::is_unknown_principal;
 use cybermesh_client::rights::parse::limited;
 use cybermesh_client::rights::{ProvenRights, set_principal, unknown_principal};
 use cybermesh_model::rows::{PrincipalRow, Space};
@@ -158,12 +159,16 @@ async fn register(arguments: Register) -> Result<Answer, Failure> {
     } = arguments;
     let groups = checked_groups(&group)?;
     let principal = credential.principal()?;
-    let mut rights = ProvenRights::open(signing.nodes.find()?).await?;
-    let grant = if let Some(role) = &role {
-        Some(grant.read(role, &mut rights).await?)
-    } else {
-        None
-    };
+    let cluster = signing.nodes.find()?;
+    let read = ProvenRights::read(&cluster, async |mut rights| {
+        let grant = match &role {
+            Some(role) => Some(grant.read(role, &mut rights).await?),
+            None => None,
+        };
+        let row = rights.principal(&principal).await?.unwrap_or_default();
+        Ok((grant, row, rights.genesis(), rights.decision))
+    });
+    let (grant, mut row, genesis, decision) = read.await?;
 
     let tenant = grant
         .as_ref()
@@ -179,7 +184,6 @@ async fn register(arguments: Register) -> Result<Answer, Failure> {
         ));
     }
 
-    let mut row = rights.principal(&principal).await?.unwrap_or_default();
     if !row.grants.is_empty() || !row.api_keys.is_empty() {
         let remedy =
             "`cybermesh auth renew` makes a new credential; `cybermesh authz grant` adds a grant";
@@ -190,13 +194,13 @@ async fn register(arguments: Register) -> Result<Answer, Failure> {
     }
 
     row.grants = limited(&principal, "grants", Vec::from_iter(grant))?;
-    let new = credential.make(row.issued_after_ms, &signing, &rights)?;
+    let new = credential.make(row.issued_after_ms, &signing, &cluster, &genesis)?;
     if let Some(hash) = new.hash() {
         row = with_api_keys(&principal, row, vec![hash])?;
     }
     let answer = new.finish(
         signing
-            .set(&mut rights, set_principal(&principal, &row))
+            .set(&cluster, &decision, set_principal(&principal, &row))
             .await,
     )?;
     let advice = format!("none until `cybermesh authz grant {principal} ROLE`");
@@ -205,11 +209,7 @@ async fn register(arguments: Register) -> Result<Answer, Failure> {
     };
 
     let second = match credential.add_producer(&directory, tenant, groups) {
-        Ok(action) => {
-            signing
-                .approve(&rights.cluster, &mut rights.client, action)
-                .await
-        }
+        Ok(action) => signing.approve(&cluster, action).await,
         Err(failure) => Err(failure),
     };
     Ok(with_signing_key(answer, second))
@@ -241,7 +241,10 @@ fn with_signing_key(first: Answer, second: Result<Answer, Failure>) -> Answer {
 }
 
 async fn list(nodes: &NodeArgs) -> Result<Answer, Failure> {
-    let mut rights = ProvenRights::open(nodes.find()?).await?;
+    ProvenRights::read(&nodes.find()?, principals_table).await
+}
+
+async fn principals_table(mut rights: ProvenRights) -> Result<Answer, Failure> {
     let principals = rights.list::<PrincipalRow>(Space::Principals).await?;
 
     let line = |(name, row): (String, PrincipalRow)| {
@@ -278,8 +281,12 @@ async fn renew(
     }: Renew,
 ) -> Result<Answer, Failure> {
     let principal = credential.principal()?;
-    let mut rights = ProvenRights::open(signing.nodes.find()?).await?;
-    let row = rights.existing_principal(&principal).await?;
+    let cluster = signing.nodes.find()?;
+    let read = ProvenRights::read(&cluster, async |mut rights| {
+        let row = rights.existing_principal(&principal).await?;
+        Ok((row, rights.genesis(), rights.decision))
+    });
+    let (row, genesis, decision) = read.await?;
 
     // An old credential must not return by the way, because it may be stolen. A certificate would
     // not work at all.
@@ -294,7 +301,7 @@ async fn renew(
     if let Some(file) = keep_only {
         let kept = current_key(&file, &row)?;
         let change = set_principal(&principal, &with_api_keys(&principal, row, vec![kept])?);
-        return signing.set(&mut rights, change).await;
+        return signing.set(&cluster, &decision, change).await;
     }
 
     let mut api_keys = if overlap {
@@ -308,7 +315,7 @@ async fn renew(
     }
 
     credential.avoid_existing_directory();
-    let new = credential.make(row.issued_after_ms, &signing, &rights)?;
+    let new = credential.make(row.issued_after_ms, &signing, &cluster, &genesis)?;
     let Some(hash) = new.hash() else {
         return new.finish(Ok(Answer::new(format!(
             "issued a new certificate for {principal}"
@@ -316,7 +323,7 @@ async fn renew(
     };
     api_keys.push(hash);
     let change = set_principal(&principal, &with_api_keys(&principal, row, api_keys)?);
-    new.finish(signing.set(&mut rights, change).await)
+    new.finish(signing.set(&cluster, &decision, change).await)
 }
 
 /// Replaces the API keys, which also ends a suspension.
@@ -349,10 +356,11 @@ fn current_key(file: &Path, row: &PrincipalRow) -> Result<Digest, Failure> {
 
 async fn revoke(principal: &str, signing: &Signing) -> Result<Answer, Failure> {
     let cluster = signing.nodes.find()?;
-    let mut client = cluster.client().await?;
 
     // The lookup only finds a misspelt name, so a client that may not read rights can still revoke.
-    let is_unknown = client.is_unknown_principal(principal).await?;
+    let is_unknown = cluster
+        .read(async |mut client| is_unknown_principal(&mut client, principal).await)
+        .await?;
     // A member of a group, or a certificate that only opens connections for tokens, has no row.
     if is_unknown && uses_api_keys(principal) {
         return Err(unknown_principal(principal));
@@ -364,14 +372,18 @@ async fn revoke(principal: &str, signing: &Signing) -> Result<Answer, Failure> {
     let note =
         is_unknown.then_some("the chain did not know this name; compare it with the audit log");
     Ok(signing
-        .approve(&cluster, &mut client, action)
+        .approve(&cluster, action)
         .await?
         .optional("note", note))
 }
 
 async fn set_suspended(arguments: &Suspension, suspended: bool) -> Result<Answer, Failure> {
-    let mut rights = ProvenRights::open(arguments.signing.nodes.find()?).await?;
-    let changes = rights.suspension(&arguments.principals, suspended).await?;
+    let cluster = arguments.signing.nodes.find()?;
+    let read = ProvenRights::read(&cluster, async |mut rights| {
+        let changes = rights.suspension(&arguments.principals, suspended).await?;
+        Ok((changes, rights.decision))
+    });
+    let (changes, decision) = read.await?;
 
     let has_unknown = changes
         .principals
@@ -380,7 +392,7 @@ async fn set_suspended(arguments: &Suspension, suspended: bool) -> Result<Answer
     let note = "the chain did not know a name that replaces nothing; compare it with the audit log";
     Ok(arguments
         .signing
-        .set(&mut rights, changes)
+        .set(&cluster, &decision, changes)
         .await?
         .optional("note", has_unknown.then_some(note)))
 }
@@ -389,14 +401,12 @@ async fn verify(token: Option<&str>, nodes: &NodeArgs) -> Result<Answer, Failure
     let mut cluster = nodes.find()?;
     if let Some(token) = token {
         let invalid = |_| Failure::usage("invalid token", "give one word of printable ASCII");
-        cluster.channels = cluster.channels.with_token(token).map_err(invalid)?;
+        let channels = cluster.channels().clone().with_token(token);
+        cluster = cluster.with_channels(channels.map_err(invalid)?);
     }
     let (node, reply) = cluster.identity().await?;
 
-    let answer = Answer::new(format!(
-        "{} accepts the client as {}",
-        node.name, reply.principal
-    ));
+    let answer = Answer::new(format!("{node} accepts the client as {}", reply.principal));
     let answer = with_list(
         answer.field("principal", reply.principal),
         "groups",
@@ -419,10 +429,7 @@ async fn verify(token: Option<&str>, nodes: &NodeArgs) -> Result<Answer, Failure
     )
     .field(
         "not proven",
-        format!(
-            "{} claims these rights for height {}",
-            node.name, reply.height
-        ),
+        format!("{node} claims these rights for height {}", reply.height),
     )
     .optional(
         "warning",

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use cybermesh_client::rights::{ProvenRights, RightsFile, Wanted};
+use cybermesh_client::rights::{RightsFile, Wanted};
 use cybermesh_service::{Failure, files};
 
 use crate::shared::motion::Signing;
@@ -14,9 +14,9 @@ const FILE_BYTES_MAX: usize = 1 << 20;
 
 pub(super) async fn run(file: &Path, signing: &Signing) -> Result<Answer, Failure> {
     let wanted = from_yaml(&files::read(file, FILE_BYTES_MAX)?)?;
-    let mut rights = ProvenRights::open(signing.nodes.find()?).await?;
-    let changes = wanted.changes(&mut rights).await?;
-    signing.set(&mut rights, changes).await
+    signing
+        .change(async |rights| wanted.changes(rights).await)
+        .await
 }
 
 fn from_yaml(bytes: &[u8]) -> Result<Wanted, Failure> {

@@ -66,11 +66,13 @@ impl Check {
             .or(self.permission_option)
             .ok_or_else(missing)?;
 
-        let mut rights = ProvenRights::open(self.nodes.find()?).await?;
-        let table = self.table(&mut rights).await?;
-        Ok(self
-            .decide(&table, permission)
-            .field("proven", as_of(&rights.decision)))
+        let query = async |mut rights: ProvenRights| {
+            let table = self.table(&mut rights).await?;
+            Ok(self
+                .decide(&table, permission)
+                .field("proven", as_of(&rights.decision)))
+        };
+        ProvenRights::read(&self.nodes.find()?, query).await
     }
 
     /// Reads each needed row by its name, so that a node cannot hide a row.

@@ -143,25 +143,28 @@ async fn create_role(arguments: &CreateRole) -> Result<Answer, Failure> {
         replace,
         signing,
     } = arguments;
-    let mut rights = ProvenRights::open(signing.nodes.find()?).await?;
-    let is_empty = permissions.is_empty() && inherits.is_empty();
-    if rights.role(name).await?.is_some() && (!replace || is_empty) {
-        let remedy = "choose another name, or pass --replace with --permissions or --inherits";
-        return Err(Failure::usage(format!("the role {name} exists"), remedy));
-    }
+    let query = async |rights: &mut ProvenRights| {
+        let is_empty = permissions.is_empty() && inherits.is_empty();
+        if rights.role(name).await?.is_some() && (!replace || is_empty) {
+            let remedy = "choose another name, or pass --replace with --permissions or --inherits";
+            return Err(Failure::usage(format!("the role {name} exists"), remedy));
+        }
 
-    let roles = [(name.clone(), role_row(name, permissions, inherits)?)].into();
-    let changes = Wanted {
-        roles,
-        ..Wanted::default()
-    }
-    .changes(&mut rights)
-    .await?;
-    signing.set(&mut rights, changes).await
+        let roles = [(name.clone(), role_row(name, permissions, inherits)?)].into();
+        let wanted = Wanted {
+            roles,
+            ..Wanted::default()
+        };
+        wanted.changes(rights).await
+    };
+    signing.change(query).await
 }
 
 async fn list_roles(nodes: &NodeArgs) -> Result<Answer, Failure> {
-    let mut rights = ProvenRights::open(nodes.find()?).await?;
+    ProvenRights::read(&nodes.find()?, roles_table).await
+}
+
+async fn roles_table(mut rights: ProvenRights) -> Result<Answer, Failure> {
     let mut roles = rights.list::<RoleRow>(Space::Roles).await?;
     // A node could leave a role out of the list, and thereby hide the permissions of its heirs.
     rights.add_roles(&mut roles, Vec::new()).await?;
@@ -192,51 +195,51 @@ async fn add_grant(
         signing,
     }: AddGrant,
 ) -> Result<Answer, Failure> {
-    let mut rights = ProvenRights::open(signing.nodes.find()?).await?;
-    let new = grant.read(holder.role(), &mut rights).await?;
-    let mut row = rights.principal_to_change(&holder.principal).await?;
+    let query = async |rights: &mut ProvenRights| {
+        let new = grant.read(holder.role(), rights).await?;
+        let mut row = rights.principal_to_change(&holder.principal).await?;
 
-    let mut grants = row.grants.to_vec();
-    grants
-        .retain(|old| old.role != new.role || old.tenant != new.tenant || old.device != new.device);
-    grants.push(new);
-    row.grants = limited(&holder.principal, "grants", grants)?;
-    signing
-        .set(&mut rights, set_principal(&holder.principal, &row))
-        .await
+        let mut grants = row.grants.to_vec();
+        grants.retain(|old| {
+            old.role != new.role || old.tenant != new.tenant || old.device != new.device
+        });
+        grants.push(new);
+        row.grants = limited(&holder.principal, "grants", grants)?;
+        Ok(set_principal(&holder.principal, &row))
+    };
+    signing.change(query).await
 }
 
 async fn remove_grant(arguments: RemoveGrant) -> Result<Answer, Failure> {
     let RemoveGrant {
         holder, signing, ..
     } = &arguments;
-    let mut rights = ProvenRights::open(signing.nodes.find()?).await?;
-    let mut row = rights
-        .principal(&holder.principal)
-        .await?
-        .unwrap_or_default();
+    let query = async |rights: &mut ProvenRights| {
+        let mut row = rights
+            .principal(&holder.principal)
+            .await?
+            .unwrap_or_default();
 
-    let kept: Vec<_> = row
-        .grants
-        .iter()
-        .filter(|grant| !arguments.names(grant))
-        .cloned()
-        .collect();
-    if kept.len() == row.grants.len() {
-        let what = format!(
-            "{} has no such grant of the role {}",
-            holder.principal,
-            holder.role()
-        );
-        let remedy =
-            "see `cybermesh auth list`; `cybermesh auth suspend` excludes one member of a group";
-        return Err(Failure::not_found(what).with_remedy(remedy));
-    }
+        let kept: Vec<_> = row
+            .grants
+            .iter()
+            .filter(|grant| !arguments.names(grant))
+            .cloned()
+            .collect();
+        if kept.len() == row.grants.len() {
+            let what = format!(
+                "{} has no such grant of the role {}",
+                holder.principal,
+                holder.role()
+            );
+            let remedy = "see `cybermesh auth list`; `cybermesh auth suspend` excludes one member of a group";
+            return Err(Failure::not_found(what).with_remedy(remedy));
+        }
 
-    row.grants = limited(&holder.principal, "grants", kept)?;
-    signing
-        .set(&mut rights, set_principal(&holder.principal, &row))
-        .await
+        row.grants = limited(&holder.principal, "grants", kept)?;
+        Ok(set_principal(&holder.principal, &row))
+    };
+    signing.change(query).await
 }
 
 impl Holder {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use clap::builder::RangedU64ValueParser;
-use cybermesh_client::{Client, Cluster};
+use cybermesh_client::{AGE_MS_MAX, Client, Cluster, Endpoint, behind};
 use cybermesh_local::bench::{Bench, BenchRound, Load, Stats, Usage, highest, round};
 use cybermesh_local::produce::{BENCH_STREAM, Producer, registered};
 use cybermesh_service::process::block_on;
@@ -89,17 +89,14 @@ async fn connect(arguments: &Arguments) -> Result<Bench, Failure> {
         None
     };
 
-    let mut clients = Vec::new();
-    for node in &cluster.nodes {
-        clients.push(Client::connect(&cluster.channels, node, cluster.chain).await?);
-    }
+    let clients = current_nodes(&cluster).await?;
     let producers = if json_topic.is_some() {
         Vec::new()
     } else {
-        open_producers(arguments, &cluster, &mut clients).await?
+        open_producers(arguments, &cluster).await?
     };
     Ok(Bench {
-        nodes: cluster.nodes,
+        nodes: cluster.nodes().to_vec(),
         clients,
         broker,
         json_topic,
@@ -107,15 +104,37 @@ async fn connect(arguments: &Arguments) -> Result<Bench, Failure> {
     })
 }
 
+/// Connects to each node that is up to date. The load then stays on these connections, because a
+/// failover would hide the very delays that the command measures.
+async fn current_nodes(cluster: &Cluster) -> Result<Vec<Client>, Failure> {
+    let newest_ms = cluster.newest_decision().await?.time_us.ms();
+    let asked = cluster.ask_each(async |mut client| Ok((client.newest_decision().await?, client)));
+
+    let mut clients = Vec::new();
+    for (Endpoint { name, .. }, answer) in cluster.nodes().iter().zip(asked.await) {
+        let (decision, client) = match answer {
+            Ok(answer) => answer,
+            Err(error) => {
+                cluster.skip(name, error.into());
+                continue;
+            }
+        };
+        match newest_ms.saturating_sub(decision.time_us.ms()) {
+            0..=AGE_MS_MAX => clients.push(client),
+            lag_ms => cluster.skip(name, behind(name, lag_ms)),
+        }
+    }
+    if clients.is_empty() {
+        return Err(Failure::unhealthy(
+            "no node takes the load",
+            "see `cybermesh status`",
+        ));
+    }
+    Ok(clients)
+}
+
 /// Opens the key files, and reads the tenant and next sequence number of each key from the chain.
-async fn open_producers(
-    bench: &Arguments,
-    cluster: &Cluster,
-    clients: &mut [Client],
-) -> Result<Vec<Producer>, Failure> {
-    let Some(client) = clients.first_mut() else {
-        return Ok(Vec::new());
-    };
+async fn open_producers(bench: &Arguments, cluster: &Cluster) -> Result<Vec<Producer>, Failure> {
     let paths = if bench.keys.is_empty() {
         vec![cluster.directory.join("producers")]
     } else {
@@ -132,7 +151,7 @@ async fn open_producers(
         } else {
             bench.passphrase.open(&file)?
         };
-        let producer = registered(client, keys, &file, BENCH_STREAM).await?;
+        let producer = registered(cluster, keys, &file, BENCH_STREAM).await?;
         producers.push(Producer {
             signature_mode: bench.load.signature_mode,
             ..producer

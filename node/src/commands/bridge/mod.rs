@@ -71,7 +71,7 @@ fn all_nodes(arguments: &NodeArgs) -> Result<Cluster, Failure> {
     let cluster = arguments.find()?;
     let (nodes, _) = arguments.listed(&cluster)?;
     let own = cluster
-        .nodes
+        .nodes()
         .first()
         .filter(|_| arguments.is_single())
         .map(|node| node.name.clone());
@@ -86,5 +86,5 @@ fn all_nodes(arguments: &NodeArgs) -> Result<Cluster, Failure> {
             remedy,
         ));
     }
-    Ok(Cluster { nodes, ..cluster }.beginning_at(own.as_deref()))
+    Ok(cluster.with_nodes(nodes).beginning_at(own.as_deref()))
 }

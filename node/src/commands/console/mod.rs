@@ -45,15 +45,14 @@ pub(crate) fn run(arguments: Arguments, format: Format) -> Result<Answer, Failur
         key,
         nodes,
     } = arguments;
-    let mut cluster = nodes.find_any_port()?;
+    let cluster = nodes.find_any_port()?;
+    let mut listed = cluster.nodes().to_vec();
     // A node that `--node` names by its address has that address as its name.
-    for node in cluster
-        .nodes
-        .iter_mut()
-        .filter(|node| node.name == node.grpc)
-    {
+    for node in listed.iter_mut().filter(|node| node.name == node.grpc) {
         node.http.get_or_insert_with(|| node.name.clone());
     }
+
+    let cluster = cluster.with_nodes(listed);
 
     let file = key.file(&cluster);
     let signs = !read_only && (key.key.is_some() || file.exists());

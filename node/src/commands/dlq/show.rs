@@ -90,17 +90,18 @@ pub(super) fn show(arguments: &Show) -> Result<Answer, Failure> {
 }
 
 fn proven_outcome(queues: &Queues, event: &SignedEvent) -> Result<String, Failure> {
-    let found = block_on(
-        queues
-            .cluster()?
-            .query(async |mut client| Ok(client.past_item(event.id()).await?)),
-    );
+    let found = block_on(queues.cluster()?.read(async |mut client| {
+        let proven = client.past_item(event.id()).await?;
+        Ok(proven.ok_or_else(|| client.no_outcome(event.id()))?)
+    }));
     Ok(match found {
-        Ok(Some(item)) => format!(
+        Ok(item) => format!(
             "{} at height {}, proven",
             item.verified.outcome, item.verified.height
         ),
-        Ok(None) => "the event is in no block".to_owned(),
+        Err(failure) if failure.refusal_code() == Some(Code::ApiNotFound) => {
+            "the event is in no block".to_owned()
+        }
         Err(failure) if failure.refusal_code() != Some(Code::ApiPruned) => return Err(failure),
         Err(_) => "the event is in no block that the nodes keep".to_owned(),
     })

@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 
 use cybermesh_answers::{pb, plural};
-use cybermesh_client::Client;
+use cybermesh_client::Cluster;
 use cybermesh_service::{Exit, Failure};
 use serde_json::{Value, json};
 
-use super::found::search;
+use super::found::Search;
 use crate::shared::agent_rows::{subject, title};
-use crate::shared::filter::{Paging, with_completeness};
+use crate::shared::filter::{Paging, Sources, with_completeness};
 use crate::terminal::Answer;
 use crate::terminal::table::Table;
 
@@ -20,7 +20,7 @@ const EVENTS_MAX: u32 = 10_000;
 const STATUS_CHARS_MAX: usize = 256;
 
 pub(super) async fn run(
-    mut client: Client,
+    cluster: &Cluster,
     filter: &pb::Filter,
     paging: &Paging,
 ) -> Result<Answer, Failure> {
@@ -31,13 +31,21 @@ pub(super) async fn run(
         ));
     }
 
+    let mut sources = Sources::default();
     let mut read = async |oldest_first| {
         let mut events = Vec::new();
-        let keep = async |_: &mut Client, page| {
+        let keep = |page| {
             events.extend(page);
             Ok(())
         };
-        let (_, list) = search(&mut client, filter, oldest_first, paging, keep).await?;
+        let search = Search {
+            cluster,
+            filter,
+            paging,
+            oldest_first,
+            verifies: true,
+        };
+        let (_, list) = search.run(&mut sources, keep).await?;
         Ok::<_, Failure>(pb::EventList { events, ..list })
     };
     let mut list = read(true).await?;
@@ -46,20 +54,14 @@ pub(super) async fn run(
         list.events.reverse();
     }
 
-    client.verify_listed(&list.events).await?;
     let events: Vec<_> = list
         .events
         .iter()
         .filter_map(|item| Some((item, item.event.as_ref()?)))
         .collect();
     let id = filter.correlation_id.as_str();
-    if !events.iter().all(|(_, event)| event.correlation_id() == id) {
-        return Err(client
-            .mismatch("a listed event belongs to another case")
-            .into());
-    }
 
-    let answer = with_completeness(describe(id, &events), client.name(), list.as_of.as_ref());
+    let answer = with_completeness(describe(id, &events), &sources, list.as_of.as_ref());
     if list.next_page_token.is_none() && events.is_empty() {
         let note = "ids are case-sensitive; `cybermesh event list` shows them in the column `case`";
         return Ok(answer.field("note", note).with_exit(Exit::NotFound));

@@ -6,10 +6,10 @@ use cybermesh_service::Failure;
 use cybermesh_service::persons::Names;
 use serde_json::{Value, json};
 
-use super::found::search;
+use super::found::Search;
 use crate::shared::agent_rows::{detector, subject, title};
 use crate::shared::filter::{
-    Filter, Paging, with_completeness, with_kind, with_next, with_whole_ids,
+    Filter, Paging, Sources, with_completeness, with_kind, with_next, with_whole_ids,
 };
 use crate::shared::nodes::NodeArgs;
 use crate::terminal::answer::severity_name;
@@ -57,12 +57,12 @@ pub(super) async fn run(arguments: &List, format: Format) -> Result<Answer, Fail
             correlation_id: id.clone(),
             ..filter.read()?
         };
-        return super::case::run(nodes.find()?.client().await?, &filter, paging).await;
+        return super::case::run(&nodes.find()?, &filter, paging).await;
     }
 
     let store = filter.persons.open()?;
-    let filter = with_whole_ids(filter.read()?, &nodes.find()?).await?;
-    let mut client = nodes.find()?.client().await?;
+    let cluster = nodes.find()?;
+    let filter = with_whole_ids(filter.read()?, &cluster).await?;
     let shown = [
         "time", "producer", "subject", "severity", "title", "target", "outcome", "case", "event",
     ];
@@ -73,10 +73,7 @@ pub(super) async fn run(arguments: &List, format: Format) -> Result<Answer, Fail
         Vec::new(),
     );
 
-    let take = async |client: &mut cybermesh_client::Client, items: Vec<pb::Item>| {
-        if !*no_verify {
-            client.verify_listed(&items).await?;
-        }
+    let take = |items: Vec<pb::Item>| {
         let mut names = Names::new(store.as_ref());
         let mut page = Vec::new();
         for item in &items {
@@ -91,7 +88,15 @@ pub(super) async fn run(arguments: &List, format: Format) -> Result<Answer, Fail
         }
         table.add_page(page, format)
     };
-    let (count, list) = search(&mut client, &filter, *oldest_first, paging, take).await?;
+    let search = Search {
+        cluster: &cluster,
+        filter: &filter,
+        paging,
+        oldest_first: *oldest_first,
+        verifies: !no_verify,
+    };
+    let mut sources = Sources::default();
+    let (count, list) = search.run(&mut sources, take).await?;
 
     let order = if *oldest_first { "oldest" } else { "newest" };
     let proven = if *no_verify {
@@ -103,7 +108,7 @@ pub(super) async fn run(arguments: &List, format: Format) -> Result<Answer, Fail
         Answer::new(format!("{}, {order} first", plural(count, "event"))).field("proven", proven);
     let answer = with_completeness(
         with_kind(answer, &filter.kind, count),
-        client.name(),
+        &sources,
         list.as_of.as_ref(),
     );
     Ok(with_next(answer, list.next_page_token.as_ref())

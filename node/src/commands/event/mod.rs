@@ -120,7 +120,7 @@ fn reader(sign: &Sign, tenant: &str) -> Result<Option<Reader>, Failure> {
     block_on(
         sign.nodes
             .find()?
-            .query(async |mut client| client.present_reader(tenant, name).await),
+            .read(async |mut client| client.present_reader(tenant, name).await),
     )
     .map(Some)
 }

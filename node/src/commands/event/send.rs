@@ -2,8 +2,10 @@
 //! outcomes.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
+use cybermesh_client::operator::Urgency;
 use cybermesh_client::operator::Verdict;
 use cybermesh_client::prefix::Prefix;
 use cybermesh_client::{Cluster, Sent};
@@ -88,7 +90,7 @@ pub(super) fn send_event(arguments: &Send) -> Result<Answer, Failure> {
         proven,
         node,
         attempts,
-    } = block_on(cluster.deliver(ItemKind::Event, bytes, *within))?;
+    } = block_on(cluster.submit(ItemKind::Event, bytes, Duration::from_secs(*within)))?;
     if let Some(bundle) = &bundle {
         return list_outcomes(&cluster, bundle);
     }
@@ -107,7 +109,7 @@ pub(super) fn send_event(arguments: &Send) -> Result<Answer, Failure> {
 /// Lists the proven outcomes of a decided bundle.
 fn list_outcomes(cluster: &Cluster, bundle: &Bundle) -> Result<Answer, Failure> {
     let count = bundle.events().len();
-    block_on(cluster.query(async |mut client| {
+    block_on(cluster.read(async |mut client| {
         let mut rows = Vec::new();
         let mut applied = 0_usize;
         for signed in bundle.events() {
@@ -158,8 +160,10 @@ pub(super) async fn judge(
         _ => Verdict::FALSE_POSITIVE,
     };
 
-    let mut session = operator.connect().await?;
-    let id = prefix.item(&mut session.client).await?;
+    let mut session = operator.connect(Urgency::Normal).await?;
+    let id = session
+        .read(async |mut client| prefix.item(&mut client).await)
+        .await?;
     let subject = session.subject_of_finding(id).await?;
     let proven = session.decide(verdict.event(&subject, id)).await?;
 
@@ -173,7 +177,7 @@ pub(super) async fn judge(
         &proven,
         format!("finding {id} is {}{effect}", verdict.words),
     )
-    .optional("now", session.summary_after(&proven, &subject).await)
+    .optional("now", session.summary_after(&subject).await)
     .optional(
         "next",
         (is_idle && verdict != Verdict::CONFIRM).then(|| Code::VerdictRecorded.remedy()),

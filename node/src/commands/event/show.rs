@@ -66,7 +66,7 @@ pub(super) fn run(arguments: &Show) -> Result<Answer, Failure> {
 
     let cluster = nodes.find()?;
     let prefix = outcome::identity(event)?;
-    let found = block_on(cluster.query(async |mut client| {
+    let found = block_on(cluster.read(async |mut client| {
         let id = prefix.item(&mut client).await?;
         let (mut item, proven) = client.event(id).await?;
         let answer = decided(&mut client, outcome::describe(&proven), &item).await?;

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::shared::agent_rows::{subject, title};
 use crate::shared::filter::{
-    Filter, PAGE_MAX, cover, with_completeness, with_kind, with_whole_ids,
+    Filter, PAGE_MAX, Sources, cover, with_completeness, with_kind, with_whole_ids,
 };
 use crate::shared::nodes::NodeArgs;
 use crate::terminal::Answer;
@@ -51,7 +51,8 @@ pub(super) async fn run(
         _ => (pb::Group::Subjects, "subject"),
     };
     let store = filter.persons.open()?;
-    let filter = with_whole_ids(filter.read()?, &nodes.find()?).await?;
+    let cluster = nodes.find()?;
+    let filter = with_whole_ids(filter.read()?, &cluster).await?;
     let request = pb::CountEventsRequest {
         filter: Some(filter.clone()),
         by: by.into(),
@@ -59,16 +60,19 @@ pub(super) async fn run(
         ..Default::default()
     };
 
-    let mut client = nodes.find()?.client().await?;
-    let mut counts = client.count_events(request).await?;
+    let mut sources = Sources::default();
+    let read = sources.read(&cluster, async |mut client| {
+        let counts = client.count_events(request.clone()).await?;
+        let newest = counts
+            .groups
+            .iter()
+            .filter_map(|group| group.newest.clone());
+        client.verify_listed(&newest.collect::<Vec<_>>()).await?;
+        Ok(counts)
+    });
+    let mut counts = read.await?;
     let claimed = counts.as_of.take();
     cover(&mut counts.as_of, claimed);
-    let newest: Vec<_> = counts
-        .groups
-        .iter()
-        .filter_map(|group| group.newest.clone())
-        .collect();
-    client.verify_listed(&newest).await?;
 
     let mut names = Names::new(store.as_ref());
     let mut page = Vec::new();
@@ -99,7 +103,7 @@ pub(super) async fn run(
         "the last event of each row; the counts are reported by the node, and not verified",
     );
     let answer = with_kind(answer, &filter.kind, page.len());
-    let answer = with_completeness(answer, client.name(), counts.as_of.as_ref());
+    let answer = with_completeness(answer, &sources, counts.as_of.as_ref());
     let covers = counts
         .covers_since
         .map(|since| format!("only the newest events, since {since}"));

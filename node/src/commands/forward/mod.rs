@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use cybermesh_answers::plural;
-use cybermesh_client::{Detail, HeightSource};
+use cybermesh_client::Detail;
 use cybermesh_forward::setup::OpenKeys;
 use cybermesh_forward::sinks::control::CONTROL;
 use cybermesh_forward::{
@@ -338,7 +338,7 @@ fn resend(arguments: &Resend) -> Result<Answer, Failure> {
     let cluster = nodes.find()?;
 
     block_on(async {
-        let mut source = HeightSource::new(name, &cluster.beginning_at(None), Detail::Records);
+        let mut source = cluster.beginning_at(None).follow(name, Detail::Records);
         for (delivered, id) in ids.iter().enumerate() {
             let sent = Box::pin(resend_record(
                 *id,

@@ -7,6 +7,7 @@
 use clap::Args;
 use cybermesh_answers::{pb, plural};
 use cybermesh_client::operator::Session;
+use cybermesh_client::operator::Urgency;
 use cybermesh_proto::Code;
 use cybermesh_proto::event_type::PERSON_ERASE;
 use cybermesh_proto::message::pb::event::v1::Event;
@@ -39,7 +40,7 @@ pub(super) struct Erase {
 pub(super) fn run(erase: &Erase) -> Result<Answer, Failure> {
     let store = erase.persons.required()?;
     block_on(async {
-        let session = erase.operator.connect().await;
+        let session = erase.operator.connect(Urgency::Normal).await;
         let tenant = match &erase.tenant {
             Some(tenant) => tenant.clone(),
             None => session.as_ref().map_err(Failure::clone)?.tenant.clone(),
@@ -125,7 +126,7 @@ async fn record(
         tenant: tenant.into(),
         ..Default::default()
     };
-    let Ok(list) = session.client.ask_all(question).await else {
+    let Ok(list) = session.cluster.ask(question).await else {
         let warning = "cannot list the rules about the pseudonym; see `cybermesh rule list`";
         return Ok(answer.field("warning", warning));
     };

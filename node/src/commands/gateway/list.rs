@@ -4,6 +4,7 @@
 use clap::Args;
 use cybermesh_answers::{at, format_bp, ms, optional, plural};
 use cybermesh_api::pb;
+use cybermesh_client::operator::Urgency;
 use cybermesh_model::policy::Rate;
 use cybermesh_policy::print_rate;
 use cybermesh_proto::Code;
@@ -12,7 +13,7 @@ use cybermesh_service::Failure;
 use cybermesh_service::time::{format_duration, utc_from_ms};
 use serde_json::{Value, json};
 
-use crate::shared::filter::{Paging, parse_time_or_date, with_completeness, with_next};
+use crate::shared::filter::{Paging, Sources, parse_time_or_date, with_completeness, with_next};
 use crate::shared::nodes::NodeArgs;
 use crate::shared::operator_session::Operator;
 use crate::shared::outcome;
@@ -80,7 +81,11 @@ pub(super) async fn forget(Forget { source, signer }: &Forget) -> Result<Answer,
             "see `cybermesh gateway list`",
         ));
     }
-    let proven = signer.connect().await?.retire(source).await?;
+    let proven = signer
+        .connect(Urgency::Normal)
+        .await?
+        .retire(source)
+        .await?;
     if proven.verified.outcome != Code::AgentApplied {
         return Ok(outcome::describe(&proven));
     }
@@ -98,7 +103,7 @@ pub(super) async fn list(arguments: &List, format: Format) -> Result<Answer, Fai
     if *quotas {
         return nodes
             .find()?
-            .read(|state| super::quota::show(state, tenant.as_deref()))
+            .state(|state| super::quota::show(state, tenant.as_deref()))
             .await;
     }
 
@@ -108,18 +113,22 @@ pub(super) async fn list(arguments: &List, format: Format) -> Result<Answer, Fai
         tenant,
         ..Default::default()
     };
-    let mut client = nodes.find()?.client().await?;
+    let cluster = nodes.find()?;
+    let mut nodes = Sources::default();
     let mut table = Table::new("detectors", &COLUMNS, &["last event at", "key"], Vec::new());
     let mut list = pb::DetectorList::default();
     let mut range = 0..0;
     let mut sources = Vec::new();
 
     let page = async |page_token, page_size| {
-        list = client
-            .ask(pb::ListDetectorsRequest {
-                page_token,
-                page_size,
-                ..question.clone()
+        let question = pb::ListDetectorsRequest {
+            page_token,
+            page_size,
+            ..question.clone()
+        };
+        list = nodes
+            .read(&cluster, async |mut client| {
+                client.ask(question.clone()).await
             })
             .await?;
         let as_of = list.as_of.clone().unwrap_or_default();
@@ -161,7 +170,7 @@ pub(super) async fn list(arguments: &List, format: Format) -> Result<Answer, Fai
             "verdicts",
             (!list.verdicts_complete).then_some("only the newest count; shorten --since"),
         );
-    let answer = with_completeness(answer, client.name(), list.as_of.as_ref());
+    let answer = with_completeness(answer, &nodes, list.as_of.as_ref());
     let answer = with_next(answer, optional(&next).as_ref()).list(table);
     Ok(answer.table("sources", &SOURCE_COLUMNS, sources).of(&list))
 }

@@ -252,9 +252,7 @@ async fn registration(
 ) -> Result<(String, String), Failure> {
     let mut backoff = Backoff::default();
     loop {
-        // A hostile first node could otherwise fail every attempt, and every start.
-        let cluster = cluster.beginning_at(None);
-        let asked = cluster.query(async |mut client| {
+        let asked = cluster.read(async |mut client| {
             let network = client
                 .light_client()
                 .genesis()

@@ -20,13 +20,13 @@ pub(super) async fn warn(
 ) -> Result<(), Failure> {
     let cluster = nodes.find()?;
     let row = cluster
-        .read(|state| state.row::<KeyRow>(&keys::by_kid(Space::Keys, &kid)))
+        .state(|state| state.row::<KeyRow>(&keys::by_kid(Space::Keys, &kid)))
         .await?;
     let Some((key, terms)) = row.as_ref().and_then(|key| Some((key, key.terms.last()?))) else {
         return Ok(());
     };
     let policies = cluster
-        .read(|state| state.all_policies(Some(key.tenant.as_str())))
+        .state(|state| state.all_policies(Some(key.tenant.as_str())))
         .await?
         .enabled();
     let clauses = policies.iter().flat_map(|policy| &policy.clauses);

@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use cybermesh_client::motion::check_upgrade;
 use cybermesh_keys::read_public_file;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_proto::keys::KeyList;
@@ -127,13 +128,12 @@ impl Upgrade {
             force: self.force,
         };
         let risk = cluster
-            .query(async |mut client| client.check_upgrade(&upgrade).await)
+            .read(async |mut client| check_upgrade(&mut client, &upgrade).await)
             .await?;
 
-        let mut client = cluster.client().await?;
         let answer = self
             .signing
-            .approve(&cluster, &mut client, Action::Upgrade(upgrade))
+            .approve(&cluster, Action::Upgrade(upgrade))
             .await?;
         Ok(answer.field("afterwards", risk))
     }

@@ -7,6 +7,7 @@ mod sign;
 use clap::{Args, Subcommand};
 use cybermesh_client::ProvenItem;
 use cybermesh_client::motion::headline;
+use cybermesh_client::motion::recent_motions;
 use cybermesh_client::rights::ProvenRights;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_service::Failure;
@@ -65,10 +66,13 @@ pub(crate) fn run(arguments: Arguments, _format: Format) -> Result<Answer, Failu
 }
 
 async fn list(nodes: &NodeArgs) -> Result<Answer, Failure> {
-    let mut rights = ProvenRights::open(nodes.find()?).await?;
+    ProvenRights::read(&nodes.find()?, motions_table).await
+}
+
+async fn motions_table(mut rights: ProvenRights) -> Result<Answer, Failure> {
     let (_, administrators) = rights.client.administrators().await?;
     let mut motions = Vec::new();
-    for id in rights.client.recent_motions(&rights.decision).await? {
+    for id in recent_motions(&mut rights.client, &rights.decision).await? {
         motions.push(rights.client.item(id, 0).await?);
     }
 

@@ -142,7 +142,7 @@ pub(super) async fn set(
 ) -> Result<Answer, Failure> {
     let cluster = signing.nodes.find()?;
     let before = cluster
-        .query(async |mut client| client.reader(tenant, name).await)
+        .read(async |mut client| client.reader(tenant, name).await)
         .await?;
     let (revision, registered) = before
         .map(|reader| (reader.revision, reader.periods))
@@ -150,7 +150,7 @@ pub(super) async fn set(
 
     if registered.is_empty() && periods.is_empty() {
         let (_, readers) = cluster
-            .query(async |mut client| client.readers(tenant).await)
+            .read(async |mut client| client.readers(tenant).await)
             .await?;
         return Err(Failure::not_found(unknown_reader(name, &readers)));
     }
@@ -164,18 +164,12 @@ pub(super) async fn set(
         revision,
         periods,
     };
-    signing
-        .approve(
-            &cluster,
-            &mut cluster.client().await?,
-            Action::SetReader(change),
-        )
-        .await
+    signing.approve(&cluster, Action::SetReader(change)).await
 }
 
 pub(super) async fn list(tenant: &str, cluster: &Cluster) -> Result<Answer, Failure> {
     let (decision, readers) = cluster
-        .query(async |mut client| client.readers(tenant).await)
+        .read(async |mut client| client.readers(tenant).await)
         .await?;
 
     let row = |reader: &Reader| {

@@ -6,6 +6,7 @@ use clap::Args;
 use cybermesh_answers::plural;
 use cybermesh_client::lookup::key_state;
 use cybermesh_client::prefix::Prefix;
+use cybermesh_client::rights::registered_keys;
 use cybermesh_keys::{KeyRole, read_public_file};
 use cybermesh_proto::event_type::is_type_pattern;
 use cybermesh_proto::genesis::STANDING_MAX;
@@ -255,7 +256,7 @@ impl List {
         if let (true, Some(tenant)) = (self.readers, &self.tenant) {
             return reader::list(tenant, &cluster).await;
         }
-        let (decision, mut keys) = cluster.registered_keys().await?;
+        let (decision, mut keys) = registered_keys(&cluster).await?;
         keys.retain(|_, key| {
             self.tenant
                 .as_deref()
@@ -295,7 +296,7 @@ async fn kid(key: &Path, signing: &OfflineSigning) -> Result<Vec<u8>, Failure> {
         (Some(kid), _) => kid,
         _ if is_key_file(key) => read_public_file(key)?.key_list()?.kid().0,
         (_, Some(prefix)) if !signing.offline => {
-            let (_, keys) = signing.online.nodes.find()?.registered_keys().await?;
+            let (_, keys) = registered_keys(&signing.online.nodes.find()?).await?;
             prefix.pick("key", keys.into_keys())?
         }
         _ => {

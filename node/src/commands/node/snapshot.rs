@@ -5,9 +5,8 @@ use std::io::{self, IsTerminal as _};
 use std::os::fd::AsFd as _;
 use std::path::Path;
 
-use cybermesh_server::backup::download;
+use cybermesh_server::backup::{Destination, Saved, save};
 use cybermesh_server::home::Home;
-use cybermesh_server::snapshot::SnapshotWriter;
 use cybermesh_service::Failure;
 
 use crate::shared::nodes::NodeArgs;
@@ -27,21 +26,15 @@ pub(super) async fn backup(
         ));
     }
 
-    let mut client = nodes.find()?.client().await?;
-    let genesis = client.light_client().genesis();
-    let file = if is_pipe {
-        io::stdout()
-            .as_fd()
-            .try_clone_to_owned()
-            .and_then(|pipe| SnapshotWriter::pipe(pipe.into(), genesis))
+    let destination = if is_pipe {
+        let pipe = io::stdout().as_fd().try_clone_to_owned();
+        Destination::Pipe(pipe.map_err(|error| Failure::file(path, &error))?.into())
     } else {
-        SnapshotWriter::create(path, genesis)
+        Destination::File(path)
     };
-    let file = file.map_err(|error| Failure::file(path, &error))?;
-    let (head, rows) = download(&mut client, path, file, &mut say_rows).await?;
+    let Saved { node, head, rows } = save(&nodes.find()?, &destination, &mut say_rows).await?;
 
-    let answer =
-        describe(format!("saved: {}", path.display()), &head, rows).field("from", client.name());
+    let answer = describe(format!("saved: {}", path.display()), &head, rows).field("from", node);
     match format {
         _ if !is_pipe => return Ok(answer),
         Format::Json | Format::Jsonl => progress::suspend(|| eprintln!("{}", answer.to_json())),

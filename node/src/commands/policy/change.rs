@@ -66,7 +66,7 @@ pub(super) async fn add(arguments: &Add) -> Result<Answer, Failure> {
     let cluster = signing.nodes.find()?;
     let tenant = policy.id.tenant.as_str();
     let proven = cluster
-        .read(|state| state.all_policies(Some(tenant)))
+        .state(|state| state.all_policies(Some(tenant)))
         .await?;
     // A tenant that later took a misspelt name would get the consent.
     for partner in policy
@@ -76,7 +76,7 @@ pub(super) async fn add(arguments: &Add) -> Result<Answer, Failure> {
         .chain(&policy.share_with)
     {
         cluster
-            .read(|state| state.tenants(Space::Policies, Some(partner.as_str())))
+            .state(|state| state.tenants(Space::Policies, Some(partner.as_str())))
             .await?;
     }
 
@@ -108,7 +108,7 @@ pub(super) async fn switch(
 ) -> Result<Answer, Failure> {
     let cluster = signing.nodes.find()?;
     let proven = cluster
-        .read(|state| state.all_policies(name.tenant.as_deref()))
+        .state(|state| state.all_policies(name.tenant.as_deref()))
         .await?;
     let policy = &name.find("policy", proven.current())?.policy;
     // A refusal has no proof, so a node could hide one tenant to turn the change against another.
@@ -169,11 +169,5 @@ async fn set(
         revision,
         mode: u8::from(mode).into(),
     };
-    signing
-        .approve(
-            cluster,
-            &mut cluster.client().await?,
-            Action::SetPolicy(change),
-        )
-        .await
+    signing.approve(cluster, Action::SetPolicy(change)).await
 }

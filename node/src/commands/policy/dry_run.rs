@@ -67,11 +67,11 @@ pub(super) async fn run(
         .map_err(|why| Failure::usage(format!("found no file {policy}"), why.to_string()))?;
     let cluster = nodes.find()?;
     let proven = cluster
-        .read(|state| state.all_policies(name.tenant.as_deref()))
+        .state(|state| state.all_policies(name.tenant.as_deref()))
         .await?;
     let policy = &name.find("policy", proven.current())?.policy;
     let key = cluster
-        .read(|state| key_of(state, agent, policy.id.tenant.as_str()))
+        .state(|state| key_of(state, agent, policy.id.tenant.as_str()))
         .await?;
     test_event(policy, event, agent, key.as_ref())
 }

@@ -172,7 +172,7 @@ pub(super) async fn show(
     if let Some(number) = *revision {
         let (proven, all) = nodes
             .find()?
-            .read(|state| policies_with::<Revision>(state, tenant))
+            .state(|state| policies_with::<Revision>(state, tenant))
             .await?;
         let numbered = all.iter().filter(|revision| revision.number == number);
         return Ok(describe(
@@ -184,7 +184,7 @@ pub(super) async fn show(
 
     let (proven, mut rows) = nodes
         .find()?
-        .read(|state| policies_with::<Activity>(state, tenant))
+        .state(|state| policies_with::<Activity>(state, tenant))
         .await?;
     let current = name.find("policy", proven.current())?;
     rows.retain(|row| row.policy == current.policy.id);
@@ -227,9 +227,16 @@ fn describe(
         .file("text", cybermesh_policy::print(&revision.policy))
 }
 
-pub(super) async fn history(History { name, limit, nodes }: &History) -> Result<Answer, Failure> {
+pub(super) async fn history(arguments: &History) -> Result<Answer, Failure> {
+    let cluster = arguments.nodes.find()?;
+    cluster.read(|client| revisions(client, arguments)).await
+}
+
+async fn revisions(
+    mut client: Client,
+    History { name, limit, .. }: &History,
+) -> Result<Answer, Failure> {
     let tenant = name.as_ref().and_then(|name| name.tenant.as_deref());
-    let mut client = nodes.find()?.client().await?;
     let (proven, mut all) = client
         .read(|state| policies_with::<Revision>(state, tenant))
         .await?;

@@ -6,9 +6,7 @@ use std::time::Instant;
 
 use clap::Args;
 use cybermesh_answers::{Error, State, plural};
-use cybermesh_client::{
-    Cluster, Detail, HeightSource, ReadHeights as _, SourceError, require_audit,
-};
+use cybermesh_client::{Cluster, Detail, ReadHeights as _, SourceError, require_audit};
 use cybermesh_model::chain::Chain;
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_policy::whatif::{History, Limits, Present, Run, Tally, Target, WhatIf, WhatIfError};
@@ -61,17 +59,17 @@ pub(super) struct Arguments {
 pub(super) async fn run(arguments: &Arguments, format: Format) -> Result<Answer, Failure> {
     let policy = translated_policy(&arguments.file, &arguments.persons)?;
     let cluster = arguments.nodes.find()?;
-    let mut client = cluster.client().await?;
-    require_audit(&mut client).await.map_err(|error| {
-        let remedy = "use a credential with the role auditor for `*`: only whole blocks prove that no event is missing";
-        Failure::from(error).with_remedy(remedy)
-    })?;
-    client
-        .read(|state| state.tenants(Space::Policies, Some(policy.id.tenant.as_str())))
-        .await?;
-
-    let chain = Chain::new(client.light_client().genesis());
-    let (last, present) = cluster.read(present).await?;
+    let read = cluster.read(async |mut client| {
+        require_audit(&mut client).await.map_err(|error| {
+            let remedy = "use a credential with the role auditor for `*`: only whole blocks prove that no event is missing";
+            Failure::from(error).with_remedy(remedy)
+        })?;
+        let tenant = policy.id.tenant.as_str();
+        client.read(|state| state.tenants(Space::Policies, Some(tenant))).await?;
+        Ok(Chain::new(client.light_client().genesis()))
+    });
+    let chain = read.await?;
+    let (last, present) = cluster.state(present).await?;
     let headline = format!(
         "the present policies → with {} {}",
         policy.id, policy.version
@@ -147,7 +145,7 @@ async fn after_early_heights(cluster: &Cluster, since_ms: u64, last: u64) -> Res
     while low <= high {
         let middle = low.midpoint(high);
         match cluster
-            .query(async |mut client| Ok(client.block(middle, 0, 0).await?.decision))
+            .read(async |mut client| Ok(client.block(middle, 0, 0).await?.decision))
             .await
         {
             Ok(decision) if decision.time_us.ms() >= since_ms => high = middle - 1,
@@ -171,7 +169,7 @@ async fn replay(
     since_ms: u64,
     last: &Decision,
 ) -> Result<Answer, Failure> {
-    let mut source = HeightSource::new("whatif", &cluster.beginning_at(None), Detail::Items);
+    let mut source = cluster.beginning_at(None).follow("whatif", Detail::Items);
     let mut answer = None;
     let mut is_cut = false;
 

@@ -91,7 +91,7 @@ pub(crate) fn run(arguments: Arguments, _format: Format) -> Result<Answer, Failu
 fn write_receipt(save: &Save) -> Result<Answer, Failure> {
     let cluster = save.nodes.find()?;
     let prefix = identity(save.item.as_deref().unwrap_or_default())?;
-    let proven = block_on(cluster.query(async |mut client| {
+    let proven = block_on(cluster.read(async |mut client| {
         let id = prefix.item(&mut client).await?;
         Ok(client
             .past_item(id)

@@ -4,6 +4,7 @@ use clap::Args;
 use cybermesh_answers::{format_bp, pb, plural};
 use cybermesh_client::Client;
 use cybermesh_client::prefix::Prefix;
+use cybermesh_client::rights::registered_keys;
 use cybermesh_model::rows::RowName;
 use cybermesh_service::process::block_on;
 use cybermesh_service::{Exit, Failure};
@@ -95,7 +96,7 @@ fn show_block(arguments: &Show) -> Result<Answer, Failure> {
 
     let cluster = nodes.find()?;
     let block = block_on(
-        cluster.query(async |mut client: Client| client.height(height, from, limit).await),
+        cluster.read(async |mut client: Client| client.height(height, from, limit).await),
     )?;
     Ok(describe_block(&block))
 }
@@ -162,7 +163,7 @@ fn with_whole_kid(kind: &str, value: &str, nodes: &NodeArgs) -> Result<String, F
         && let Some(prefix) = Prefix::parse(kid)
         && prefix.whole().is_none()
     {
-        let (_, keys) = block_on(nodes.find()?.registered_keys())?;
+        let (_, keys) = block_on(registered_keys(&nodes.find()?))?;
         let kid = prefix.pick("key", keys.into_keys())?;
         return Ok(format!("{kid}{rest}"));
     }

@@ -4,6 +4,7 @@
 use clap::Args;
 use clap::builder::ArgPredicate;
 use cybermesh_answers::{pb, plural};
+use cybermesh_client::operator::Urgency;
 use cybermesh_client::operator::{address_count, creator, scope_label};
 use cybermesh_client::prefix::Prefix;
 use cybermesh_model::rows::Held;
@@ -65,7 +66,7 @@ pub(super) async fn run(arguments: &Approve) -> Result<Answer, Failure> {
     }
 
     let subject = target.read()?;
-    let mut session = operator.connect().await?;
+    let mut session = operator.connect(Urgency::Normal).await?;
     let mut subject = target
         .persons
         .subject(subject, Some(&session.scope), None)?;
@@ -129,7 +130,7 @@ pub(super) async fn run(arguments: &Approve) -> Result<Answer, Failure> {
 
 /// Approves the listed rules by their ids, so that a rule which appears meanwhile stays pending.
 async fn approve_held_back(arguments: &Approve, policy: &str) -> Result<Answer, Failure> {
-    let mut session = arguments.operator.connect().await?;
+    let mut session = arguments.operator.connect(Urgency::Normal).await?;
     let mut found = session.pending_rules(None).await?.pending_rules;
     let ids = [
         policy.to_owned(),
@@ -141,8 +142,8 @@ async fn approve_held_back(arguments: &Approve, policy: &str) -> Result<Answer, 
         ..Default::default()
     };
     if session
-        .client
-        .ask_all(question)
+        .cluster
+        .ask(question)
         .await?
         .policies
         .iter()
@@ -178,10 +179,9 @@ async fn approve_held_back(arguments: &Approve, policy: &str) -> Result<Answer, 
         .iter()
         .map(|pending| session.approval(pending, "approved beyond max_blocks"));
     let events = events.collect::<Result<Vec<_>, _>>()?;
-    let mut outcomes = vec![Outcome::of(Code::EventSeqUsed); events.len()];
-    for (outcome, id) in outcomes.iter_mut().zip(session.decide_all(&events).await?) {
-        *outcome = session.outcome_at_own_node(id).await?;
-    }
+    let decided = session.decide_all(&events).await?;
+    let mut outcomes = session.outcomes(&decided).await?;
+    outcomes.resize(events.len(), Outcome::of(Code::EventSeqUsed));
 
     let approved = outcomes.iter().filter(|code| code.is_applied()).count();
     let answer = answer.with_headline(format!(

@@ -12,7 +12,9 @@ use cybermesh_proto::scope::{binds, tenant_of};
 use cybermesh_service::Failure;
 use serde_json::{Value, json};
 
-use crate::shared::filter::{Paging, Range, cover, with_completeness, with_kind, with_next};
+use crate::shared::filter::{
+    Paging, Range, Sources, cover, with_completeness, with_kind, with_next,
+};
 use crate::shared::nodes::NodeArgs;
 use crate::shared::person::PersonsArg;
 use crate::shared::rule_rows::{creator, parse_subject, subject_label, summary};
@@ -127,7 +129,8 @@ pub(super) async fn run(arguments: &History, format: Format) -> Result<Answer, F
         about = format!(" about {subject}");
     }
 
-    let client = nodes.find()?.client().await?;
+    let cluster = nodes.find()?;
+    let mut sources = Sources::default();
     let mut table = Table::new("changes", &SHOWN, &EXPORTED, Vec::new());
     let mut as_of = None;
     let page = async |page_token, page_size| {
@@ -136,7 +139,11 @@ pub(super) async fn run(arguments: &History, format: Format) -> Result<Answer, F
             page_size,
             ..request.clone()
         };
-        let page = client.list_rule_changes(request).await?;
+        let page = sources
+            .read(&cluster, async |client| {
+                Ok(client.list_rule_changes(request.clone()).await?)
+            })
+            .await?;
         cover(&mut as_of, page.as_of);
         table.add_page(
             page.changes
@@ -158,7 +165,7 @@ pub(super) async fn run(arguments: &History, format: Format) -> Result<Answer, F
         "nothing; `rule explain` proves what is active now",
     );
     let answer = with_kind(answer, &request.kind, count);
-    let answer = with_completeness(answer, client.name(), as_of.as_ref());
+    let answer = with_completeness(answer, &sources, as_of.as_ref());
     let list = pb::RuleChangeList {
         changes: Vec::new(),
         next_page_token: optional(&next),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use cybermesh_client::operator::{
-    Session, hint, list_advice, scope_label, step_result, survives_lift,
+    Session, Urgency, hint, list_advice, scope_label, step_result, survives_lift,
 };
 use cybermesh_model::rows::RuleRow;
 use cybermesh_model::subject::Subject;
@@ -52,7 +52,7 @@ pub(super) async fn run(arguments: &Lift) -> Result<Answer, Failure> {
         ..
     } = arguments;
     let subject = target.read()?;
-    let mut session = operator.connect().await?;
+    let mut session = operator.connect(Urgency::Urgent).await?;
     let scope = session.scope.clone();
     let reason = reason.as_deref().unwrap_or("false positive");
     let named = target
@@ -63,8 +63,6 @@ pub(super) async fn run(arguments: &Lift) -> Result<Answer, Failure> {
     }
 
     let (subject, action) = session.find_target(&named, action.as_deref()).await?;
-    let stays = |rule: &RuleRow| survives_lift(rule, action, &subject, &scope);
-    let remaining = hint(session.strongest(&named, stays)).await.flatten();
 
     let event = session.lift(action, &subject, reason)?;
     let done = format!(
@@ -73,7 +71,10 @@ pub(super) async fn run(arguments: &Lift) -> Result<Answer, Failure> {
         scope_label(&scope)
     );
     let answer = send(&mut session, event, &subject, done).await?;
-    let Some(rule) = remaining else {
+
+    // The hint reads all rules, so it comes second.
+    let stays = |rule: &RuleRow| survives_lift(rule, action, &subject, &scope);
+    let Some(rule) = hint(session.strongest(&named, stays)).await.flatten() else {
         return Ok(answer);
     };
     let answer = answer.labelled_field(
@@ -97,13 +98,11 @@ async fn false_positive(
         scope_label(&session.scope)
     ));
     let mut rows = Vec::new();
-    let mut last = None;
+    let mut has_sent = false;
     for (step, event) in steps {
         let may_be_pending =
             allow_ms.is_some() && rows.is_empty() && session.far_reach(&subject).is_some();
-        if let Some(before) = &last
-            && session.is_needless_lift(&event, before).await
-        {
+        if has_sent && session.is_needless_lift(&event).await {
             rows.push(vec![step, "none was left".into()]);
             continue;
         }
@@ -123,14 +122,10 @@ async fn false_positive(
             Some(words) => words.into(),
         };
         rows.push(vec![step, result]);
-        last = Some(proven);
+        has_sent = true;
     }
 
-    let now = if let Some(last) = last {
-        session.summary_after(&last, named).await
-    } else {
-        None
-    };
+    let now = session.summary_after(named).await;
     Ok(answer
         .optional("now", now)
         .table("steps", &["step", "result"], rows))

@@ -200,7 +200,7 @@ fn explain_subject(arguments: &Explain, format: Format) -> Result<Answer, Failur
         return block_on(coverage::run(&nodes.find()?, &question, *wait));
     }
 
-    block_on(nodes.find()?.query(async |mut client| {
+    block_on(nodes.find()?.read(async |mut client| {
         let subject = client.ask(question.clone()).await?;
         let answer = describe(&subject);
         // The text also has the answers to the questions that a person would ask next.

@@ -5,7 +5,9 @@ use std::time::Duration;
 use clap::Args;
 use cybermesh_answers::pb;
 use cybermesh_client::marking;
-use cybermesh_client::operator::{PRIORITY_DEFAULT, Session, hint, rule_event, scope_label};
+use cybermesh_client::operator::{
+    PRIORITY_DEFAULT, Session, Urgency, hint, rule_event, scope_label,
+};
 use cybermesh_model::policy::DAY_MS;
 use cybermesh_model::rows::{RuleAction, RuleRow};
 use cybermesh_model::subject::Subject;
@@ -85,15 +87,15 @@ pub(super) struct Scoped {
 }
 
 impl Scoped {
-    pub(super) async fn connect(&self) -> Result<Session, Failure> {
-        let mut session = self.operator.connect().await?;
+    pub(super) async fn connect(&self, urgency: Urgency) -> Result<Session, Failure> {
+        let mut session = self.operator.connect(urgency).await?;
         session.set_scope(self.scope.as_deref())?;
         Ok(session)
     }
 
     /// Warns if the user has named a scope without agents, because the chain also accepts a
     /// misspelt path.
-    async fn warning(&self, session: &mut Session) -> Option<String> {
+    async fn warning(&self, session: &Session) -> Option<String> {
         let scope = self
             .scope
             .as_deref()
@@ -103,7 +105,10 @@ impl Scoped {
             page_size: 1,
             ..Default::default()
         };
-        let is_empty = hint(session.client.ask(first)).await?.agents.is_empty();
+        let page = session
+            .cluster
+            .read(async |mut client| client.ask(first.clone()).await);
+        let is_empty = hint(page).await?.agents.is_empty();
         is_empty.then(|| {
             format!("the scope {scope} binds no agent; compare it with `cybermesh agent list`")
         })
@@ -123,7 +128,7 @@ pub(super) async fn create(arguments: &Create, action: RuleAction) -> Result<Ans
     } = arguments;
     let tlp = tlp.as_deref().map_or(Ok(Tlp::Unspecified), marking)?;
     let subject = target.read()?;
-    let mut session = operator.connect().await?;
+    let mut session = operator.connect(Urgency::Normal).await?;
     session.check_ttl("--ttl", *ttl)?;
 
     // A pending rule may wait a day for its approval.
@@ -158,7 +163,7 @@ pub(super) async fn create(arguments: &Create, action: RuleAction) -> Result<Ans
             way_to_win(rule, action)
         ),
     };
-    let warning = operator.warning(&mut session).await;
+    let warning = operator.warning(&session).await;
 
     let terms = RuleRequest {
         ttl_ms: *ttl,
@@ -192,11 +197,7 @@ pub(super) async fn send(
     done: String,
 ) -> Result<Answer, Failure> {
     let proven = session.decide(event).await?;
-    let offer = hint(async {
-        session.outcome_at_own_node(proven.id).await?;
-        session.offer(subject).await
-    });
-    let offer = offer.await.flatten();
+    let offer = hint(session.offer(subject)).await.flatten();
     let partners = offer.map(|offer| {
         offer
             .receivers
@@ -241,7 +242,7 @@ fn way_to_win(stronger: &RuleRow, action: RuleAction) -> String {
 
 /// Runs `cybermesh rule suspend`.
 pub(super) async fn suspend(Suspend { ttl, switch }: &Suspend) -> Result<Answer, Failure> {
-    let mut session = switch.operator.connect().await?;
+    let mut session = switch.operator.connect(Urgency::Urgent).await?;
     session.check_ttl("--ttl", *ttl)?;
     let terms = RuleRequest {
         ttl_ms: *ttl,
@@ -260,12 +261,12 @@ pub(super) async fn suspend(Suspend { ttl, switch }: &Suspend) -> Result<Answer,
         format_duration(*ttl)
     );
     // The hint comes second, so that it cannot delay the switch.
-    Ok(report(&proven, done).optional("warning", switch.operator.warning(&mut session).await))
+    Ok(report(&proven, done).optional("warning", switch.operator.warning(&session).await))
 }
 
 /// Runs `cybermesh rule resume`.
 pub(super) async fn resume(switch: &Switch) -> Result<Answer, Failure> {
-    let mut session = switch.operator.connect().await?;
+    let mut session = switch.operator.connect(Urgency::Urgent).await?;
     let remaining = session
         .wider_switch()
         .await

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use cybermesh_answers::plural;
+use cybermesh_client::operator::Urgency;
 use cybermesh_client::operator::scope_label;
 use cybermesh_client::operator::sync::{Comparison, Goal, file};
 use cybermesh_model::rows::RuleAction;
@@ -90,7 +91,7 @@ fn read(arguments: &Arguments) -> Result<file::ListFile, Failure> {
 pub(super) async fn run(arguments: &Arguments) -> Result<Answer, Failure> {
     let file = read(arguments)?;
     let ttl_ms = arguments.ttl_ms;
-    let mut session = arguments.operator.connect().await?;
+    let mut session = arguments.operator.connect(Urgency::Normal).await?;
     session.check_ttl("--for", ttl_ms)?;
     let name = format!("list {} of {}", arguments.name, scope_label(&session.scope));
     let goal = Goal {

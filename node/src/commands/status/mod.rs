@@ -8,14 +8,12 @@ mod verdict;
 use std::path::PathBuf;
 
 use cybermesh_api::pb;
-use cybermesh_client::survey::{NodeStatus, survey};
-use cybermesh_client::{Client, ClientError, Cluster, Endpoint};
+use cybermesh_client::{ClientError, Cluster, Endpoint, NodeStatus};
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::protocol::Supported;
 use cybermesh_service::process::block_on;
 use cybermesh_service::time::{format_duration, now_ms};
 use cybermesh_service::{Exit, Failure, certificates};
-use futures::future::join_all;
 use serde_json::{Value, json};
 
 use self::verdict::{StatusFacts, Trouble};
@@ -109,11 +107,11 @@ impl<'a> Overview<'a> {
         {
             for validator in furthest.validators.iter() {
                 let name = validator.name.as_str();
-                if cluster.nodes.iter().all(|node| node.name != name) {
+                if cluster.nodes().iter().all(|node| node.name != name) {
                     unlisted.push(name);
                 }
             }
-            for node in &cluster.nodes {
+            for node in cluster.nodes() {
                 if furthest.removed.contains(&node.name) {
                     removed.push(node.name.clone());
                 }
@@ -153,7 +151,7 @@ impl<'a> Overview<'a> {
     fn facts(&self) -> StatusFacts<'a> {
         // A removed validator no longer votes, so its reply does not count in the verdict.
         let mut replies = Vec::new();
-        for (node, reply) in self.cluster.nodes.iter().zip(self.replies) {
+        for (node, reply) in self.cluster.nodes().iter().zip(self.replies) {
             if !self.removed.contains(&node.name) {
                 let status = reply
                     .as_ref()
@@ -173,7 +171,7 @@ impl<'a> Overview<'a> {
             unlisted: self.unlisted.clone(),
             validators: self
                 .furthest
-                .map_or(self.cluster.nodes.len(), |node| node.validators.n()),
+                .map_or(self.cluster.nodes().len(), |node| node.validators.n()),
             proven_ms: self.newest().map(|newest| newest.time_us.ms()),
             certificate: certificates::first_to_expire(),
             now_ms: now_ms(),
@@ -189,7 +187,7 @@ impl<'a> Overview<'a> {
         let ready = statuses
             .filter(|status| status.state() == pb::NodeState::Ready)
             .count();
-        let expected = self.cluster.nodes.len() + self.unlisted.len() - self.removed.len();
+        let expected = self.cluster.nodes().len() + self.unlisted.len() - self.removed.len();
         let count = format!("{ready} of {expected} nodes ready");
 
         if let Some(newest) = self.newest() {
@@ -206,7 +204,7 @@ impl<'a> Overview<'a> {
     /// Returns a line for each listed node, and then for each unlisted validator.
     fn lines(&self) -> Vec<Line> {
         let mut lines = Vec::new();
-        for (node, reply) in self.cluster.nodes.iter().zip(self.replies) {
+        for (node, reply) in self.cluster.nodes().iter().zip(self.replies) {
             lines.push(line(node, reply));
         }
         for name in &self.unlisted {
@@ -218,7 +216,7 @@ impl<'a> Overview<'a> {
 
 fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
     let cluster = nodes.find()?;
-    let replies = block_on(async { Ok(survey(&cluster).await) })?;
+    let replies = block_on(async { Ok(cluster.survey().await) })?;
     let overview = Overview::new(&cluster, &replies, nodes);
     let facts = overview.facts();
     let troubles = facts.troubles();
@@ -379,15 +377,10 @@ fn line(Endpoint { name, .. }: &Endpoint, reply: &Result<NodeStatus, ClientError
 
 fn peers(nodes: &NodeArgs) -> Result<Answer, Failure> {
     let cluster = nodes.find()?;
-    let ask = async |node: &Endpoint| {
-        Client::connect(&cluster.channels, node, cluster.chain)
-            .await?
-            .peers()
-            .await
-    };
-    let replies = block_on(async { Ok(join_all(cluster.nodes.iter().map(ask)).await) })?;
+    let asked = cluster.ask_each(async |mut client| client.peers().await);
+    let replies = block_on(async { Ok(asked.await) })?;
     let mut rows = Vec::new();
-    for (node, reply) in cluster.nodes.iter().zip(&replies) {
+    for (node, reply) in cluster.nodes().iter().zip(&replies) {
         match reply {
             Ok(peers) => rows.extend(peers.iter().map(|peer| link(&node.name, peer))),
             Err(error) => rows.push(vec![node.name.clone(), "–".into(), error.to_string()]),

@@ -6,8 +6,8 @@ pub(crate) mod describe;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use cybermesh_client::Cluster;
 use cybermesh_client::motion::{Motion, Stage, VALID_MS_MAX, WITHIN_S};
-use cybermesh_client::{Client, Cluster};
 use cybermesh_keys::{KeyRole, KeySet};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::{ChainId, Code};
@@ -76,12 +76,13 @@ impl Signing {
     pub(crate) async fn approve(
         &self,
         cluster: &Cluster,
-        client: &mut Client,
         action: Action,
     ) -> Result<Answer, Failure> {
-        let (decision, _) = client.administrators().await?;
-        // Administrators must be able to govern a chain whose time is ahead.
-        let motion = self.sign(cluster.chain, now_ms().max(decision.time_us.ms()), action)?;
+        // The read tells the chain's time, which dates the motion if the local clock is wrong.
+        cluster
+            .read(async |mut client| client.administrators().await)
+            .await?;
+        let motion = self.sign(cluster.chain, cluster.now_ms(), action)?;
 
         progress::say(WAITING);
         let stage = motion.advance(cluster, self.within).await?;
@@ -142,9 +143,7 @@ impl OfflineSigning {
         }
 
         let cluster = signing.nodes.find()?;
-        signing
-            .approve(&cluster, &mut cluster.client().await?, action)
-            .await
+        signing.approve(&cluster, action).await
     }
 }
 
@@ -189,7 +188,7 @@ pub(crate) fn report(Motion { signed, .. }: &Motion, stage: &Stage) -> Answer {
                 format!("{} of {needed} required signatures", signed.signers().len()),
             )
             .with_exit(Exit::NeedsSignatures),
-        Stage::Undecided(failure) => review("no outcome yet", signed)
+        Stage::Undecided(failure) => review("the outcome is unknown", signed)
             .field("because", failure.to_string())
             .field(
                 "do",

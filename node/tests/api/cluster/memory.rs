@@ -7,7 +7,6 @@ use std::future::poll_fn;
 use axum::body::{Body, Bytes};
 use axum::http::{Request, Response};
 use cybermesh_api::pb;
-use cybermesh_client::{Channels, send};
 use cybermesh_harness::{Cluster, TIMEOUT, TWO_KEYS, Wait, plan};
 use cybermesh_local::produce::Producer;
 use cybermesh_proto::Code;
@@ -24,6 +23,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::api::access::client::{Client, OK};
 use crate::api::access::server::now_s;
+use crate::api::test_node::send;
 
 /// The 128 calls of each kind use two connections.
 const CONNECTIONS: usize = 2;
@@ -80,15 +80,7 @@ async fn expect_decided(cluster: &Cluster, producer: &mut Producer) {
         .item(producer.sign(finding).unwrap())
         .unwrap();
     let nodes = cluster.endpoints().nodes;
-    let sent = send(
-        &Channels::default(),
-        &nodes[..1],
-        cluster.chain,
-        &item,
-        TIMEOUT,
-    )
-    .await
-    .unwrap();
+    let sent = send(&nodes[..1], cluster.chain, &item).await.unwrap();
     assert_eq!(sent.proven.verified.outcome, Code::EventApplied);
 }
 

@@ -4,14 +4,14 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use cybermesh_api::pb;
-use cybermesh_client::{Channels, Endpoints, send};
+use cybermesh_client::Endpoints;
 use cybermesh_harness::cli;
 use cybermesh_proto::Code;
-use cybermesh_support::TIMEOUT;
 use insta::assert_snapshot;
 use tempfile::TempDir;
 
 use super::{ProxiedClient, node_with_blocks};
+use crate::api::test_node::send;
 use crate::api::test_node::{Node, endpoint_at, serve_grpc};
 use crate::cli::queries::{detector_keys, directory};
 
@@ -112,7 +112,7 @@ async fn proven_seq_used_of_one_node_does_not_hide_the_outcome() {
     let outcome_with = async |liars| {
         let mut nodes = vec![lying.clone(); liars];
         nodes.resize(4, truthful.clone());
-        let sent = send(&Channels::default(), &nodes, chain, &event, TIMEOUT).await;
+        let sent = send(&nodes, chain, &event).await;
         sent.unwrap().proven.verified.outcome
     };
     assert_eq!(outcome_with(4).await, Code::EventSeqUsed);

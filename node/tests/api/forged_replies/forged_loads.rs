@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use cybermesh_api::pb;
-use cybermesh_client::{Channels, Cluster, Delivery, Endpoint, Nodes, Number};
+use cybermesh_client::{Channels, Cluster, Delivery, Endpoint, Number};
 use cybermesh_fixtures::cluster::producer;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::{Code, Outcome};
@@ -57,18 +56,16 @@ fn current_node() -> Node {
 }
 
 pub(super) fn cluster_of(node: &Node, nodes: Vec<Endpoint>) -> Cluster {
-    Cluster {
-        chain: node.chain_id(),
-        directory: ".".into(),
-        nodes,
-        brokers: Vec::new(),
-        channels: Channels::default(),
-    }
+    Cluster::new(node.chain_id(), nodes, Channels::default())
 }
 
 /// Delivers an event to four nodes, of which the first `droppers` give `reply`. Also returns
 /// whether the chain has it.
-async fn deliver(node: Node, droppers: usize, reply: pb::LoadReply) -> (Delivery, bool) {
+async fn deliver(
+    node: Node,
+    droppers: usize,
+    reply: pb::LoadReply,
+) -> (Delivery<Vec<Number>>, bool) {
     let mut proxied = ProxiedClient::new(&node).await;
     *proxied.load_reply.lock().unwrap() = reply;
     let (honest, _stop) = serve_grpc(node.engine.clone()).await;
@@ -80,8 +77,9 @@ async fn deliver(node: Node, droppers: usize, reply: pb::LoadReply) -> (Delivery
     let bundle = Arc::new(item.bundle().unwrap().clone());
     let _deciding = node.spawn_deciding();
 
-    let nodes = Nodes::new(cluster, Duration::from_millis(1));
-    let delivery = timeout(TIMEOUT, nodes.deliver(&bundle)).await.unwrap();
+    let delivery = timeout(TIMEOUT, cluster.submit_bundle(&bundle))
+        .await
+        .unwrap();
     (
         delivery,
         proxied
@@ -95,8 +93,7 @@ async fn deliver(node: Node, droppers: usize, reply: pb::LoadReply) -> (Delivery
 
 async fn expect_decided(liars: usize, lie: pb::LoadReply) {
     let (delivery, is_decided) = deliver(current_node(), liars, lie).await;
-    let is_own =
-        matches!(&delivery, Delivery::Used(numbers) if matches!(numbers[..], [Number::Own { .. }]));
+    let is_own = matches!(&delivery, Delivery::Decided(numbers) if matches!(numbers[..], [Number::Own { .. }]));
     assert!(is_own && is_decided, "{delivery:?}");
 }
 

@@ -45,16 +45,14 @@ fn handover(node: &Node, signers: &[&str]) -> Motion {
 }
 
 async fn stage(motion: &Motion, nodes: &[&ProxiedClient]) -> Stage {
-    let cluster = Cluster {
-        chain: motion.chain(),
-        directory: ".".into(),
-        nodes: nodes
+    let cluster = Cluster::new(
+        motion.chain(),
+        nodes
             .iter()
             .map(|node| endpoint_at(&node.address))
             .collect(),
-        brokers: Vec::new(),
-        channels: Channels::default(),
-    };
+        Channels::default(),
+    );
     motion.advance(&cluster, 1).await.unwrap()
 }
 

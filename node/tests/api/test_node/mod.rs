@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use cybermesh_client::Endpoint;
+use cybermesh_client::{Channels, Cluster, Endpoint, Sent};
 use cybermesh_effects::policies::{TRUSTED, compiled};
 use cybermesh_engine::{
     Admitted, CertifiedHead, EngineHandle, NodeState, Status, Submission, Submissions,
@@ -40,11 +40,13 @@ use cybermesh_proto::wire::{List, Text, encode_canonical};
 use cybermesh_proto::{
     BatchSeq, ChainId, Count, DecisionHash, Height, ItemId, TimeUs, ValidatorIndex,
 };
+use cybermesh_service::Failure;
 use cybermesh_service::listen::ApiSettings;
 use cybermesh_state::{
     Commit, Horizon, InitialState, InstanceId, MemoryBudget, Owner, Payload, PayloadStore,
     StateStore,
 };
+use cybermesh_support::TIMEOUT;
 use prometheus::IntCounter;
 use prost::Message as _;
 use tempfile::TempDir;
@@ -643,6 +645,14 @@ pub async fn serve_grpc_with(
         async move { drop(stopped.await) },
     ));
     (endpoint, stop)
+}
+
+/// Submits an item to these nodes.
+pub async fn send(nodes: &[Endpoint], chain: ChainId, item: &Item) -> Result<Sent, Failure> {
+    let cluster = Cluster::new(chain, nodes.to_vec(), Channels::default());
+    cluster
+        .submit(item.kind(), item.bytes().to_vec(), TIMEOUT)
+        .await
 }
 
 pub fn endpoint_at(address: &str) -> Endpoint {

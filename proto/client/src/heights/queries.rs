@@ -5,21 +5,15 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::consensus::quorum;
 use cybermesh_proto::{Epoch, Height};
 use cybermesh_service::process::lock;
 use cybermesh_verify::LightClient;
-use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 
 use crate::{Client, ClientError, Cluster, Endpoint};
 
 /// A node has 10 s for a short call, which leaves time for a new connection and for its rate limit.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Once more than f nodes have proven a height, the others have 1 s, so that a hanging node delays
-/// a sink only briefly.
-const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The nodes of one sink, with a connection to each node whose last call succeeded.
 pub(super) struct Queries {
@@ -63,7 +57,7 @@ impl Queries {
             None => {
                 within(
                     node,
-                    Client::connect(&self.cluster.channels, node, self.cluster.chain),
+                    Client::connect(self.cluster.channels(), node, self.cluster.chain),
                 )
                 .await
             }
@@ -120,53 +114,6 @@ impl Queries {
             oldest: Height::new(status.oldest_items),
             faults,
         })
-    }
-
-    /// Asks all nodes at once, and returns the highest proven decision, or the error of each node.
-    pub(super) async fn newest(&self) -> Result<Decision, Vec<NodeFailure>> {
-        let mut calls = FuturesUnordered::new();
-        for node in &self.cluster.nodes {
-            calls.push(async move { (node, self.status(node).await) });
-        }
-
-        let mut proven = Vec::new();
-        let mut failures = Vec::new();
-        // A liar may show an early epoch with few validators, so the number of listed nodes counts
-        // too.
-        let mut faults = quorum::faults(self.cluster.nodes.len());
-
-        // The connection and the call each have a deadline, so this one passes only after it was
-        // lowered.
-        let mut deadline = Instant::now() + CALL_TIMEOUT * 3;
-        while let Ok(Some((node, status))) = timeout_at(deadline, calls.next()).await {
-            match status {
-                Ok(KeptHeights {
-                    newest: Some(decision),
-                    faults: tolerated,
-                    ..
-                }) => {
-                    proven.push(decision);
-                    faults = tolerated.max(faults);
-                }
-                Ok(_) => failures.push((
-                    node.clone(),
-                    unreachable(node, "it has no certified decision yet"),
-                )),
-                Err(error) => failures.push((node.clone(), error)),
-            }
-
-            // The first answer may be a liar's old decision. The wait is cut short only once an
-            // honest node has answered, or once all nodes that are still silent could be faulty.
-            let has_honest_answer = proven.len() > faults;
-            let rest_may_never_answer = !proven.is_empty() && calls.len() <= faults;
-            if has_honest_answer || rest_may_never_answer {
-                deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
-            }
-        }
-        proven
-            .into_iter()
-            .max_by_key(|decision| decision.height)
-            .ok_or(failures)
     }
 
     pub(super) fn log_if_invalid(&self, error: &ClientError) {

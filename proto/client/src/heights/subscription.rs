@@ -91,7 +91,7 @@ impl SubscriptionTask {
         let mut epochs = self.queries.epochs(node).await?;
         // The stream has its own connection, because unread pages would block the replies to other
         // calls.
-        let channel = within(node, self.queries.cluster.channels.open(node)).await?;
+        let channel = within(node, self.queries.cluster.channels().open(node)).await?;
         let mut connection =
             NodeClient::new(channel).max_decoding_message_size(HEIGHTS_REPLY_BYTES_MAX);
         let call = async { reply_of(&node.name, connection.heights(request).await) };

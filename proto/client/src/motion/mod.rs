@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_model::rows::{Administrators, SeenTransaction, Space, keys};
-use cybermesh_proto::consensus::quorum;
 use cybermesh_proto::consensus::{Decision, ItemKind};
 use cybermesh_proto::limits::GOVERNANCE_BYTES_MAX;
 use cybermesh_proto::message::SignedGovernance;
@@ -22,14 +21,12 @@ use cybermesh_proto::message::pb::control::v1::{
 };
 use cybermesh_proto::protocol::Protocol;
 use cybermesh_proto::{ChainId, Code, Digest, ItemId, Refusal};
-use cybermesh_service::time::now_ms;
 use cybermesh_service::{Exit, Failure, files};
-use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
 pub use headline::{PolicyChangeError, checked_policy, headline, parameters};
 use prost::Message as _;
+pub use upgrade::check_upgrade;
 
-use crate::{Client, Cluster, Sent, read_row, send};
+use crate::{Client, Cluster, Sent};
 
 /// A motion is valid for at most 89 days. The chain allows one more, so the signer's clock need not
 /// be exact.
@@ -59,27 +56,12 @@ pub enum Stage {
     Unreadable(u64),
 }
 
-/// What one node proves about a motion.
+/// What the state says about a motion.
 enum Reading {
-    /// The motion is undecided at this height, which has these administrators.
-    Open {
-        height: u64,
-        administrators: Administrators,
-    },
-    /// The chain has decided the motion.
-    Closed(Stage),
-}
-
-impl Reading {
-    /// Returns a key by which the newest reading sorts last. A decided motion stays decided, so
-    /// that reading outranks every open one. The state marks it only until its last valid time, so
-    /// an open reading may still come from a later height.
-    const fn recency(&self) -> u64 {
-        match self {
-            Self::Open { height, .. } => *height,
-            Self::Closed(_) => u64::MAX,
-        }
-    }
+    /// The motion is undecided, and these administrators may sign it.
+    Open(Administrators),
+    /// The chain has decided the motion at this height.
+    Closed(u64),
 }
 
 impl Motion {
@@ -161,9 +143,15 @@ impl Motion {
     /// that is no current administrator ends with a failure that [`names_stranger`] recognises.
     pub async fn advance(&self, cluster: &Cluster, within_s: u32) -> Result<Stage, Failure> {
         self.check_chain(cluster.chain)?;
-        let administrators = match self.newest_reading(cluster).await? {
-            Reading::Open { administrators, .. } => administrators,
-            Reading::Closed(stage) => return Ok(stage),
+        // A single node could hide the current administrators or the outcome behind an old state.
+        let reading = cluster.read_newest(async |mut client| {
+            client
+                .at_one_height(async |client| self.reading(client).await)
+                .await
+        });
+        let administrators = match reading.await? {
+            Reading::Open(administrators) => administrators,
+            Reading::Closed(height) => return Ok(self.earlier_outcome(cluster, height).await),
         };
 
         let signers = self.signed.signers();
@@ -200,40 +188,21 @@ impl Motion {
         result
     }
 
-    /// Asks all nodes, because a single one could refuse, or hide the current administrators or the
-    /// outcome behind an old state.
-    async fn newest_reading(&self, cluster: &Cluster) -> Result<Reading, Failure> {
-        let nodes = cluster.nodes.len();
-        let mut answers: FuturesUnordered<_> = (0..nodes)
-            .map(|node| async move {
-                cluster
-                    .connect(node)
-                    .await?
-                    .at_one_height(async |client| self.reading(client).await)
-                    .await
+    /// Reads the receipt of a motion that the chain has decided at this height.
+    async fn earlier_outcome(&self, cluster: &Cluster, height: u64) -> Stage {
+        let id = self.signed.id();
+        let read = cluster.read(async |mut client| {
+            let proven = client.past_item(id).await?;
+            Ok(Sent {
+                proven: proven.ok_or_else(|| client.no_outcome(id))?,
+                node: client.name().to_owned(),
+                attempts: 0,
             })
-            .collect();
-
-        // Up to f nodes may never answer.
-        let enough = nodes - quorum::faults(nodes);
-        let mut readings = Vec::new();
-        let mut failure = Failure::new(Exit::Unhealthy, "no node is configured");
-        while readings.len() < enough
-            && let Some(answer) = answers.next().await
-        {
-            match answer {
-                // A receipt proves the outcome, so no other node can add anything.
-                Ok(decided @ Reading::Closed(Stage::Decided(_))) => return Ok(decided),
-                Ok(reading) => readings.push(reading),
-                // The first failure that says more than "unreachable" is kept.
-                Err(other) if failure.exit == Exit::Unhealthy => failure = other,
-                Err(_) => {}
-            }
+        });
+        match read.await {
+            Ok(sent) => Stage::Decided(Box::new(sent)),
+            Err(_) => Stage::Unreadable(height),
         }
-        readings
-            .into_iter()
-            .max_by_key(Reading::recency)
-            .ok_or(failure)
     }
 
     /// Reads from one node whether the motion is decided, and else who may sign it.
@@ -245,54 +214,29 @@ impl Motion {
         // cannot call it open. Afterwards it reads as open, and the chain refuses it as expired.
         let id = self.signed.id();
         let marker = keys::seen(self.signed.transaction().valid_until_ms, &id);
-        let Some(seen) = client
-            .row(marker, height)
-            .await?
-            .read::<SeenTransaction>()?
-        else {
-            return Ok(Reading::Open {
-                height,
-                administrators,
-            });
-        };
-
-        let stage = match client.item(id, 0).await {
-            Ok(Some(proven)) => Stage::Decided(Box::new(Sent {
-                proven,
-                node: client.name().to_owned(),
-                attempts: 0,
-            })),
-            Ok(None) | Err(_) => Stage::Unreadable(seen.height.get()),
-        };
-        Ok(Reading::Closed(stage))
+        Ok(
+            match client
+                .row(marker, height)
+                .await?
+                .read::<SeenTransaction>()?
+            {
+                Some(seen) => Reading::Closed(seen.height.get()),
+                None => Reading::Open(administrators),
+            },
+        )
     }
 
     /// Sends the motion until it has an outcome, and leaves it to the nodes to count the
     /// signatures. The stage is [`Stage::Decided`] or [`Stage::Undecided`].
     pub async fn submit(&self, cluster: &Cluster, within_s: u32) -> Result<Stage, Failure> {
         self.check_chain(cluster.chain)?;
-        let Some(item) = ItemKind::Governance.item(self.bytes.clone()) else {
-            return Err(Failure::usage(
-                "the motion is too large",
-                "split the change",
-            ));
-        };
-
         let within = Duration::from_secs(within_s.into());
-        let sent = send(
-            &cluster.channels,
-            &cluster.nodes,
-            cluster.chain,
-            &item,
-            within,
-        )
-        .await;
-        match sent.map_err(Failure::from) {
+        match cluster
+            .submit(ItemKind::Governance, self.bytes.clone(), within)
+            .await
+        {
             Ok(sent) => Ok(Stage::Decided(Box::new(sent))),
-            // A silent or lying node may still have passed the motion on.
-            Err(failure) if matches!(failure.exit, Exit::Unhealthy | Exit::VerificationFailed) => {
-                Ok(Stage::Undecided(failure))
-            }
+            Err(failure) if failure.exit == Exit::OutcomeUnknown => Ok(Stage::Undecided(failure)),
             Err(failure) => Err(failure),
         }
     }
@@ -337,7 +281,7 @@ pub async fn apply_now(
     action: Action,
 ) -> Result<(), Failure> {
     // The limit is a day below the chain's 90 days, so this clock may be ahead of the chain's.
-    let until_ms = now_ms().saturating_add(VALID_MS_MAX);
+    let until_ms = cluster.now_ms().saturating_add(VALID_MS_MAX);
     let motion = Motion::new(cluster.chain, until_ms, reason, action)?.signed_by(administrators)?;
 
     // `submit` returns only `Decided` or `Undecided`. An undecided motion may still be applied
@@ -354,32 +298,16 @@ pub fn names_stranger(failure: &Failure) -> bool {
     failure.exit == Exit::Usage && failure.because.is_none()
 }
 
-impl Client {
-    /// Returns the node's newest decision and its administrators, from a list that is proven to be
-    /// complete.
-    pub async fn administrators(&mut self) -> Result<(Decision, Administrators), Failure> {
-        let list = self
-            .subtree(&keys::single(Space::Administrators), 0)
-            .await?;
-        // A set's key is the height at which it starts. The list is complete, so a node cannot hide
-        // the newest set behind an earlier one.
-        let Some((_, newest)) = list.rows.iter().max() else {
-            return Err(Failure::not_found(format!(
-                "{} lists no administrators",
-                self.name()
-            )));
-        };
-        Ok((list.decision, read_row(newest)?))
-    }
-
-    /// Returns the ids of the decided motions whose last valid time has not passed. Completeness is
-    /// not proven.
-    pub async fn recent_motions(&mut self, decision: &Decision) -> Result<Vec<ItemId>, Failure> {
-        let (_, seen) = self
-            .all_rows(keys::below(Space::Seen, None), decision.height.get())
-            .await?;
-        // The name has 8 bytes for the last valid time, and then the id.
-        let ids = seen.keys().filter_map(|key| keys::name_of(key).get(8..));
-        Ok(ids.filter_map(Digest::from_slice).map(ItemId).collect())
-    }
+/// Returns the ids of the decided motions whose last valid time has not passed. Completeness is
+/// not proven.
+pub async fn recent_motions(
+    client: &mut Client,
+    decision: &Decision,
+) -> Result<Vec<ItemId>, Failure> {
+    let (_, seen) = client
+        .all_rows(keys::below(Space::Seen, None), decision.height.get())
+        .await?;
+    // The name has 8 bytes for the last valid time, and then the id.
+    let ids = seen.keys().filter_map(|key| keys::name_of(key).get(8..));
+    Ok(ids.filter_map(Digest::from_slice).map(ItemId).collect())
 }

@@ -14,13 +14,13 @@ use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::{Code, Digest, ItemId, Outcome};
-use cybermesh_service::Failure;
 use cybermesh_service::time::format_duration;
+use cybermesh_service::{Exit, Failure};
 use prost::Message as _;
 
 use super::lookups::{Liftable, actions, scope_label};
 use super::session::Session;
-use crate::ProvenItem;
+use crate::Client;
 
 /// An operator's rule beats automatic ones, and leaves room above it.
 pub const PRIORITY_DEFAULT: u32 = 500;
@@ -105,10 +105,10 @@ impl Session {
     /// Builds the approval of exactly this pending rule.
     pub fn approval(&self, pending: &pb::PendingRule, reason: &str) -> Result<Event, Failure> {
         let (Some(rule), Some(id)) = (&pending.rule, Digest::from_hex(&pending.id)) else {
-            return Err(self.malformed_pending_rule());
+            return Err(malformed_pending_rule());
         };
         let Some(subject) = Subject::parse(&rule.kind, &rule.value) else {
-            return Err(self.malformed_pending_rule());
+            return Err(malformed_pending_rule());
         };
 
         // The request names the id, so it cannot approve a rule that has replaced this one
@@ -123,10 +123,6 @@ impl Session {
                 ..self.terms(reason)
             },
         )
-    }
-
-    fn malformed_pending_rule(&self) -> Failure {
-        self.client.mismatch("a pending rule is malformed").into()
     }
 
     /// Returns a request that has only the session's scope and a reason.
@@ -159,8 +155,8 @@ impl Session {
     ) -> Result<Option<&'static str>, Failure> {
         let tenant = tenant_of(&self.scope);
         let policies = self
-            .client
-            .read(|state| state.active_policies(tenant))
+            .cluster
+            .state(|state| state.active_policies(tenant))
             .await?;
         // The chain refuses to block a protected subject, so that needs no warning. `spares` is
         // also true for such a subject.
@@ -188,11 +184,11 @@ impl Session {
     /// Returns the proven subject of a finding that the key may judge.
     pub async fn subject_of_finding(&mut self, id: ItemId) -> Result<Subject, Failure> {
         // The subject comes from the receipt, so a node cannot steer the verdict to another one.
-        let proven = self
-            .client
-            .past_item(id)
-            .await?
-            .ok_or_else(|| self.client.no_outcome(id))?;
+        let query = async |mut client: Client| {
+            let proven = client.past_item(id).await?;
+            Ok(proven.ok_or_else(|| client.no_outcome(id))?)
+        };
+        let proven = self.cluster.read(query).await?;
         let signed = match &proven.item {
             Item::Event(bytes) => SignedEvent::read(bytes.as_slice()).ok(),
             _ => proven.redriven.clone(),
@@ -262,19 +258,16 @@ impl Session {
         Ok((subject, steps))
     }
 
-    /// Returns whether a step is a lift for which the command `before` has provably left nothing to
+    /// Returns whether a step is a lift for which the earlier steps have provably left nothing to
     /// end. The chain would reject that lift, and keep it as a dead letter.
-    pub async fn is_needless_lift(&mut self, step: &Event, before: &ProvenItem) -> bool {
+    pub async fn is_needless_lift(&mut self, step: &Event) -> bool {
         let Some(subject) = Subject::parse(&step.entity_kind, &step.entity_value) else {
             return false;
         };
         if step.r#type != "Rule.Lift.v1" {
             return false;
         }
-        // The rules must be read from a node that has executed the earlier command.
-        if self.outcome_at_own_node(before.id).await.is_err() {
-            return false;
-        }
+
         let Ok(left) = self.rules_of(&subject).await else {
             return false;
         };
@@ -312,7 +305,7 @@ impl Session {
 
         // With these entries left, the next event would block the subject again by its score.
         if let Some(score) = self
-            .client
+            .cluster
             .get::<SubjectRow>(keys::score(&self.scope, subject))
             .await?
             && !blocks.is_empty()
@@ -407,6 +400,12 @@ fn width(subject: &Subject) -> Option<&'static str> {
     } else {
         None
     }
+}
+
+/// Returns the error for a proven pending rule that this binary cannot interpret.
+pub fn malformed_pending_rule() -> Failure {
+    Failure::new(Exit::TooNew, "a pending rule has an unknown form")
+        .with_remedy("use the binary that the nodes run")
 }
 
 fn not_a_finding(id: ItemId) -> Failure {

@@ -10,8 +10,8 @@ use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::scope::{binds, is_tenant};
 use cybermesh_service::{Exit, Failure};
 
-use super::session::{Session, hint, lags};
-use crate::ProvenItem;
+use super::session::{Session, hint};
+use crate::{Client, ProvenItem};
 
 /// A rule, a pending rule or an offer that a lift can end.
 pub(super) struct Liftable {
@@ -107,21 +107,11 @@ pub fn list_advice(rule: &RuleRow) -> Option<String> {
 impl Session {
     /// Returns the pending rules of exactly this scope, for one subject or for all.
     pub async fn pending_rules(
-        &mut self,
+        &self,
         subject: Option<&Subject>,
     ) -> Result<pb::PendingRuleList, Failure> {
-        let question = pb::ListPendingRulesRequest {
-            tenant: self.scope.clone(),
-            ..Default::default()
-        };
-        let mut found = self.client.ask_all(question).await?;
-        found.pending_rules.retain(|pending| {
-            let Some(rule) = &pending.rule else {
-                return false;
-            };
-            rule.scope == self.scope && subject.is_none_or(|subject| is_about(rule, subject))
-        });
-        Ok(found)
+        self.read(async |mut client| pending_rules(&mut client, &self.scope, subject).await)
+            .await
     }
 
     /// Returns the pending rule that an applied request has made, if any.
@@ -130,12 +120,7 @@ impl Session {
         request: &ProvenItem,
         subject: &Subject,
     ) -> Result<Option<pb::PendingRule>, Failure> {
-        self.outcome_at_own_node(request.id).await?;
         let found = self.pending_rules(Some(subject)).await?;
-        // An older state would hide the pending rule.
-        if found.as_of.unwrap_or_default().height < request.verified.height.get() {
-            return Err(lags());
-        }
 
         // A pending rule expires a day after its request. The key and that time identify it.
         let expires_ms = request.verified.time_us.ms().saturating_add(DAY_MS);
@@ -151,30 +136,16 @@ impl Session {
 
     /// Returns the offer of a subject to the partners of the tenant, if the client may read it.
     pub async fn offer(&mut self, subject: &Subject) -> Result<Option<Offer>, Failure> {
-        if !is_tenant(&self.scope) {
-            return Ok(None);
-        }
-        match self.client.row(keys::offer(&self.scope, subject), 0).await {
-            Err(error) if error.is_denial() => {
-                self.was_denied = true;
-                Ok(None)
-            }
-            row => row?.read(),
-        }
+        let query =
+            async |mut client: Client| visible(offer(&mut client, &self.scope, subject).await);
+        let offer = self.cluster.read(query).await?;
+        self.was_denied |= offer.is_none();
+        Ok(offer.flatten())
     }
 
     /// Says whether a subject is blocked after a command, and why. The text is only a [`hint`].
-    pub async fn summary_after(
-        &mut self,
-        command: &ProvenItem,
-        subject: &Subject,
-    ) -> Option<String> {
-        self.outcome_at_own_node(command.id).await.ok()?;
-        let answer = hint(self.client.ask(about(subject, Some(&self.scope)))).await?;
-        // An older state would describe the subject as it was before the command.
-        if answer.as_of.as_ref()?.height < command.verified.height.get() {
-            return None;
-        }
+    pub async fn summary_after(&self, subject: &Subject) -> Option<String> {
+        let answer = hint(self.cluster.ask(about(subject, Some(&self.scope)))).await?;
         Some(if answer.blocked() {
             format!("{}: {}", answer.summary, answer.why)
         } else {
@@ -195,7 +166,7 @@ impl Session {
         } else {
             Some(self.scope.as_str())
         };
-        let found = self.client.read(|state| {
+        let found = self.cluster.state(|state| {
             // The ranking needs the kill switches too, because they keep other rules out.
             let rules = state.rules(path, &|rule| {
                 matches(rule, subject) && (rule.action == RuleAction::Suspend || wanted(rule))
@@ -215,7 +186,7 @@ impl Session {
             page_size: 1,
             ..Default::default()
         };
-        let list = hint(self.client.ask(question)).await?;
+        let list = hint(self.read(async |mut client| client.ask(question.clone()).await)).await?;
 
         let mut switches = list.kill_switches.into_iter();
         let wider =
@@ -240,47 +211,9 @@ impl Session {
 
     /// Returns what a lift of exactly this subject can end: the offer, rules and pending rules.
     pub(super) async fn rules_of(&mut self, subject: &Subject) -> Result<Vec<Liftable>, Failure> {
-        let mut found = Vec::new();
-        if let Some(offer) = self.offer(subject).await? {
-            found.push(Liftable {
-                noun: "offer",
-                rule: pb::Rule::from(&offer.rule),
-            });
-        }
-
-        // Each possible rule is proven present or absent, so a node cannot leave one out.
-        for action in [RuleAction::Deny, RuleAction::Allow, RuleAction::Quarantine] {
-            for origin in [Origin::Requested, Origin::Policy, Origin::Shared] {
-                let row = self
-                    .client
-                    .row(keys::rule(subject, &self.scope, origin, action.into()), 0)
-                    .await?;
-                if let Some(rule) = row.read::<RuleRow>()? {
-                    found.push(Liftable {
-                        noun: "rule",
-                        rule: pb::Rule::from(&rule),
-                    });
-                }
-            }
-        }
-
-        match self.pending_rules(Some(subject)).await {
-            Ok(list) => {
-                let rules = list
-                    .pending_rules
-                    .into_iter()
-                    .filter_map(|pending| pending.rule);
-                found.extend(rules.map(|rule| Liftable {
-                    noun: "pending rule",
-                    rule,
-                }));
-            }
-            Err(failure) if failure.exit == Exit::Access => self.was_denied = true,
-            Err(failure) => return Err(failure),
-        }
-
-        // A lift changes no list.
-        found.retain(|liftable| liftable.rule.list.is_none());
+        let query = async |mut client: Client| liftables(&mut client, &self.scope, subject).await;
+        let (found, was_denied) = self.read(query).await?;
+        self.was_denied |= was_denied;
         Ok(found)
     }
 
@@ -335,6 +268,82 @@ impl Session {
         );
         Failure::not_found(what).with_remedy(advice.as_deref().unwrap_or(explain))
     }
+}
+
+/// Turns a denial into `None`, because an operator may lack the right to read pending rules and
+/// offers.
+fn visible<T>(result: Result<T, Failure>) -> Result<Option<T>, Failure> {
+    match result {
+        Err(failure) if failure.exit == Exit::Access => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+async fn offer(
+    client: &mut Client,
+    scope: &str,
+    subject: &Subject,
+) -> Result<Option<Offer>, Failure> {
+    if !is_tenant(scope) {
+        return Ok(None);
+    }
+    client.get(keys::offer(scope, subject)).await
+}
+
+async fn pending_rules(
+    client: &mut Client,
+    scope: &str,
+    subject: Option<&Subject>,
+) -> Result<pb::PendingRuleList, Failure> {
+    let question = pb::ListPendingRulesRequest {
+        tenant: scope.into(),
+        ..Default::default()
+    };
+    let mut found = client.ask_all(question).await?;
+    found.pending_rules.retain(|pending| {
+        let Some(rule) = &pending.rule else {
+            return false;
+        };
+        rule.scope == scope && subject.is_none_or(|subject| is_about(rule, subject))
+    });
+    Ok(found)
+}
+
+/// Reads what a lift can end, and whether the node has denied a part of that.
+async fn liftables(
+    client: &mut Client,
+    scope: &str,
+    subject: &Subject,
+) -> Result<(Vec<Liftable>, bool), Failure> {
+    let mut found = Vec::new();
+    let mut add = |noun, rule| found.push(Liftable { noun, rule });
+
+    let offer = visible(offer(client, scope, subject).await)?;
+    if let Some(Some(offer)) = &offer {
+        add("offer", pb::Rule::from(&offer.rule));
+    }
+
+    // Each possible rule is proven present or absent, so a node cannot leave one out.
+    for action in [RuleAction::Deny, RuleAction::Allow, RuleAction::Quarantine] {
+        for origin in [Origin::Requested, Origin::Policy, Origin::Shared] {
+            let key = keys::rule(subject, scope, origin, action.into());
+            if let Some(rule) = client.get::<RuleRow>(key).await? {
+                add("rule", pb::Rule::from(&rule));
+            }
+        }
+    }
+
+    let pending = visible(pending_rules(client, scope, Some(subject)).await)?;
+    let was_denied = offer.is_none() || pending.is_none();
+    for pending in pending.unwrap_or_default().pending_rules {
+        if let Some(rule) = pending.rule {
+            add("pending rule", rule);
+        }
+    }
+
+    // A lift changes no list.
+    found.retain(|liftable| liftable.rule.list.is_none());
+    Ok((found, was_denied))
 }
 
 /// Returns each action that occurs among the rules, once.

@@ -18,8 +18,10 @@ mod lookups;
 mod session;
 pub mod sync;
 
-pub use commands::{PRIORITY_DEFAULT, Step, Verdict, rule_event, step_result, with_reason};
+pub use commands::{
+    PRIORITY_DEFAULT, Step, Verdict, malformed_pending_rule, rule_event, step_result, with_reason,
+};
 pub use lookups::{
     about, address_count, creator, list_advice, scope_label, subject_label, summary, survives_lift,
 };
-pub use session::{OPERATOR_STREAM, Session, hint};
+pub use session::{OPERATOR_STREAM, Session, Urgency, hint};

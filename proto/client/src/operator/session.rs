@@ -16,11 +16,12 @@ use cybermesh_proto::message::source_event;
 use cybermesh_proto::protocol::Protocol;
 use cybermesh_proto::{Code, ItemId, Kid, Outcome};
 use cybermesh_service::Failure;
-use cybermesh_service::time::now_ms;
 use futures::StreamExt as _;
 use prost::Message as _;
 
-use crate::{Backoff, Client, Cluster, ProvenItem, next_seq, sign_bundle, tenant_of_key};
+use crate::{
+    Backoff, Client, Cluster, ProvenItem, next_seq, sign_bundle, tenant_of_key, unknown_outcome,
+};
 
 /// Commands have a stream of their own, so that they use up no numbers of a detector with the same
 /// key.
@@ -28,7 +29,7 @@ pub const OPERATOR_STREAM: u32 = cybermesh_model::rows::FIRST_RESERVED_STREAM;
 /// Maximum number of sequence numbers tried for one event. Up to 8 commands can therefore use one
 /// key concurrently.
 const ATTEMPTS_MAX: u32 = 8;
-/// A node gets 10 s to certify an outcome that another node has proven.
+/// The nodes get 10 s to certify a block that one of them has executed.
 const LAG_MS: u32 = 10_000;
 /// 4 bundles in flight keep the nodes busy. With more, a slow cluster would get each bundle through
 /// several nodes.
@@ -36,11 +37,20 @@ const BUNDLES_IN_FLIGHT: usize = 4;
 /// A hint delays an operator's request by at most 5 s, however many rules the chain has.
 const HINT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An operator's key and a connection to its cluster. A session serves one task, because it reads
-/// the parameters once.
+/// How far a session relies on a single node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Urgency {
+    /// A state of up to 15 s ago will do.
+    Normal,
+    /// The command ends harm, as a lift or the kill switch does, so its reads ask all nodes.
+    Urgent,
+}
+
+/// An operator's key and its cluster. A session serves one task, because it reads the parameters
+/// once. Its reads include the effects of its earlier commands.
 pub struct Session {
-    /// The node that answers the session's questions.
-    pub client: Client,
+    /// The nodes.
+    pub cluster: Cluster,
     /// The tenant of the key.
     pub tenant: String,
     /// The scope of the commands. It is the tenant at first.
@@ -52,62 +62,78 @@ pub struct Session {
     pub on_progress: fn(usize, usize),
     /// The height at which the session has read the parameters.
     pub height: u64,
+    /// The time of that height.
+    pub time_ms: u64,
     /// The number of the next command. A caller may raise it.
     pub seq: u64,
     /// Whether the node has refused to show pending rules or an offer. Such a refusal has no proof.
     pub was_denied: bool,
     pub(super) kid: Kid,
-    cluster: Cluster,
     keys: Arc<KeySet>,
-    within_s: u64,
-    /// The proven time of the chain. After clocks were set back, a command with this machine's time
-    /// would have expired.
-    chain_ms: u64,
+    network: String,
+    within: Duration,
+    urgency: Urgency,
+}
+
+/// How the delivery of one signed command has ended.
+struct Delivered {
+    result: Result<ProvenItem, Failure>,
+    /// Whether another event provably has its number, so that it can never take effect.
+    has_lost_number: bool,
 }
 
 impl Session {
-    /// Begins at the node of `client`, with the registered keys from `file`. Each command waits
-    /// `within_s` seconds for its outcome.
+    /// Opens a session with the registered keys from `file`. Each command waits `within_s` seconds
+    /// for its outcome.
     pub async fn open(
-        mut client: Client,
         cluster: Cluster,
         keys: Arc<KeySet>,
         file: &Path,
         within_s: u64,
+        urgency: Urgency,
     ) -> Result<Self, Failure> {
         let kid = keys.key_list().kid();
-        let tenant = tenant_of_key(&mut client, &keys, file).await?;
-        let seq = next_seq(
-            &mut client,
-            ProducerId {
+        let query = async |mut client: Client| {
+            let tenant = tenant_of_key(&mut client, &keys, file).await?;
+            let producer = ProducerId {
                 tenant: &tenant,
                 kid,
-            },
-            OPERATOR_STREAM,
-        )
-        .await?;
+            };
+            let seq = next_seq(&mut client, producer, OPERATOR_STREAM).await?;
+            let row = client.row(keys::single(Space::Parameters), 0).await?;
+            Ok((client.genesis().network.to_string(), tenant, seq, row))
+        };
+        let (network, tenant, seq, row) = read(&cluster, urgency, query).await?;
 
-        let row = client.row(keys::single(Space::Parameters), 0).await?;
         Ok(Self {
-            client,
+            cluster,
             scope: tenant.clone(),
             tenant,
             parameters: row.read::<Parameters>()?.unwrap_or_default(),
             on_progress: |_, _| {},
             height: row.decision.height.get(),
+            time_ms: row.decision.time_us.ms(),
+            seq,
             was_denied: false,
             kid,
-            cluster,
             keys,
-            seq,
-            within_s,
-            chain_ms: row.decision.time_us.ms(),
+            network,
+            within: Duration::from_secs(within_s),
+            urgency,
         })
+    }
+
+    /// Runs a query on which a command depends.
+    pub async fn read<T, F>(&self, query: impl Fn(Client) -> F) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<T, Failure>>,
+    {
+        read(&self.cluster, self.urgency, query).await
     }
 
     /// Returns the date for a new command.
     pub fn now_ms(&self) -> u64 {
-        now_ms().max(self.chain_ms)
+        self.cluster.now_ms()
     }
 
     /// Dates, numbers and signs commands.
@@ -117,7 +143,7 @@ impl Session {
         for event in events {
             let complete = Event {
                 schema_version: 1,
-                network: self.client.genesis().network.to_string(),
+                network: self.network.clone(),
                 tenant: self.tenant.clone(),
                 producer: self.kid.0.as_bytes().to_vec(),
                 stream: OPERATOR_STREAM,
@@ -145,10 +171,13 @@ impl Session {
             tenant,
             subject: owner,
             ..
-        }) = self.client.key_row(self.kid).await?.read()?
+        }) = self
+            .cluster
+            .get(keys::by_kid(Space::Keys, &self.kid))
+            .await?
             && let Ok(row) = self
-                .client
-                .row(keys::source(tenant.as_str(), owner.as_str(), source), 0)
+                .cluster
+                .row(keys::source(tenant.as_str(), owner.as_str(), source))
                 .await
             && row.proof.value.is_none()
         {
@@ -164,14 +193,16 @@ impl Session {
             retired: true,
             ..SourceReport::default()
         };
-        let network = self.client.genesis().network.as_str();
-        let event = source_event(network, &self.tenant, self.kid, source, now_ms(), &last);
+        let event = source_event(
+            &self.network,
+            &self.tenant,
+            self.kid,
+            source,
+            self.now_ms(),
+            &last,
+        );
         let bytes = sign_bundle(&self.keys, [event.encode_to_vec()])?;
-        Ok(self
-            .cluster
-            .deliver(ItemKind::Event, bytes, self.within_s)
-            .await?
-            .proven)
+        self.submit(bytes).await
     }
 
     /// Sends an event until it has an outcome.
@@ -179,11 +210,11 @@ impl Session {
         let mut attempts = 1;
         loop {
             let bundle = self.sign(std::slice::from_ref(&event))?;
-            let sent = self.deliver(&bundle).await;
+            let delivered = self.deliver(&bundle).await;
 
             // The command is signed again only if another event provably has its number.
-            if !self.has_lost_number(&bundle, &sent).await? || attempts == ATTEMPTS_MAX {
-                return sent;
+            if !delivered.has_lost_number || attempts == ATTEMPTS_MAX {
+                return delivered.result;
             }
 
             attempts += 1;
@@ -217,26 +248,26 @@ impl Session {
             release(id, bundle.first().event().seq)?;
 
             loop {
-                let sent = self.deliver(&bundle).await;
-                if sent.as_ref().is_ok_and(is_settled) {
-                    return sent.map(Some);
+                let Delivered {
+                    result,
+                    has_lost_number,
+                } = self.deliver(&bundle).await;
+                if result.as_ref().is_ok_and(is_settled) {
+                    return result.map(Some);
                 }
                 // These bytes can never take effect, so it is safe to sign the command again.
-                if hint(self.has_lost_number(&bundle, &sent)).await == Some(true) {
+                if has_lost_number {
                     break;
                 }
-                report(sent.as_ref().err().unwrap_or(&undecided));
+                report(result.as_ref().err().unwrap_or(&undecided));
                 backoff.wait().await;
 
                 // The time is proven before the outcome is asked for. Past the expiry, no later
                 // block can apply the command. Only the chain's time counts for that, and not this
                 // machine's.
-                let proven_ms = hint(self.move_to_next_node()).await;
-                let found = hint(self.client.item(id, 0))
-                    .await
-                    .flatten()
-                    .filter(is_settled);
-                let has_expired = proven_ms.is_some_and(|proven_ms| proven_ms > expires_ms);
+                let newest = hint(self.cluster.newest_decision()).await;
+                let found = hint(self.receipt(id, 0)).await;
+                let has_expired = newest.is_some_and(|newest| newest.time_us.ms() > expires_ms);
                 if found.is_some() || has_expired {
                     return Ok(found);
                 }
@@ -249,48 +280,45 @@ impl Session {
         ))
     }
 
-    /// Asks the next node from now on, and returns the time that it proves.
-    async fn move_to_next_node(&mut self) -> Result<u64, Failure> {
-        self.cluster.nodes.rotate_left(1);
-        self.client = self.cluster.connect(0).await?;
-        Ok(self
-            .client
-            .row(keys::single(Space::Parameters), 0)
-            .await?
-            .decision
-            .time_us
-            .ms())
+    async fn submit(&self, bytes: Vec<u8>) -> Result<ProvenItem, Failure> {
+        let sent = self.cluster.submit(ItemKind::Event, bytes, self.within);
+        Ok(sent.await?.proven)
     }
 
-    async fn deliver(&self, bundle: &Bundle) -> Result<ProvenItem, Failure> {
-        Ok(self
-            .cluster
-            .deliver(ItemKind::Event, bundle.received().to_vec(), self.within_s)
-            .await?
-            .proven)
-    }
-
-    /// Returns whether another event provably has the number of a command. A node that lied about
-    /// the number would get a second signed command, which it could release later.
-    async fn has_lost_number(
-        &mut self,
-        bundle: &Bundle,
-        sent: &Result<ProvenItem, Failure>,
-    ) -> Result<bool, Failure> {
-        let code = match sent {
+    /// Submits a command, and finds out who has its number if the nodes call that used. A node that
+    /// lied about the number would get a second signed command, which it could release later.
+    async fn deliver(&self, bundle: &Bundle) -> Delivered {
+        let mut result = self.submit(bundle.received().to_vec()).await;
+        let code = match &result {
             Ok(proven) => proven.verified.outcome.code(),
             Err(failure) => failure.refusal_code(),
         };
-        match code {
-            // A receipt proves this code, whereas a refusal only claims it.
-            Some(Code::EventSeqTaken) => Ok(sent.is_ok()),
-            // The command itself may have used the number, so the marks must decide.
-            Some(Code::EventSeqUsed) => {
-                self.is_taken(bundle.first().event().seq, bundle.first().id())
-                    .await
+        // A receipt proves this code, whereas a refusal only claims it.
+        let mut has_lost_number = code == Some(Code::EventSeqTaken) && result.is_ok();
+
+        // The command itself may have used the number, so the marks must decide.
+        if !has_lost_number && matches!(code, Some(Code::EventSeqUsed | Code::EventSeqTaken)) {
+            let id = bundle.first().id();
+            let unknown = || unknown_outcome(id, "nodes call its number used, but prove nothing");
+            match self.mark(bundle.first().event().seq).await {
+                Ok(Some(mark)) if mark != Marks::of(id) => has_lost_number = true,
+                Ok(Some(_)) => result = self.receipt(id, LAG_MS).await.map_err(|_| unknown()),
+                Ok(None) | Err(_) => result = Err(unknown()),
             }
-            _ => Ok(false),
         }
+        Delivered {
+            result,
+            has_lost_number,
+        }
+    }
+
+    /// Reads the receipt that tells what has become of a command.
+    async fn receipt(&self, id: ItemId, wait_ms: u32) -> Result<ProvenItem, Failure> {
+        let query = async |mut client: Client| match client.item(id, wait_ms).await? {
+            Some(proven) if is_settled(&proven) => Ok(proven),
+            _ => Err(client.no_outcome(id).into()),
+        };
+        self.cluster.read(query).await
     }
 
     async fn skip_used_numbers(&mut self) -> Result<(), Failure> {
@@ -298,54 +326,51 @@ impl Session {
             tenant: &self.tenant,
             kid: self.kid,
         };
-        self.seq = self
-            .seq
-            .max(next_seq(&mut self.client, producer, OPERATOR_STREAM).await?);
+        let query =
+            async |mut client: Client| next_seq(&mut client, producer, OPERATOR_STREAM).await;
+        self.seq = self.seq.max(self.read(query).await?);
         Ok(())
     }
 
-    /// Returns whether proven rows show that another event has used this number.
-    async fn is_taken(&mut self, seq: u64, command: ItemId) -> Result<bool, Failure> {
+    /// Waits for the mark of the event that has used a number.
+    async fn mark(&self, seq: u64) -> Result<Option<u32>, Failure> {
         let producer = ProducerId {
             tenant: &self.tenant,
             kid: self.kid,
         };
         let (group, offset) = Marks::place(seq);
-        let marks_key = keys::marks(producer, OPERATOR_STREAM, group);
-        let until = Instant::now() + Duration::from_millis(LAG_MS.into());
-        let mut backoff = Backoff::default();
-
-        while Instant::now() < until {
-            let marks = match self
-                .client
-                .get::<Stream>(keys::stream(producer, OPERATOR_STREAM))
-                .await?
-            {
+        let query = async |mut client: Client| {
+            let stream = keys::stream(producer, OPERATOR_STREAM);
+            let marks = match client.get::<Stream>(stream).await? {
                 // The marks of the newest group are kept in the stream's own row.
                 Some(stream) if Marks::place(stream.top).0 == group => stream.newest,
-                _ => self
-                    .client
-                    .get::<Marks>(marks_key.clone())
-                    .await?
-                    .unwrap_or_default(),
+                _ => {
+                    let key = keys::marks(producer, OPERATOR_STREAM, group);
+                    client.get::<Marks>(key).await?.unwrap_or_default()
+                }
             };
-            match marks.users.get(offset) {
-                // The number has no mark yet, and this node may only be behind.
-                None | Some(0) => backoff.wait().await,
-                Some(mark) => return Ok(*mark != Marks::of(command)),
+            Ok(marks.users.get(offset).copied().filter(|mark| *mark != 0))
+        };
+
+        let until = Instant::now() + Duration::from_millis(LAG_MS.into());
+        let mut backoff = Backoff::default();
+        loop {
+            let mark = self.cluster.read_newest(query).await?;
+            if mark.is_some() || Instant::now() >= until {
+                return Ok(mark);
             }
+            backoff.wait().await;
         }
-        Ok(false)
     }
 
-    /// Sends many commands in any order, and returns their ids when the session's node has all
-    /// outcomes. The function signs no command twice, so it omits a bundle that the nodes refuse
+    /// Sends many commands in any order, and returns their ids when all are
+    /// decided. The function signs no command twice, so it omits a bundle that the nodes refuse
     /// for its used numbers.
     pub async fn decide_all(&mut self, events: &[Event]) -> Result<Vec<ItemId>, Failure> {
         self.skip_used_numbers().await?;
         let cluster = &self.cluster.clone();
         let Self {
-            within_s,
+            within,
             on_progress,
             ..
         } = *self;
@@ -355,46 +380,43 @@ impl Session {
             let signed = self.sign(commands);
             async move {
                 let bundle = signed?;
-                let sent = cluster
-                    .deliver(ItemKind::Event, bundle.received().to_vec(), within_s)
+                cluster
+                    .submit(ItemKind::Event, bundle.received().to_vec(), within)
                     .await?;
-                Ok::<_, Failure>((bundle, sent.proven.verified))
+                Ok::<_, Failure>(bundle)
             }
         });
 
         let mut deliveries = futures::stream::iter(deliveries).buffer_unordered(BUNDLES_IN_FLIGHT);
         let mut decided: Vec<ItemId> = Vec::new();
-        let mut newest = None;
         while let Some(delivery) = deliveries.next().await {
-            let (bundle, receipt) = match delivery {
+            let bundle = match delivery {
                 Err(failure) if failure.refusal_code() == Some(Code::EventSeqUsed) => continue,
                 Err(failure) => return Err(failure),
                 Ok(delivered) => delivered,
             };
             decided.extend(bundle.events().iter().map(|event| event.id()));
-            newest = newest.max(Some((receipt.height, receipt.item)));
             on_progress(decided.len(), events.len());
-        }
-        // The stream borrows the session.
-        drop(deliveries);
-
-        // Other nodes may have proven the outcomes. Once the session's node has the one with the
-        // highest height, it has them all.
-        if let Some((_height, Some(id))) = newest {
-            self.outcome_at_own_node(id).await?;
         }
         Ok(decided)
     }
 
-    /// Waits for the proven outcome of a decided command.
-    pub async fn outcome_at_own_node(&mut self, id: ItemId) -> Result<Outcome, Failure> {
-        Ok(self
-            .client
-            .item(id, LAG_MS)
-            .await?
-            .ok_or_else(lags)?
-            .verified
-            .outcome)
+    /// Reads the proven outcomes of decided commands.
+    pub async fn outcomes(&self, ids: &[ItemId]) -> Result<Vec<Outcome>, Failure> {
+        let query = async |mut client: Client| {
+            let mut outcomes = Vec::new();
+            for id in ids {
+                let proven = client.item(*id, LAG_MS).await?;
+                outcomes.push(
+                    proven
+                        .ok_or_else(|| client.no_outcome(*id))?
+                        .verified
+                        .outcome,
+                );
+            }
+            Ok(outcomes)
+        };
+        self.cluster.read(query).await
     }
 }
 
@@ -405,9 +427,18 @@ fn is_settled(proven: &ProvenItem) -> bool {
     outcome.is_final() && outcome != Code::EventSeqUsed && outcome != Code::EventSeqTaken
 }
 
-/// Returns the error for a node that is behind the command.
-pub(super) fn lags() -> Failure {
-    Failure::not_found("the node has not reached the request's height")
+async fn read<T, F>(
+    cluster: &Cluster,
+    urgency: Urgency,
+    query: impl Fn(Client) -> F,
+) -> Result<T, Failure>
+where
+    F: Future<Output = Result<T, Failure>>,
+{
+    match urgency {
+        Urgency::Normal => cluster.read(query).await,
+        Urgency::Urgent => cluster.read_newest(query).await,
+    }
 }
 
 /// Runs a query whose result is only a hint. A slow or failed query gives `None`, and does not stop

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use cybermesh_model::redrive::was_unused;
 use cybermesh_model::rows::{KeyListRow, KeyRow, Space, keys};
 use cybermesh_proto::audit::AuditEntry;
+use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::event::{Demand, Signer};
 use cybermesh_proto::message::pb::control::v1::GapProof;
 use cybermesh_proto::wire::encode_canonical;
@@ -13,7 +14,7 @@ use cybermesh_service::Failure;
 use cybermesh_verify::PureRust;
 
 use super::{Candidate, steps};
-use crate::Client;
+use crate::{Client, Cluster};
 
 /// The reason why an event has no proof of a closed gap. The operator reads the message if no block
 /// has rejected the event either.
@@ -36,10 +37,10 @@ pub(super) enum NoGap {
 /// The search needs the permission `audit` for all tenants, so it runs only if a candidate needs
 /// it.
 pub(super) async fn find_gaps(
-    client: &mut Client,
+    cluster: &Cluster,
     candidates: &mut [Candidate],
 ) -> Result<(), Failure> {
-    let mut open: Vec<_> = candidates
+    let open: Vec<_> = candidates
         .iter_mut()
         .filter(|candidate| candidate.needs_gap())
         .collect();
@@ -47,10 +48,23 @@ pub(super) async fn find_gaps(
         return Ok(());
     }
 
-    // This reason stays with each candidate for which the search finds no gap.
-    for candidate in &mut open {
-        candidate.gap = Err(NoGap::NumberUsed);
+    let events: Vec<_> = open.iter().map(|candidate| &candidate.event).collect();
+    let gaps = cluster
+        .read(async |mut client| search(&mut client, &events).await)
+        .await?;
+    for (candidate, gap) in open.into_iter().zip(gaps) {
+        candidate.gap = gap;
     }
+    Ok(())
+}
+
+async fn search(
+    client: &mut Client,
+    events: &[&SignedEvent],
+) -> Result<Vec<Result<GapProof, NoGap>>, Failure> {
+    // This reason stays with each event for which the search finds no gap.
+    let mut gaps: Vec<_> = events.iter().map(|_| Err(NoGap::NumberUsed)).collect();
+    let mut open: Vec<_> = events.iter().zip(&mut gaps).collect();
 
     let (_, newest) = client.status().await?;
     let size = newest.map_or(0, |newest| newest.audit_log.size.get());
@@ -59,22 +73,18 @@ pub(super) async fn find_gaps(
         let (decision, leaves, _) = client.audit_leaves(index, 0).await?;
         for leaf in leaves {
             if let AuditEntry::GapClosed(range) = &leaf.entry
-                && open
-                    .iter()
-                    .any(|candidate| was_unused(range, &candidate.event))
+                && open.iter().any(|(event, _)| was_unused(range, event))
             {
                 let proof = gap_proof(client, index).await?;
                 let (key_list, demand) = producer(client, range.kid).await?;
-                for candidate in
-                    open.extract_if(.., |candidate| was_unused(range, &candidate.event))
-                {
+                for (event, gap) in open.extract_if(.., |(event, _)| was_unused(range, event)) {
                     // No block has seen this event, which comes from the broker alone. A forged
                     // copy would use up one of the real event's attempts.
                     let signer = Signer {
                         key_list: &key_list.0,
                         demand,
                     };
-                    candidate.gap = match candidate.event.verify(signer, &PureRust) {
+                    *gap = match event.verify(signer, &PureRust) {
                         Ok(()) => Ok(proof.clone()),
                         Err(refusal) => Err(NoGap::Forged(refusal)),
                     };
@@ -87,7 +97,7 @@ pub(super) async fn find_gaps(
             break;
         }
     }
-    Ok(())
+    Ok(gaps)
 }
 
 /// Returns the proven public keys of a producer, and the signatures that the chain demands of it

@@ -1,9 +1,8 @@
 //! Redrives events: asks the chain, as a service of their tenant, to execute them again.
 //!
 //! A redrive contains a proof that a block rejected the event, or that the stream skipped the
-//! event's sequence number (a closed gap). The client passes a rejection proof on unverified,
-//! because an invalid proof uses no attempt. Only success is proven, by the rows of the redriven
-//! numbers. An event of a gap comes from the broker alone, and an invalid signature would use an
+//! event's sequence number (a closed gap). Only success is proven, by the rows of the
+//! redriven numbers. An event of a gap comes from the broker alone, and an invalid signature would use an
 //! attempt, so the client verifies that event.
 
 mod gaps;
@@ -14,33 +13,35 @@ use std::time::Duration;
 
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_model::redrive::ATTEMPTS_MAX;
-use cybermesh_model::rows::{KeyRow, ProducerId, Redriven, keys};
+use cybermesh_model::rows::{KeyRow, ProducerId, Redriven, Space, keys};
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::control::v1::{
     GapProof, Migration, Redrive, SignedRedrive, redrive::Proof,
 };
 use cybermesh_proto::message::{redrive_signing_bytes, signature_list};
-use cybermesh_proto::{Code, Digest, ItemId, Outcome, Refusal};
-use cybermesh_service::Failure;
+use cybermesh_proto::{ChainId, Code, Digest, ItemId, Outcome};
+use cybermesh_service::{Exit, Failure};
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use self::gaps::{NoGap, find_gaps};
 use self::rejections::{Rejection, fetch_rejections};
-use crate::rpc::CALLS_MAX;
-use crate::send::is_permanent;
-use crate::stored::read_row;
-use crate::{Backoff, Client, ClientError, Cluster};
+use crate::{
+    Backoff, CALLS_MAX, Client, ClientError, Cluster, Delivery, Vote, is_permanent, read_row,
+    unknown_outcome,
+};
 
 /// At most 1,024 redrives are in flight. They take about 12 MiB of a node's mempool.
 const GROUP_MAX: usize = 1024;
 /// A group is retried for 60 s. A proof needs a height above the rejection, and an idle chain makes
 /// one every 10 s.
 const GROUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time to wait for outcomes from one node before trying the next node.
+/// One attempt at a node waits 20 s for the outcomes.
 const OUTCOME_WAIT: Duration = Duration::from_secs(20);
+/// A node proves 200 keys in one call.
+const KEYS_MAX: usize = 200;
 
 /// An event that can take effect only through a redrive.
 pub struct Candidate {
@@ -69,8 +70,8 @@ pub enum RedriveResult {
     Decided(Code),
     /// No further redrive is sent, for this reason.
     Impossible(String),
-    /// A request to a node has failed.
-    Failed(ClientError),
+    /// The nodes have failed or refused a request.
+    Failed(Failure),
 }
 
 impl Candidate {
@@ -105,13 +106,6 @@ impl Candidate {
         keys::redriven(producer, event.stream, event.seq)
     }
 
-    /// Returns the part of [`Self::row_key`] that all events of a stream share.
-    fn stream_key(&self) -> Option<Vec<u8>> {
-        let row_key = self.row_key();
-        let (stream_key, _seq) = row_key.split_last_chunk::<8>()?;
-        Some(stream_key.to_vec())
-    }
-
     /// Returns whether the event may lie in a closed gap whose proof is still missing. Nodes report
     /// the same code for a used and for a skipped sequence number.
     fn needs_gap(&self) -> bool {
@@ -120,30 +114,30 @@ impl Candidate {
 }
 
 impl RedriveResult {
-    /// Returns whether a later redrive may succeed. A node that has pruned the rejection is asked
-    /// only once.
-    fn can_heal(&self, has_asked_all_nodes: bool) -> bool {
+    /// Returns whether a later redrive may succeed.
+    fn can_heal(&self) -> bool {
         match self {
             // The next round fetches a new proof and the current number of attempts.
             Self::Ready | Self::Decided(Code::RedriveRootUnknown | Code::RedriveAttempt) => true,
-            Self::Failed(error) if error.refusal_code() == Some(Code::ApiPruned) => {
-                !has_asked_all_nodes
+            Self::Failed(failure)
+                if matches!(failure.exit, Exit::VerificationFailed | Exit::NotFound) =>
+            {
+                false
             }
-            Self::Failed(ClientError::Refused { refusal, .. }) => !is_permanent(refusal.code),
-            Self::Failed(error) => !matches!(error, ClientError::InvalidReply { .. }),
+            Self::Failed(failure) => !failure.refusal_code().is_some_and(is_permanent),
             Self::NotNeeded | Self::Decided(_) | Self::Impossible(_) => false,
         }
     }
 }
 
 /// Redrives the candidates, and sets their outcomes. A failure that can heal is retried with
-/// backoff, on the nodes in turn.
+/// backoff.
 pub async fn run(
     cluster: &Cluster,
     operator: &KeySet,
     candidates: &mut [Candidate],
 ) -> Result<(), Failure> {
-    if let Err(failure) = find_gaps(&mut cluster.client().await?, candidates).await {
+    if let Err(failure) = find_gaps(cluster, candidates).await {
         let failure = Arc::new(failure);
         for candidate in candidates
             .iter_mut()
@@ -153,32 +147,22 @@ pub async fn run(
         }
     }
 
-    // `read_rows` reads the rows of a stream as one range, so it needs this order.
+    // Neighbours in a stream are mostly neighbours in a block, and then share their proof.
     candidates.sort_by_cached_key(Candidate::row_key);
     for group in candidates.chunks_mut(GROUP_MAX) {
         let until = Instant::now() + GROUP_TIMEOUT;
         let mut backoff = Backoff::default();
-        for (round, node) in cluster.nodes.iter().cycle().enumerate() {
-            let has_asked_all_nodes = round >= cluster.nodes.len();
-            let open: Vec<_> = group
+        loop {
+            let open = group
                 .iter_mut()
-                .filter(|candidate| candidate.outcome.can_heal(has_asked_all_nodes))
-                .collect();
-            if open.is_empty() || Instant::now() >= until {
+                .filter(|candidate| candidate.outcome.can_heal());
+            attempt(cluster, operator, open.collect(), until).await?;
+
+            let is_done = group.iter().all(|candidate| !candidate.outcome.can_heal());
+            if is_done || Instant::now() >= until {
                 break;
             }
-            if round > 0 {
-                backoff.wait().await;
-            }
-
-            match Client::connect(&cluster.channels, node, cluster.chain).await {
-                Ok(mut client) => attempt(&mut client, operator, open).await?,
-                Err(error) => {
-                    for candidate in open {
-                        candidate.outcome = RedriveResult::Failed(error.clone());
-                    }
-                }
-            }
+            backoff.wait().await;
         }
     }
     Ok(())
@@ -186,100 +170,165 @@ pub async fn run(
 
 /// Sends one redrive for each candidate that still needs one.
 async fn attempt(
-    client: &mut Client,
+    cluster: &Cluster,
     operator: &KeySet,
     mut open: Vec<&mut Candidate>,
+    until: Instant,
 ) -> Result<(), Failure> {
-    read_rows(client, &mut open, result_before_attempt).await?;
+    let keys: Vec<_> = open.iter().map(|candidate| candidate.row_key()).collect();
+    let rows = cluster
+        .read(async |mut client| read_rows(&mut client, &keys).await)
+        .await?;
+    for (candidate, tried) in open.iter_mut().zip(rows) {
+        candidate.attempts = tried.attempts;
+        candidate.outcome = result_before_attempt(&tried);
+    }
     open.retain(|candidate| matches!(candidate.outcome, RedriveResult::Ready));
 
-    let submissions = submit_all(client, operator, &open).await;
+    let without_gap = open.iter().filter(|candidate| candidate.gap.is_err());
+    let ids = without_gap.map(|candidate| candidate.event.id()).collect();
+    let rejections = fetch_rejections(cluster, ids).await;
+
+    // All redrives are signed first. A burst fills few blocks, and each block costs every node
+    // signatures and syncs.
+    let (mut sent, mut items) = (Vec::new(), Vec::new());
+    for candidate in open {
+        let rejection = rejections.get(&candidate.event.id());
+        match sign(cluster.chain, operator, candidate, rejection) {
+            Ok(item) => {
+                sent.push(candidate);
+                items.push(item);
+            }
+            Err(result) => candidate.outcome = result,
+        }
+    }
+    if items.is_empty() {
+        return Ok(());
+    }
+
+    let keys: Vec<_> = sent.iter().map(|candidate| candidate.row_key()).collect();
+    let results = submit_all(cluster, &items, &keys, until).await;
+    for (candidate, result) in sent.into_iter().zip(results) {
+        candidate.outcome = result;
+    }
+    Ok(())
+}
+
+/// Submits redrives, whose rows have these keys, and returns their results.
+async fn submit_all(
+    cluster: &Cluster,
+    items: &[Item],
+    keys: &[Vec<u8>],
+    until: Instant,
+) -> Vec<RedriveResult> {
+    let agreed = cluster.submit_by(|client| vote(client, items, keys));
+    let mut results = match timeout_at(until, agreed).await {
+        Ok(Delivery::Decided(results)) => results,
+        Ok(Delivery::Refused(refusal)) => {
+            let failure = ClientError::refused("the cluster", refusal).into();
+            vec![RedriveResult::Failed(failure); items.len()]
+        }
+        Ok(Delivery::Busy) | Err(_) => items.iter().map(undecided).collect(),
+    };
+
+    // A node may have hidden a success, or its reply may have been lost.
+    if !results.iter().all(is_applied)
+        && let Ok(rows) = cluster
+            .read_newest(async |mut client| read_rows(&mut client, keys).await)
+            .await
+    {
+        mark_applied(&mut results, &rows);
+    }
+    results
+}
+
+/// Submits redrives to one node. Only a success has a proof, so any other result needs a second
+/// node.
+async fn vote(
+    mut client: Client,
+    items: &[Item],
+    keys: &[Vec<u8>],
+) -> Result<Vote<Vec<RedriveResult>>, ClientError> {
+    let submissions = stream::iter(items).map(|item| client.submit(item));
+    let submissions: Vec<_> = submissions.buffered(CALLS_MAX).collect().await;
 
     // A node decides the items of one key in their order. After the last redrives, the rows
     // therefore show most outcomes, without a call for each.
-    let accepted: Vec<ItemId> = submissions.iter().flatten().copied().collect();
-    client
-        .outcomes(accepted.into_iter().rev().take(CALLS_MAX), OUTCOME_WAIT)
-        .await;
-    read_rows(client, &mut open, |tried| {
-        applied_or(tried, &RedriveResult::Ready)
-    })
-    .await?;
+    let last = submissions.iter().flatten().copied().rev().take(CALLS_MAX);
+    client.outcomes(last, OUTCOME_WAIT).await;
+    let mut results = vec![RedriveResult::Ready; items.len()];
+    mark_applied(
+        &mut results,
+        &read_rows::<ClientError>(&mut client, keys).await?,
+    );
 
-    let mut unexplained = Vec::new();
-    for (candidate, submission) in open.into_iter().zip(submissions) {
-        match submission {
-            // The row proves success, although a reply was lost or another redrive came first.
-            Err(RedriveResult::Failed(_))
-                if matches!(
-                    candidate.outcome,
-                    RedriveResult::Decided(Code::RedriveApplied)
-                ) => {}
-            Err(result) => candidate.outcome = result,
-            Ok(id) if matches!(candidate.outcome, RedriveResult::Ready) => {
-                unexplained.push((candidate, id))
+    let unexplained = results
+        .iter()
+        .zip(&submissions)
+        .filter(|(result, _)| !is_applied(result));
+    let ids = unexplained.filter_map(|(_, submission)| submission.clone().ok());
+    let outcomes = client.outcomes(ids, OUTCOME_WAIT).await;
+    for (result, submission) in results.iter_mut().zip(submissions) {
+        if is_applied(result) {
+            continue;
+        }
+        *result = match submission {
+            Ok(id) => reported_result(&client, id, outcomes.get(&id))?,
+            Err(error) if error.refusal_code().is_some_and(is_permanent) => {
+                RedriveResult::Failed(error.into())
             }
-            Ok(_) => {}
-        }
-    }
-
-    // The rows do not show these redrives as applied, so the node is asked what has become of each.
-    let ids: Vec<ItemId> = unexplained.iter().map(|(_, id)| *id).collect();
-    let outcomes = client.outcomes(ids.into_iter(), OUTCOME_WAIT).await;
-    let mut reported_applied = Vec::new();
-    for (candidate, id) in unexplained {
-        candidate.outcome = reported_result(client, id, outcomes.get(&id));
-        if matches!(
-            candidate.outcome,
-            RedriveResult::Decided(Code::RedriveApplied | Code::RedriveRepeated)
-        ) {
-            reported_applied.push(candidate);
-        }
+            Err(error) => return Err(error),
+        };
     }
 
     // Success counts only if a row proves it. A node could otherwise drop a redrive and call it
     // applied, and the event would never take effect.
-    let lie = Refusal::new(
-        Code::ApiArgument,
-        "the state lacks a redrive that the node reports as applied",
-    );
-    let unproven = RedriveResult::Failed(ClientError::invalid_reply(client.name(), lie));
-    read_rows(client, &mut reported_applied, |tried| {
-        applied_or(tried, &unproven)
-    })
-    .await
-}
-
-/// Signs and submits a redrive for each candidate. Returns, in their order, the id of the redrive,
-/// or the result of a candidate whose redrive was not accepted.
-async fn submit_all(
-    client: &mut Client,
-    operator: &KeySet,
-    candidates: &[&mut Candidate],
-) -> Vec<Result<ItemId, RedriveResult>> {
-    let without_gap = candidates.iter().filter(|candidate| candidate.gap.is_err());
-    let ids = without_gap.map(|candidate| candidate.event.id()).collect();
-    let rejections = fetch_rejections(client, ids).await;
-
-    // All redrives are signed first. A burst fills few blocks, and each block costs every node
-    // signatures and syncs.
-    let mut signed = Vec::new();
-    for candidate in candidates {
-        signed.push(sign(
-            client,
-            operator,
-            candidate,
-            rejections.get(&candidate.event.id()),
-        ));
+    if outcomes
+        .values()
+        .flatten()
+        .any(|outcome| claims_success(outcome.code()))
+    {
+        let rows = read_rows::<ClientError>(&mut client, keys).await?;
+        for (result, tried) in results.iter().zip(&rows) {
+            if matches!(result, RedriveResult::Decided(code) if claims_success(Some(*code)))
+                && tried.applied == 0
+            {
+                return Err(
+                    client.mismatch("the state lacks a redrive that the node reports as applied")
+                );
+            }
+        }
+        mark_applied(&mut results, &rows);
     }
 
-    let submissions = signed
-        .into_iter()
-        .map(async |item| client.submit(&item?).await.map_err(RedriveResult::Failed));
-    stream::iter(submissions)
-        .buffered(CALLS_MAX)
-        .collect()
-        .await
+    Ok(if results.iter().all(is_applied) {
+        Vote::proven(results)
+    } else {
+        Vote::reported(results)
+    })
+}
+
+const fn claims_success(code: Option<Code>) -> bool {
+    matches!(code, Some(Code::RedriveApplied | Code::RedriveRepeated))
+}
+
+const fn is_applied(result: &RedriveResult) -> bool {
+    matches!(result, RedriveResult::Decided(Code::RedriveApplied))
+}
+
+fn mark_applied(results: &mut [RedriveResult], rows: &[Redriven]) {
+    for (result, tried) in results.iter_mut().zip(rows) {
+        if tried.applied != 0 {
+            *result = RedriveResult::Decided(Code::RedriveApplied);
+        }
+    }
+}
+
+fn undecided(item: &Item) -> RedriveResult {
+    RedriveResult::Failed(match item.identity() {
+        Ok(id) => unknown_outcome(id, "no node has reported its outcome in time"),
+        Err(refusal) => Failure::failed_check("the redrive is invalid", refusal),
+    })
 }
 
 /// Decides from the row of earlier attempts whether another redrive is needed and possible.
@@ -300,72 +349,47 @@ fn reported_result(
     client: &Client,
     id: ItemId,
     reply: Option<&Result<Outcome, ClientError>>,
-) -> RedriveResult {
-    match reply {
-        Some(Ok(outcome)) => match outcome.code() {
-            Some(code) => RedriveResult::Decided(code),
-            None => RedriveResult::Impossible(format!(
-                "the redrive ended with the unknown outcome {outcome}"
-            )),
-        },
-        Some(Err(error)) => RedriveResult::Failed(error.clone()),
-        None => {
-            let node = client.name().to_owned();
-            let cause = "has no outcome yet".to_owned();
-            RedriveResult::Failed(ClientError::Undecided { node, id, cause })
-        }
-    }
+) -> Result<RedriveResult, ClientError> {
+    let Some(reply) = reply else {
+        let node = client.name().to_owned();
+        let cause = "has no outcome yet".to_owned();
+        return Err(ClientError::Undecided { node, id, cause });
+    };
+    let outcome = reply.clone()?;
+    Ok(match outcome.code() {
+        Some(code) => RedriveResult::Decided(code),
+        None => RedriveResult::Impossible(format!(
+            "the redrive ended with the unknown outcome {outcome}"
+        )),
+    })
 }
 
-fn applied_or(tried: &Redriven, otherwise: &RedriveResult) -> RedriveResult {
-    if tried.applied == 0 {
-        otherwise.clone()
-    } else {
-        RedriveResult::Decided(Code::RedriveApplied)
-    }
-}
-
-/// Sets each outcome from the candidate's proven row. The candidates ascend by key, so each stream
-/// is one range.
-async fn read_rows(
+/// Reads the rows of earlier attempts. A missing row is proven absent.
+async fn read_rows<E: From<ClientError>>(
     client: &mut Client,
-    candidates: &mut [&mut Candidate],
-    outcome: impl Fn(&Redriven) -> RedriveResult,
-) -> Result<(), Failure> {
-    for stream in candidates.chunk_by_mut(|a, b| a.stream_key() == b.stream_key()) {
-        let (Some(first), Some(last)) = (stream.first(), stream.last()) else {
-            continue;
-        };
-        let range = (first.row_key(), keys::successor(&last.row_key()));
-        let rows = match client.all_rows(range, 0).await {
-            Ok((_, rows)) => rows,
-            Err(error) => {
-                for candidate in stream {
-                    candidate.outcome = RedriveResult::Failed(error.clone());
+    keys: &[Vec<u8>],
+) -> Result<Vec<Redriven>, E> {
+    let mut rows = Vec::new();
+    for keys in keys.chunks(KEYS_MAX) {
+        let (_, values) = client.values(keys.to_vec()).await?;
+        for key in keys {
+            rows.push(match values.get(key) {
+                Some(value) => {
+                    read_row(value).map_err(|_| client.mismatch("a row does not decode"))?
                 }
-                continue;
-            }
-        };
-
-        for candidate in stream {
-            // A node can leave a row out of a range. That can hide a success, but cannot fake one.
-            let tried: Redriven = match rows.get(&candidate.row_key()) {
-                Some(value) => read_row(value)?,
                 None => Redriven::default(),
-            };
-            candidate.attempts = tried.attempts;
-            candidate.outcome = outcome(&tried);
+            });
         }
     }
-    Ok(())
+    Ok(rows)
 }
 
 /// Signs the redrive of a candidate, or returns the result of a candidate that cannot have one.
 fn sign(
-    client: &Client,
+    chain: ChainId,
     operator: &KeySet,
     candidate: &Candidate,
-    rejection: Option<&Result<Rejection, ClientError>>,
+    rejection: Option<&Result<Rejection, Failure>>,
 ) -> Result<Item, RedriveResult> {
     let (origin, proof) = match (&candidate.gap, rejection) {
         (Ok(gap), _) => (candidate.event.encode(), Proof::Gap(gap.clone())),
@@ -390,13 +414,7 @@ fn sign(
 
     let kid = operator.key_list().kid();
     let redrive = Redrive {
-        chain: client
-            .light_client()
-            .genesis()
-            .chain()
-            .0
-            .as_bytes()
-            .to_vec(),
+        chain: chain.0.as_bytes().to_vec(),
         operator: kid.0.as_bytes().to_vec(),
         origin,
         attempt: candidate.attempts,
@@ -423,7 +441,9 @@ fn sign(
 /// Returns the code with which the registry denies the event now. The key may have been revoked or
 /// amended since the first rejection.
 pub async fn denial(cluster: &Cluster, event: &SignedEvent) -> Result<Option<Code>, Failure> {
-    let proven_row = cluster.client().await?.key_row(event.producer()).await?;
+    let proven_row = cluster
+        .row(keys::by_kid(Space::Keys, &event.producer()))
+        .await?;
     let Some(row) = proven_row.read::<KeyRow>()? else {
         return Ok(Some(Code::AuthnDenyUnknownKey));
     };

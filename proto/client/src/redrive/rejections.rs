@@ -1,19 +1,18 @@
 //! Fetches the proofs that blocks have rejected events.
-//!
-//! The proofs are passed on unverified. The chain checks them, and an invalid one uses no attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cybermesh_answers::VerifiedBlock;
 use cybermesh_api::pb;
 use cybermesh_model::redrive::is_rejection;
 use cybermesh_proto::message::pb::control::v1::RejectionProof;
 use cybermesh_proto::receipt::{DecisionProof, Receipt, TxLeaf};
 use cybermesh_proto::wire::{decode_canonical, encode_canonical};
 use cybermesh_proto::{Code, ItemId, Refusal};
+use cybermesh_service::{Exit, Failure};
 
 use super::steps;
-use crate::rpc::receipt_request;
-use crate::{Client, ClientError};
+use crate::{Client, ClientError, Cluster};
 
 /// An event as a block rejected it.
 pub(super) struct Rejection {
@@ -24,10 +23,10 @@ pub(super) struct Rejection {
 }
 
 /// The rejection of each event, or the error that kept the client from fetching it.
-type Rejections = BTreeMap<ItemId, Result<Rejection, ClientError>>;
+type Rejections = BTreeMap<ItemId, Result<Rejection, Failure>>;
 
 /// Fetches the proofs of those events that a block has rejected. The other events are omitted.
-pub(super) async fn fetch_rejections(client: &mut Client, events: Vec<ItemId>) -> Rejections {
+pub(super) async fn fetch_rejections(cluster: &Cluster, events: Vec<ItemId>) -> Rejections {
     let mut wanted: BTreeSet<_> = events.iter().copied().collect();
     let mut found = BTreeMap::new();
     for id in events {
@@ -35,44 +34,47 @@ pub(super) async fn fetch_rejections(client: &mut Client, events: Vec<ItemId>) -
         if !wanted.contains(&id) {
             continue;
         }
-        let Err(error) = read_from(client, id, &mut wanted, &mut found).await else {
-            continue;
-        };
-
-        // An unreachable node would make each further event wait as long, so they all fail now.
-        if error.is_outage() {
-            for id in wanted {
-                found.insert(id, Err(error.clone()));
+        let query =
+            async |mut client: Client| Ok(read_from(&mut client, id, wanted.clone()).await?);
+        match cluster.read(query).await {
+            Ok(rejections) => found.extend(rejections),
+            Err(failure) if failure.refusal_code() == Some(Code::ApiNotFound) => {}
+            // An outage would make each further event wait as long, so they all fail now.
+            Err(failure) if failure.exit == Exit::Unhealthy => {
+                found.extend(wanted.into_iter().map(|id| (id, Err(failure.clone()))));
+                break;
             }
-            break;
+            Err(failure) => found.extend([(id, Err(failure))]),
         }
-        if wanted.remove(&id) {
-            found.insert(id, Err(error));
-        }
+        wanted.retain(|other| *other != id && !found.contains_key(other));
     }
     found
 }
 
-/// Moves the event `id` from `wanted` to `found`, and likewise the wanted events that follow it in
-/// its block. The receipt of the first event proves the decision for all of them.
+/// Reads the rejection of the event `id`, and those of the wanted events that follow it in its
+/// block. The receipt of the first event proves the decision for all of them.
 async fn read_from(
     client: &mut Client,
     id: ItemId,
-    wanted: &mut BTreeSet<ItemId>,
-    found: &mut Rejections,
-) -> Result<(), ClientError> {
-    let reply = client
-        .raw()
-        .item(pb::ItemRequest {
-            by_newest: true,
-            ..receipt_request(id)
-        })
-        .await;
-    let Some(decided) = client.reply_of(reply)?.decided else {
-        return Ok(());
+    mut wanted: BTreeSet<ItemId>,
+) -> Result<Rejections, ClientError> {
+    let request = pb::ItemRequest {
+        id: id.0.as_bytes().to_vec(),
+        receipt: true,
+        by_newest: true,
+        ..Default::default()
     };
-    let receipt: Receipt = client.check(decode_canonical(&decided.receipt))?;
-    let block_proof = proof_of_block(client, &receipt);
+    let reply = client.raw().item(request).await;
+    let decided = client
+        .reply_of(reply)?
+        .decided
+        .ok_or_else(|| client.no_outcome(id))?;
+    let (_, receipt) = client.check_receipt(decided.receipt, id)?;
+    if !is_rejection(receipt.leaf.outcome) {
+        return Ok(Rejections::new());
+    }
+    let block_proof = proof_of_block(client, &receipt)?;
+    let mut found = Rejections::new();
 
     // The receipt serves as the first page, with a single item.
     let mut page = vec![pb::ProvenItem {
@@ -104,28 +106,37 @@ async fn read_from(
                 continue;
             }
 
-            let rejection = block_proof.clone().map(|block_proof| Rejection {
-                outcome,
-                event: item.bytes().to_vec(),
-                proof: RejectionProof {
-                    leaf,
-                    tx_path,
-                    ..block_proof
-                },
-            });
-            found.insert(id, rejection);
+            let proof = RejectionProof {
+                leaf,
+                tx_path,
+                ..block_proof.clone()
+            };
+            let event = item.bytes().to_vec();
+            found.insert(
+                id,
+                Ok(Rejection {
+                    outcome,
+                    event,
+                    proof,
+                }),
+            );
         }
 
         // Each page must have a wanted event, so a node cannot keep the client paging for ever.
         let found_nothing = wanted.len() == wanted_before;
         let is_end_of_block = next_index >= receipt.decision.tx.size.get();
         if found_nothing || wanted.is_empty() || is_end_of_block {
-            return Ok(());
+            return Ok(found);
         }
+
+        let height = receipt.decision.height.get();
         let proof = client
-            .unverified_height(decided.height, next_index, u32::MAX)
+            .unverified_height(height, next_index, u32::MAX)
             .await?;
-        page = proof.block.unwrap_or_default().items;
+        let block = proof.block.unwrap_or_default();
+        let first = u32::try_from(next_index).unwrap_or(u32::MAX);
+        client.check(VerifiedBlock::new(receipt.decision.clone(), &block, first))?;
+        page = block.items;
     }
 }
 

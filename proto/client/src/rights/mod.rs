@@ -6,44 +6,44 @@ mod wanted;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh_api::pb::node_client::NodeClient;
-use cybermesh_api::pb::{IdentityReply, IdentityRequest};
 use cybermesh_model::rows::{KeyRow, PrincipalRow, RoleRow, Row, Space, keys};
 use cybermesh_proto::Digest;
 use cybermesh_proto::access::{ADMINISTRATOR, uses_api_keys};
 use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::message::pb::control::v1::{SetPrincipal, SetRights};
 use cybermesh_service::Failure;
 pub use wanted::{RightsFile, Wanted, role_row};
 
-use crate::error::reply_of;
-use crate::{Client, ClientError, Cluster, Endpoint, read_row};
+use crate::{Client, Cluster, read_row};
 
 /// The rights of one height.
 pub struct ProvenRights {
-    /// The cluster.
-    pub cluster: Cluster,
-    /// The connection to one of its nodes.
+    /// The connection of the running query.
     pub client: Client,
     /// The decision at which all rows are read.
     pub decision: Decision,
 }
 
 impl ProvenRights {
-    /// Connects at the newest certified height.
-    pub async fn open(cluster: Cluster) -> Result<Self, Failure> {
-        let mut client = cluster.client().await?;
-        // The node refuses a single row to a client without the right, whereas a list would only be
-        // empty.
-        let decision = client
-            .row(keys::by_name(Space::Roles, ADMINISTRATOR), 0)
-            .await?
-            .decision;
-        Ok(Self {
-            cluster,
-            client,
-            decision,
-        })
+    /// Runs a query over the rights of the newest certified height, as [`Cluster::read`] does.
+    pub async fn read<T, F>(cluster: &Cluster, query: impl Fn(Self) -> F) -> Result<T, Failure>
+    where
+        F: Future<Output = Result<T, Failure>>,
+    {
+        let with_rights = async |mut client: Client| {
+            // The node refuses a single row to a client without the right, whereas a list would
+            // only be empty.
+            let role = keys::by_name(Space::Roles, ADMINISTRATOR);
+            let decision = client.row(role, 0).await?.decision;
+            query(Self { client, decision }).await
+        };
+        cluster.read(with_rights).await
+    }
+
+    /// Returns the genesis of the chain.
+    pub fn genesis(&self) -> TrustedGenesis {
+        self.client.light_client().genesis().clone()
     }
 
     /// Returns a role. The absence of a role is proven, too.
@@ -114,6 +114,11 @@ impl ProvenRights {
             named.insert(name, read_row(value)?);
         }
         Ok(named)
+    }
+
+    /// Returns all keys that were ever registered.
+    pub async fn registered_keys(&mut self) -> Result<BTreeMap<Digest, KeyRow>, Failure> {
+        Ok(keys_at(&mut self.client).await?.1)
     }
 
     /// Returns the changes that suspend or resume principals.
@@ -188,44 +193,27 @@ pub fn set_principal(name: &str, row: &PrincipalRow) -> SetRights {
     }
 }
 
-impl Cluster {
-    /// Reads all keys that were ever registered, by their ids. The list is proven to be complete.
-    pub async fn registered_keys(&self) -> Result<(Decision, BTreeMap<Digest, KeyRow>), Failure> {
-        let id = keys::single(Space::Keys);
-        let mut client = self.client().await?;
-        let list = client
-            .at_one_height(async |client| Ok(client.subtree(&id, 0).await?))
-            .await?;
+/// Reads all keys that were ever registered, by their ids. The list is proven to be complete.
+pub async fn registered_keys(
+    cluster: &Cluster,
+) -> Result<(Decision, BTreeMap<Digest, KeyRow>), Failure> {
+    cluster
+        .read(async |mut client| keys_at(&mut client).await)
+        .await
+}
 
-        let mut rows = BTreeMap::new();
-        for (key, value) in &list.rows {
-            let Some(kid) = Digest::from_slice(keys::name_of(key)) else {
-                continue;
-            };
-            rows.insert(kid, read_row(value)?);
-        }
-        Ok((list.decision, rows))
-    }
+async fn keys_at(client: &mut Client) -> Result<(Decision, BTreeMap<Digest, KeyRow>), Failure> {
+    let id = keys::single(Space::Keys);
+    let list = client
+        .at_one_height(async |client| Ok(client.subtree(&id, 0).await?))
+        .await?;
 
-    /// Returns the first reachable node, with its claim about this client's credential. Nothing is
-    /// proven, because a credential without grants cannot fetch the genesis.
-    pub async fn identity(&self) -> Result<(&Endpoint, IdentityReply), Failure> {
-        let mut failure = Failure::not_found("no node is configured");
-        for node in &self.nodes {
-            match self.identity_at(node).await {
-                Err(error) if error.is_outage() => failure = error.into(),
-                Err(error) => return Err(error.into()),
-                Ok(reply) => return Ok((node, reply)),
-            }
-        }
-        Err(failure)
+    let mut rows = BTreeMap::new();
+    for (key, value) in &list.rows {
+        let Some(kid) = Digest::from_slice(keys::name_of(key)) else {
+            continue;
+        };
+        rows.insert(kid, read_row(value)?);
     }
-
-    /// Asks one node for the client's principal and rights. The reply has no proof.
-    pub async fn identity_at(&self, node: &Endpoint) -> Result<IdentityReply, ClientError> {
-        let reply = NodeClient::new(self.channels.open(node).await?)
-            .identity(IdentityRequest {})
-            .await;
-        reply_of(&node.name, reply)
-    }
+    Ok((list.decision, rows))
 }

@@ -3,13 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use cybermesh_model::active_policies::ActivePolicies;
 use cybermesh_model::condition::Facts;
-use cybermesh_model::rows::{
-    KeyRow, Policies, ProducerId, RowName, Space, Stream, Terms, decode, keys,
-};
+use cybermesh_model::rows::{KeyRow, Policies, ProducerId, RowName, Space, Stream, Terms, keys};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::event::BareEvent;
@@ -19,14 +16,9 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::reader::Reader;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Code, Digest, Kid, Refusal};
+use cybermesh_service::{Exit, Failure};
 
-use crate::error::Result;
-use crate::nodes::Nodes;
-use crate::race::{Order, Race};
-use crate::{BundlePosition, BundleSize, ClientError, KeySigner, RejectClauses, UnsignedEvent};
-
-/// A sender may wait for each result, so reads are gathered only for 1 ms.
-const PROOF_INTERVAL: Duration = Duration::from_millis(1);
+use crate::{BundlePosition, BundleSize, Client, Cluster, KeySigner, RejectClauses, UnsignedEvent};
 
 /// What the policies make of a finding.
 #[derive(Clone, Copy, Debug)]
@@ -141,43 +133,14 @@ impl StreamState {
     }
 }
 
-/// The error of [`first_recent_state`], after every node has failed.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("no node shows a recent state of stream {stream}; {last_error}")]
-pub struct NoRecentState {
-    stream: u32,
-    last_error: ClientError,
-}
-
-/// Asks each node once, until one shows a recent state of the stream.
-pub async fn first_recent_state(
-    signer: &KeySigner,
-    stream: u32,
-) -> Result<StreamState, NoRecentState> {
-    let reader = StreamStateReader::new(signer, stream);
-    let order = Order::new(signer.cluster.nodes.len());
-    let mut race = Race::new(&order, |node| reader.read(node));
-    let mut failed = BTreeSet::new();
-    loop {
-        let (node, answer) = race.next().await;
-        let error = match answer {
-            Ok(state) => return Ok(state),
-            Err(error) => error,
-        };
-
-        failed.insert(node);
-        if failed.len() == signer.cluster.nodes.len() {
-            return Err(NoRecentState {
-                stream,
-                last_error: error,
-            });
-        }
-    }
+/// Reads a recent state of the stream once, over new connections.
+pub async fn recent_state(signer: &KeySigner, stream: u32) -> Result<StreamState, Failure> {
+    StreamStateReader::new(signer, stream).read().await
 }
 
 /// Reads the state of one stream.
 pub(super) struct StreamStateReader {
-    pub(super) nodes: Nodes,
+    pub(super) cluster: Cluster,
     kid: Kid,
     stream: u32,
     readers: Vec<String>,
@@ -187,9 +150,9 @@ pub(super) struct StreamStateReader {
 
 impl StreamStateReader {
     pub(super) fn new(signer: &KeySigner, stream: u32) -> Self {
-        let nodes = Nodes::new(signer.cluster.beginning_at(None), PROOF_INTERVAL);
+        let first = usize::from(signer.kid().0.as_bytes()[0]).wrapping_add(stream as usize);
         Self {
-            nodes,
+            cluster: signer.cluster.rotated(first),
             kid: signer.kid(),
             stream,
             readers: signer.readers.clone(),
@@ -197,10 +160,10 @@ impl StreamStateReader {
         }
     }
 
-    /// Reads the state from one node. The rows of the key, the stream, the policies and the wanted
+    /// Reads the state. The rows of the key, the stream, the policies and the wanted
     /// readers are proven at one recent height.
-    pub(super) async fn read(&self, node: usize) -> Result<StreamState> {
-        let tenant = self.tenant(node).await?;
+    pub(super) async fn read(&self) -> Result<StreamState, Failure> {
+        let tenant = self.tenant().await?;
         let registration_key = RowName::Key(self.kid).key();
         let stream_key = keys::stream(
             ProducerId {
@@ -219,15 +182,15 @@ impl StreamStateReader {
         let mut wanted = BTreeSet::from([registration_key.clone(), stream_key.clone()]);
         wanted.extend(policy_keys.iter().cloned());
         wanted.extend(reader_keys.iter().cloned());
-        let rows = self.nodes.recent_rows(node, wanted).await?;
+        let rows = self.cluster.recent_rows(&wanted).await?;
 
         // A revoked key keeps its row, but has no terms at this height.
         let key: KeyRow = rows
             .get(&registration_key)?
-            .ok_or_else(|| self.unknown_key(node))?;
+            .ok_or_else(|| self.unknown_key())?;
         let terms = key
             .at(rows.decision.height)
-            .ok_or_else(|| self.unknown_key(node))?
+            .ok_or_else(|| self.unknown_key())?
             .clone();
 
         let policies = ActivePolicies::new(rows.present::<Policies>(&policy_keys)?);
@@ -242,7 +205,7 @@ impl StreamStateReader {
         if readers.len() < self.readers.len() {
             // The other readers serve only the message about a misspelt name, so a failure does not
             // matter.
-            readers.extend(self.other_readers(node, tenant).await.unwrap_or_default());
+            readers.extend(self.other_readers(tenant).await.unwrap_or_default());
         }
 
         Ok(StreamState {
@@ -263,34 +226,30 @@ impl StreamStateReader {
         })
     }
 
-    async fn tenant(&self, node: usize) -> Result<&str> {
+    async fn tenant(&self) -> Result<&str, Failure> {
         if let Some(tenant) = self.tenant.get() {
             return Ok(tenant);
         }
 
         let key = RowName::Key(self.kid).key();
-        let rows = self.nodes.recent_rows(node, [key.clone()].into()).await?;
-        let row: KeyRow = rows.get(&key)?.ok_or_else(|| self.unknown_key(node))?;
+        let rows = self.cluster.recent_rows(&[key.clone()].into()).await?;
+        let row: KeyRow = rows.get(&key)?.ok_or_else(|| self.unknown_key())?;
         Ok(self.tenant.get_or_init(|| row.tenant.to_string()))
     }
 
-    async fn other_readers(&self, node: usize, tenant: &str) -> Result<Vec<Reader>> {
-        let mut client = self.nodes.cluster().connect(node).await?;
-        let list = client
-            .subtree(&keys::subtree(Space::Readers, tenant), 0)
-            .await?;
-        let all = list
-            .rows
-            .iter()
-            .filter_map(|(key, value)| decode::<Reader>(key, value).ok());
-        Ok(all
-            .filter(|reader| !self.readers.contains(&reader.name))
-            .collect())
+    async fn other_readers(&self, tenant: &str) -> Result<Vec<Reader>, Failure> {
+        let read = |mut client: Client| async move { client.readers(tenant).await };
+        let (_, mut readers) = self.cluster.read(read).await?;
+        readers.retain(|reader| !self.readers.contains(&reader.name));
+        Ok(readers)
     }
 
-    fn unknown_key(&self, node: usize) -> ClientError {
+    fn unknown_key(&self) -> Failure {
         let note = format!("the key {} is not registered, or was revoked", self.kid);
-        self.nodes.unusable(node, Code::AuthnDenyUnknownKey, note)
+        Failure {
+            because: Some(Refusal::new(Code::AuthnDenyUnknownKey, note)),
+            ..Failure::new(Exit::Access, "the key cannot sign")
+        }
     }
 }
 

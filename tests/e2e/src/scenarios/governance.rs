@@ -10,7 +10,6 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use cybermesh_client::{Channels, ClientError, send};
 use cybermesh_local::produce::Producer;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::Event;
@@ -273,14 +272,10 @@ async fn send_event(
         .into_iter()
         .filter(|node| node.pid.is_some())
         .collect();
-    match send(
-        &Channels::default(),
-        &nodes,
-        cluster.local.chain,
-        &item,
-        EVENT_TIMEOUT,
-    )
-    .await
+    let running = cluster.local.to_cluster().with_nodes(nodes);
+    match running
+        .submit(item.kind(), item.bytes().to_vec(), EVENT_TIMEOUT)
+        .await
     {
         Ok(sent) => Ok(Ok((
             sent.proven.id,
@@ -290,8 +285,10 @@ async fn send_event(
                 .code()
                 .expect("the outcome is unknown"),
         ))),
-        Err(ClientError::Refused { refusal, .. }) => Ok(Err(refusal.code)),
-        Err(error) => Err(error.into()),
+        Err(failure) => match failure.refusal_code() {
+            Some(code) => Ok(Err(code)),
+            None => Err(failure.into()),
+        },
     }
 }
 

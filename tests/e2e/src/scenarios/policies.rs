@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs;
 
-use cybermesh_client::{Detail, HeightSource, ReadHeights as _, read_row};
+use cybermesh_client::{Detail, ReadHeights as _, read_row};
 use cybermesh_harness::Process;
 use cybermesh_local::produce::Producer;
 use cybermesh_model::rows::{Held, PendingRule, Space, keys};
@@ -437,7 +437,7 @@ impl Site<'_> {
     /// Returns the verified records of `control.policy.v1` up to a height, as JSON.
     async fn real_rules(&self, last: u64) -> Result<Vec<Value>, TestError> {
         let local = &self.cluster.local;
-        let mut source = HeightSource::new("test", &local.to_cluster(), Detail::Records);
+        let mut source = local.to_cluster().follow("test", Detail::Records);
         let (mut next, mut rules) = (Height::new(1), Vec::new());
         while next.get() <= last {
             for height in source.read(next).await.map_err(violation)? {

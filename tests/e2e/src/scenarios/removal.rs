@@ -9,7 +9,6 @@ use std::time::Duration;
 use std::{fs, io};
 
 use cybermesh_api::pb;
-use cybermesh_client::send;
 use cybermesh_local::produce::Producer;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::Event;
@@ -117,19 +116,13 @@ async fn check_excluded(
             ..finding(0)
         })
         .map_err(std::io::Error::other)?;
-    let item = ItemKind::Event
-        .item(event)
-        .ok_or_else(|| std::io::Error::other("the event is too large"))?;
+
     let mut remaining = cluster.local.endpoints().nodes;
     remaining.truncate(REMOVED);
-    send(
-        &cluster.local.channels,
-        &remaining,
-        cluster.local.chain,
-        &item,
-        EVENT_TIMEOUT,
-    )
-    .await?;
+    let remaining = cluster.local.to_cluster().with_nodes(remaining);
+    remaining
+        .submit(ItemKind::Event, event, EVENT_TIMEOUT)
+        .await?;
     let goal = cluster.height().await + HEIGHTS;
     cluster
         .until("more blocks are decided", async |cluster| {

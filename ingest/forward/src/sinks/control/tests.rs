@@ -165,16 +165,9 @@ async fn place_has_the_end_of_the_commits_and_the_last_written_block() {
         ..Connection::default()
     };
 
-    let cluster = Cluster {
-        chain: chain.chain.id,
-        directory: ".".into(),
-        nodes: Vec::new(),
-        brokers: Vec::new(),
-        channels: Channels::default(),
-    };
-    let nodes = Arc::new(Nodes::new(cluster, cybermesh_client::PATIENCE));
+    let cluster = Cluster::new(chain.chain.id, Vec::new(), Channels::default());
     let (tell, told) = std::sync::mpsc::sync_channel(1);
-    let mut sink = ControlSink::new(connection, nodes, Committed::default(), move |place| {
+    let mut sink = ControlSink::new(connection, cluster, Committed::default(), move |place| {
         tell.send(place.clone()).unwrap();
     });
 

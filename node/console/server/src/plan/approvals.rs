@@ -61,7 +61,10 @@ impl Attack {
         let Some(id) = cited.and_then(Digest::from_hex) else {
             return Ok(None);
         };
-        let (item, _) = session.client.event(ItemId(id)).await?;
+        let (item, _) = session
+            .cluster
+            .read(async |mut client| client.event(ItemId(id)).await)
+            .await?;
         Ok(item.event.map(|mut event| Self {
             target: event.labels.remove(TARGET_LABEL),
             title: event.title.unwrap_or(event.r#type),
@@ -85,8 +88,8 @@ impl Plan {
         let all = session.pending_rules(None).await?.pending_rules;
         let tenant = tenant_of(&session.scope).to_owned();
         let policies = session
-            .client
-            .read(|state| state.active_policies(&tenant))
+            .cluster
+            .state(|state| state.active_policies(&tenant))
             .await?;
 
         for id in ids {
@@ -226,7 +229,7 @@ async fn check_nothing_is_active(
 ) -> Result<(), Failure> {
     for origin in [Origin::Requested, Origin::Policy, Origin::Shared] {
         let key = keys::rule(subject, &session.scope, origin, action.into());
-        if session.client.get::<RuleRow>(key).await?.is_some() {
+        if session.cluster.get::<RuleRow>(key).await?.is_some() {
             return Err(needs_own_preview(
                 subject,
                 "also has an active block, which a rejection would end",

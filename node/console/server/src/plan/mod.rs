@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use cybermesh_answers::{ms, parse_subject, pb};
 use cybermesh_client::operator::{
-    PRIORITY_DEFAULT, Session, Step, address_count, creator, hint, rule_event, scope_label,
-    summary, survives_lift,
+    PRIORITY_DEFAULT, Session, Step, Urgency, address_count, creator, hint, malformed_pending_rule,
+    rule_event, scope_label, summary, survives_lift,
 };
 use cybermesh_model::rows::{Origin, RuleAction, RuleRow, keys};
 use cybermesh_model::subject::Subject;
@@ -68,6 +68,15 @@ pub(crate) struct Request {
     /// The whole ids of several pending rules to approve or to reject.
     #[serde(default)]
     ids: Vec<String>,
+}
+
+impl Request {
+    pub(crate) const fn urgency(&self) -> Urgency {
+        match self.action {
+            Verb::Lift | Verb::FalsePositive | Verb::Suspend | Verb::Resume => Urgency::Urgent,
+            _ => Urgency::Normal,
+        }
+    }
 }
 
 #[derive(Clone, Default, Serialize)]
@@ -290,8 +299,7 @@ impl Plan {
         let action = RuleAction::ALL
             .into_iter()
             .find(|known| *known as i32 == rule.action);
-        self.action =
-            action.ok_or_else(|| session.client.mismatch("a pending rule has no action"))?;
+        self.action = action.ok_or_else(malformed_pending_rule)?;
 
         if pending.lifts {
             self.preview.ends.insert(summary(&rule));
@@ -328,7 +336,7 @@ impl Plan {
             tenant: session.scope.clone(),
             ..Default::default()
         };
-        match hint(session.client.ask_all(question)).await {
+        match hint(session.cluster.ask(question)).await {
             Some(pb::AgentList { agents, .. }) => {
                 let names: Vec<_> = agents
                     .iter()
@@ -369,7 +377,7 @@ impl Plan {
             self.action.into(),
         );
         self.preview.action == Verb::Lift
-            && matches!(hint(session.client.get::<RuleRow>(key)).await, Some(None))
+            && matches!(hint(session.cluster.get::<RuleRow>(key)).await, Some(None))
     }
 
     /// Warns of an offer, of a rule that the plan replaces, and of a rule that decides in spite of
@@ -410,7 +418,7 @@ impl Plan {
                 priority,
                 expires_ms,
                 ..
-            }) = session.client.get::<RuleRow>(key).await?
+            }) = session.cluster.get::<RuleRow>(key).await?
         {
             let until = utc_from_ms(expires_ms);
             self.warn(&format!(
@@ -445,8 +453,8 @@ impl Plan {
     pub(crate) async fn warn_of_offers(&mut self, session: &mut Session) -> Result<(), Failure> {
         if is_tenant(&session.scope) {
             let policies = session
-                .client
-                .read(|state| state.active_policies(&self.preview.scope))
+                .cluster
+                .state(|state| state.active_policies(&self.preview.scope))
                 .await?;
             for partner in policies.receivers().collect::<BTreeSet<_>>() {
                 self.warn(&format!(

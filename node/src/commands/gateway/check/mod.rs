@@ -127,7 +127,7 @@ fn policies(arguments: &Check) -> Result<Vec<Policy>, Failure> {
             arguments
                 .nodes
                 .find()?
-                .read(|state| state.all_policies(Some(tenant))),
+                .state(|state| state.all_policies(Some(tenant))),
         )?
         .enabled(),
         None => [vec![Policy::defaults()], named_policies(&arguments.policy)?].concat(),

@@ -29,18 +29,12 @@ pub type StreamForgery = Box<dyn Fn(Pages) -> Pages + Send>;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn source(node: &Node, nodes: &[&Endpoint], detail: Detail) -> HeightSource {
-    HeightSource::new("test", &cluster(node, nodes, Channels::default()), detail)
+    cluster(node, nodes, Channels::default()).follow("test", detail)
 }
 
 fn cluster(node: &Node, nodes: &[&Endpoint], channels: Channels) -> Cluster {
     let nodes = nodes.iter().copied().cloned().collect();
-    Cluster {
-        chain: node.chain_id(),
-        directory: ".".into(),
-        nodes,
-        brokers: Vec::new(),
-        channels,
-    }
+    Cluster::new(node.chain_id(), nodes, channels)
 }
 
 async fn read(source: &mut HeightSource, from: u64) -> Result<Vec<ProvenHeight>, SourceError> {
@@ -390,11 +384,7 @@ async fn stream_needs_an_unlimited_grant_and_ends_with_it() {
     let (honest, _stop) = serve_grpc(node.engine.clone()).await;
     let [mut tenant, mut all] = keys.map(|key| {
         let channels = Channels::default().with_token(&key).unwrap();
-        HeightSource::new(
-            "test",
-            &cluster(&node, &[&honest], channels),
-            Detail::Records,
-        )
+        cluster(&node, &[&honest], channels).follow("test", Detail::Records)
     });
     let error = read(&mut tenant, 1).await.unwrap_err().to_string();
     assert!(
@@ -430,11 +420,7 @@ async fn grant_for_all_tenants_with_a_limit_gets_no_heights() {
     let (honest, _stop) = serve_grpc(node.engine.clone()).await;
     for (name, key) in keys {
         let channels = Channels::default().with_token(&key).unwrap();
-        let mut heights = HeightSource::new(
-            "test",
-            &cluster(&node, &[&honest], channels),
-            Detail::Records,
-        );
+        let mut heights = cluster(&node, &[&honest], channels).follow("test", Detail::Records);
         let error = read(&mut heights, 1).await.unwrap_err();
         assert!(
             error.to_string().contains("authz.deny"),

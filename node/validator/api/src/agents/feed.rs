@@ -107,6 +107,11 @@ impl AgentFeed {
         }
     }
 
+    /// Returns the height of the head, if the feed has one.
+    pub(super) fn height(&self) -> Option<Height> {
+        Some(lock(&self.state).head.as_ref()?.version.height())
+    }
+
     /// Returns the head, and the changes of each subtree from `since` up to the head.
     pub(super) fn changes(
         &self,

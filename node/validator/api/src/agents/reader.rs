@@ -12,6 +12,7 @@ use cybermesh_model::rows::{AgentRow, Key, Space, TicketRow, keys, read};
 use cybermesh_proto::access::{Label, Permission};
 use cybermesh_proto::scope::{is_agent_path, tenant_of};
 use cybermesh_proto::{Code, Digest, Height, Kid, Refusal};
+use cybermesh_service::time::now_ms;
 use cybermesh_state::store::Version;
 use futures::stream::{BoxStream, StreamExt as _};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -29,6 +30,11 @@ use crate::transport::budget::{Account, Charge};
 
 /// A stream begins a round 14 s after the last one, so that a fresh proof arrives every 15 s.
 const FRESH_INTERVAL: Duration = Duration::from_secs(14);
+/// Once the last proof is 9 s old, a stream sends the next one as soon as it exists. An agent
+/// suspects its node after 15 s, and an idle chain makes a block every 10 s.
+const PROOF_AGE_MS: u64 = 9000;
+/// A stream with an old proof looks for a newer one twice a second.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A stream has one round in 100 ms, so that a burst of changes shares one proof. A single change
 /// does not wait.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
@@ -98,6 +104,8 @@ struct Followed {
 /// All of a round that needs the head, so that a slow client keeps no head in memory.
 struct PreparedRound {
     height: Height,
+    /// The time of that height.
+    time_ms: u64,
     status: pb::AgentStatus,
     decision: Arc<Encoded>,
     updates: Vec<Update>,
@@ -290,7 +298,7 @@ impl AgentReader {
         let mut ticks = ticker(ROUND_INTERVAL);
         while let Some(round) = self.round.take() {
             let began = Instant::now();
-            let height = round.height;
+            let (height, time_ms) = (round.height, round.time_ms);
             let late = |_| {
                 not_ready(format!(
                     "the client has not read the round of height {height} in time"
@@ -303,15 +311,34 @@ impl AgentReader {
                 break;
             }
 
-            if timeout_at(began + FRESH_INTERVAL, self.subscription.wake.notified())
-                .await
-                .is_ok()
-            {
+            if self.wait_for_round(began, height, time_ms).await {
                 ticks.tick().await;
             }
             self.round = Some(self.prepare(height).await?);
         }
         Ok(())
+    }
+
+    /// Waits until the round after the one of `height` is due. Returns whether rows have changed.
+    async fn wait_for_round(&self, began: Instant, height: Height, time_ms: u64) -> bool {
+        let latest = began + FRESH_INTERVAL;
+        let old_in_ms = time_ms
+            .saturating_add(PROOF_AGE_MS)
+            .saturating_sub(now_ms());
+        let mut pause = Duration::from_millis(old_in_ms).clamp(POLL_INTERVAL, FRESH_INTERVAL);
+        loop {
+            let until = latest.min(Instant::now() + pause);
+            if timeout_at(until, self.subscription.wake.notified())
+                .await
+                .is_ok()
+            {
+                return true;
+            }
+            if until == latest || self.subscription.feed.height() > Some(height) {
+                return false;
+            }
+            pause = POLL_INTERVAL;
+        }
     }
 
     /// Prepares a round at the head of the feed.
@@ -362,6 +389,7 @@ impl AgentReader {
             let decision = feed.decision(&head, view)?;
             Ok(PreparedRound {
                 height: version.height(),
+                time_ms: view.decision(version.height())?.time_us.ms(),
                 status,
                 decision,
                 updates,

@@ -62,8 +62,8 @@ impl Goal {
     /// in which a lagging or lying node could show that nothing is to do.
     pub async fn compare_recent(&self, session: &mut Session) -> Result<Comparison, Failure> {
         let (recency, found) = session
-            .client
-            .read(|state| Ok((check_recent(state.decision), self.compare(state)?)))
+            .cluster
+            .state(|state| Ok((check_recent(state.decision), self.compare(state)?)))
             .await?;
         recency?;
         Ok(found)
@@ -165,7 +165,7 @@ impl Goal {
         // The last round has sent only changes that had failed before, so any of its outcomes tells
         // why.
         let code = match sample {
-            Some(id) => session.outcome_at_own_node(id).await?,
+            Some(id) => session.outcomes(&[id]).await?[0],
             // `decide_all` returns no id for a bundle that was refused for its used numbers.
             None => Outcome::of(Code::EventSeqUsed),
         };

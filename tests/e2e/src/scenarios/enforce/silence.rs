@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use cybermesh_client::{Detail, HeightSource, ReadHeights as _};
+use cybermesh_client::{Detail, ReadHeights as _};
 use cybermesh_proto::Height;
 use cybermesh_proto::audit::{AuditEntry, Reachability};
 use cybermesh_proto::message::pb::control::v1::AgentRecord;
@@ -193,7 +193,7 @@ async fn audit_entries(site: &Site<'_>) -> Result<Vec<(Height, i32)>, TestError>
 /// Returns the same for each record of `control.agents.v1`.
 async fn records(site: &Site<'_>) -> Result<Vec<(Height, i32)>, TestError> {
     let local = &site.cluster.local;
-    let mut source = HeightSource::new("test", &local.to_cluster(), Detail::Records);
+    let mut source = local.to_cluster().follow("test", Detail::Records);
     let (newest, mut read) = (site.cluster.height().await, 0);
     let mut records = Vec::new();
     while read < newest {

@@ -1,4 +1,4 @@
-//! Decides what has become of a bundle, from proven rows and from the reports of nodes, of which f
+//! Decides what has become of a submission, from proven rows and from the reports of nodes, of which f
 //! may lie.
 //!
 //! The state stores a *mark*, the start of the event's ID, for at least a stream's newest 65,536
@@ -12,8 +12,8 @@ use cybermesh_proto::event::{Bundle, SignedEvent};
 use cybermesh_proto::{Code, Outcome, Refusal};
 
 use super::link::{BundleReport, Rows};
+use super::quorums::Quorums;
 use crate::ClientError;
-use crate::cluster::Quorums;
 
 /// The state of one event's sequence number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -34,20 +34,83 @@ pub enum Number {
     Old,
 }
 
-/// The end of an attempt to get a bundle or a motion decided.
+/// The end of a submission.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Delivery {
-    /// The numbers of all events are used. The list has one entry for each event.
-    Used(Vec<Number>),
-    /// The chain has applied the motion, now or earlier.
-    Applied,
-    /// The nodes refuse the bundle or the motion. Some of its events may have used their numbers.
+pub enum Delivery<T> {
+    /// A block has decided the item, now or earlier.
+    Decided(T),
+    /// The nodes refuse the item. Some events of a bundle may have used their numbers.
     Refused(Refusal),
     /// The pools are full, or the producer has used its share of them. A later attempt may succeed.
     Busy,
 }
 
-impl Delivery {
+/// One node's answer to a submission.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Vote<T> {
+    delivery: Delivery<T>,
+    is_proven: bool,
+}
+
+impl<T> Vote<T> {
+    /// The node has proven this outcome.
+    pub const fn proven(outcome: T) -> Self {
+        Self {
+            delivery: Delivery::Decided(outcome),
+            is_proven: true,
+        }
+    }
+
+    /// The node reports this outcome without a proof.
+    pub const fn reported(outcome: T) -> Self {
+        Self {
+            delivery: Delivery::Decided(outcome),
+            is_proven: false,
+        }
+    }
+
+    /// The node refuses the item, and a retry would not change that.
+    pub const fn refused(refusal: Refusal) -> Self {
+        Self {
+            delivery: Delivery::Refused(refusal),
+            is_proven: false,
+        }
+    }
+
+    pub(super) const fn busy() -> Self {
+        Self {
+            delivery: Delivery::Busy,
+            is_proven: false,
+        }
+    }
+
+    /// Returns how many nodes must give this answer before it stands.
+    fn needed(&self, quorums: Quorums) -> usize {
+        match &self.delivery {
+            _ if self.is_proven => 1,
+            // A node that is behind may refuse in good faith, and a liar may repeat that refusal.
+            Delivery::Refused(refusal) if depends_on_state(refusal.code) => quorums.current,
+            // Nothing proves these answers, so an honest node must be among those that give them.
+            _ => quorums.honest,
+        }
+    }
+}
+
+/// Returns whether a node may give this refusal only because it lacks a recent change of keys,
+/// rights, administrators or agents.
+pub(super) fn depends_on_state(code: Code) -> bool {
+    let family = code.name().split('.').next();
+    match code {
+        Code::AuthnDenySignature | Code::AuthnDenySignatureList | Code::AuthnDenyAlgorithm => false,
+        Code::EventCustody => true,
+        _ => matches!(
+            family,
+            Some("authn" | "authz" | "governance" | "ticket" | "agent")
+        ),
+    }
+}
+
+impl Vote<Vec<Number>> {
     /// Combines proven numbers, none of them unused, with a node's report.
     ///
     /// The rows cannot tell whether an old number was used by this event, or was closed without it.
@@ -74,12 +137,20 @@ impl Delivery {
                     "seq {} of stream {} is closed, or another event has it",
                     event.seq, event.stream
                 );
-                return Self::Refused(Refusal::new(Code::EventSeqUsed, note));
+                return Self::refused(Refusal::new(Code::EventSeqUsed, note));
             }
         }
-        Self::Used(numbers)
-    }
 
+        // The marks prove who has used each number, unless it is older than they are.
+        if numbers.contains(&Number::Old) {
+            Self::reported(numbers)
+        } else {
+            Self::proven(numbers)
+        }
+    }
+}
+
+impl<T> Delivery<T> {
     /// Takes the shorter wait, and any event at fault, from a refusal with the same code. A liar
     /// that casts the last vote can thus neither lengthen the wait nor leave the event out. It can
     /// still name a wrong one, so a named event is only isolated, and never dropped.
@@ -92,75 +163,62 @@ impl Delivery {
         }
     }
 
-    /// Returns how many nodes must give this answer before it stands.
-    fn votes_needed(&self, quorums: Quorums) -> usize {
-        match self {
-            // The marks prove who has used each number, so one node is enough.
-            Self::Used(numbers) if !numbers.contains(&Number::Old) => 1,
-            // A node that is behind may lack a key or its new terms, and a liar may repeat that
-            // node's refusal.
-            Self::Refused(Refusal {
-                code:
-                    Code::AuthnDenyUnknownKey
-                    | Code::AuthzDenyType
-                    | Code::AuthzDenyLimits
-                    | Code::EventCustody
-                    | Code::GovernanceQuorum,
-                ..
-            }) => quorums.current,
-            // Nothing proves these answers, so an honest node must be among those that give them.
-            Self::Used(_) | Self::Applied | Self::Refused(_) | Self::Busy => quorums.honest,
-        }
-    }
-
     fn agrees_with(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Refused(refusal), Self::Refused(other)) => refusal.code == other.code,
-            (Self::Used(_), Self::Used(_))
-            | (Self::Applied, Self::Applied)
-            | (Self::Busy, Self::Busy) => true,
+            (Self::Decided(_), Self::Decided(_)) | (Self::Busy, Self::Busy) => true,
             _ => false,
         }
     }
 }
 
-/// The newest answer of each node about one bundle.
-#[derive(Default)]
-pub(super) struct Votes(BTreeMap<usize, Delivery>);
+/// The newest answer of each node about one item.
+pub(super) struct Votes<T>(BTreeMap<usize, Delivery<T>>);
 
-impl Votes {
+impl<T> Default for Votes<T> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<T> Votes<T> {
     /// Counts an answer, and returns it if it stands.
     pub(super) fn add(
         &mut self,
         node: usize,
-        mut vote: Delivery,
+        vote: Vote<T>,
         quorums: Quorums,
-    ) -> Option<Delivery> {
+    ) -> Option<Delivery<T>> {
         // A node counts once, so a liar cannot reach a quorum by repeating itself.
         self.0.remove(&node);
 
-        let agreeing = 1 + self
-            .0
-            .values()
-            .filter(|other| other.agrees_with(&vote))
-            .count();
-        if agreeing < vote.votes_needed(quorums) {
-            self.0.insert(node, vote);
+        let needed = vote.needed(quorums);
+        let mut delivery = vote.delivery;
+        let others = self.0.values().filter(|other| other.agrees_with(&delivery));
+        if others.count() + 1 < needed {
+            self.0.insert(node, delivery);
             return None;
         }
 
         for other in self.0.values() {
-            vote.merge_advice(other);
+            delivery.merge_advice(other);
         }
-        Some(vote)
+        Some(delivery)
     }
 
-    /// Returns the nodes whose answers contradict the one that stands.
-    pub(super) fn against(&self, result: &Delivery) -> impl Iterator<Item = usize> {
-        self.0
-            .iter()
-            .filter(|(_, vote)| !vote.agrees_with(result))
-            .map(|(node, _)| *node)
+    /// Returns the nodes whose answers contradict the one that stands, each with its claim.
+    pub(super) fn against(&self, result: &Delivery<T>) -> impl Iterator<Item = (usize, Refusal)> {
+        let contradicted = self.0.iter().filter(|(_, vote)| !vote.agrees_with(result));
+        contradicted.map(|(node, vote)| {
+            let claim = match vote {
+                Delivery::Refused(refusal) => refusal.clone(),
+                Delivery::Busy => Refusal::new(Code::MempoolFull, "other nodes have room"),
+                Delivery::Decided(_) => {
+                    Refusal::new(Code::NodeOldProof, "other nodes contradict its outcome")
+                }
+            };
+            (*node, claim)
+        })
     }
 }
 

@@ -48,18 +48,19 @@ pub(super) struct BundleReport {
 }
 
 /// Proven rows of one height.
-pub(crate) struct Rows {
-    pub(crate) decision: Decision,
+pub struct Rows {
+    /// The decision that proves them.
+    pub decision: Decision,
     /// The number of faulty validators that the newest epoch tolerates.
     pub(super) faults: usize,
     /// The chain's limit for an event.
-    pub(crate) event_bytes_max: usize,
+    pub event_bytes_max: usize,
     pub(super) values: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 impl Rows {
     /// Decodes the rows that exist among requested keys.
-    pub(crate) fn present<R: Row>(&self, keys: &[Vec<u8>]) -> Result<Vec<R>> {
+    pub fn present<R: Row>(&self, keys: &[Vec<u8>]) -> Result<Vec<R>> {
         let mut rows = Vec::new();
         for key in keys {
             if let Some(row) = self.get(key)? {
@@ -70,7 +71,7 @@ impl Rows {
     }
 
     /// Decodes the row of a key that was requested.
-    pub(crate) fn get<R: Row>(&self, key: &[u8]) -> Result<Option<R>> {
+    pub fn get<R: Row>(&self, key: &[u8]) -> Result<Option<R>> {
         let Some(value) = self.values.get(key) else {
             return Ok(None);
         };

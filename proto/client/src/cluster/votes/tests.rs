@@ -14,8 +14,19 @@ const OWN: Number = Number::Own {
     height: 1,
 };
 
-fn refused(code: Code) -> Delivery {
-    Delivery::Refused(Refusal::new(code, ""))
+type Numbers = Vec<Number>;
+
+fn refused(code: Code) -> Vote<Numbers> {
+    Vote::refused(Refusal::new(code, ""))
+}
+
+/// Returns the vote of a node whose history is too short to tell about an old number.
+fn used(numbers: Numbers) -> Vote<Numbers> {
+    let report = BundleReport {
+        outcomes_since_ms: NOW_MS,
+        ..BundleReport::default()
+    };
+    Vote::of_used(item(1..=2, "ann").bundle().unwrap(), numbers, &report)
 }
 
 /// The quorums of four nodes, of which one may lie.
@@ -25,7 +36,7 @@ const OF_FOUR: Quorums = Quorums {
 };
 
 /// Returns how many of four nodes must give this answer before it stands.
-fn nodes_needed(vote: Delivery) -> usize {
+fn nodes_needed(vote: Vote<Numbers>) -> usize {
     let mut votes = Votes::default();
     for node in 0..4 {
         if votes.add(node, vote.clone(), OF_FOUR).is_some() {
@@ -37,13 +48,13 @@ fn nodes_needed(vote: Delivery) -> usize {
 
 #[test]
 fn proof_needs_one_node() {
-    assert_eq!(nodes_needed(Delivery::Used(vec![OWN, Number::Taken])), 1);
+    assert_eq!(nodes_needed(used(vec![OWN, Number::Taken])), 1);
 }
 
 #[test]
 fn report_without_a_proof_needs_two_nodes() {
-    assert_eq!(nodes_needed(Delivery::Used(vec![OWN, Number::Old])), 2);
-    assert_eq!(nodes_needed(Delivery::Busy), 2);
+    assert_eq!(nodes_needed(used(vec![OWN, Number::Old])), 2);
+    assert_eq!(nodes_needed(Vote::busy()), 2);
     assert_eq!(nodes_needed(refused(Code::QuotaExceeded)), 2);
 }
 
@@ -53,6 +64,9 @@ fn refusal_of_the_key_or_its_terms_needs_three_nodes() {
     assert_eq!(nodes_needed(refused(Code::AuthzDenyType)), 3);
     assert_eq!(nodes_needed(refused(Code::AuthzDenyLimits)), 3);
     assert_eq!(nodes_needed(refused(Code::EventCustody)), 3);
+    assert_eq!(nodes_needed(refused(Code::AuthnDenyApiKey)), 3);
+    assert_eq!(nodes_needed(refused(Code::GovernanceQuorum)), 3);
+    assert_eq!(nodes_needed(refused(Code::TicketUsedUp)), 3);
 }
 
 #[test]
@@ -60,11 +74,8 @@ fn different_answers_do_not_add_up() {
     let mut votes = Votes::default();
     assert_eq!(votes.add(0, refused(Code::QuotaExceeded), OF_FOUR), None);
     assert_eq!(votes.add(1, refused(Code::EventSeqUsed), OF_FOUR), None);
-    assert_eq!(
-        votes.add(2, Delivery::Used(vec![Number::Old]), OF_FOUR),
-        None
-    );
-    assert_eq!(votes.add(3, Delivery::Busy, OF_FOUR), None);
+    assert_eq!(votes.add(2, used(vec![Number::Old]), OF_FOUR), None);
+    assert_eq!(votes.add(3, Vote::busy(), OF_FOUR), None);
 }
 
 #[test]
@@ -77,7 +88,7 @@ fn node_counts_once_with_its_newest_answer() {
         "a repeat is no second vote"
     );
 
-    assert_eq!(votes.add(0, Delivery::Busy, OF_FOUR), None);
+    assert_eq!(votes.add(0, Vote::busy(), OF_FOUR), None);
     assert_eq!(
         votes.add(1, refused(Code::QuotaExceeded), OF_FOUR),
         None,
@@ -88,10 +99,13 @@ fn node_counts_once_with_its_newest_answer() {
 #[test]
 fn only_contradicted_nodes_are_blamed() {
     let mut votes = Votes::default();
-    assert_eq!(votes.add(0, Delivery::Busy, OF_FOUR), None);
+    assert_eq!(votes.add(0, Vote::busy(), OF_FOUR), None);
     assert_eq!(votes.add(3, refused(Code::QuotaExceeded), OF_FOUR), None);
 
-    let blamed: Vec<_> = votes.against(&Delivery::Busy).collect();
+    let blamed: Vec<_> = votes
+        .against(&Delivery::Busy)
+        .map(|(node, _)| node)
+        .collect();
     assert_eq!(blamed, [3]);
 }
 
@@ -233,8 +247,9 @@ fn is_closed(number: Number, reported: Option<Code>, outcomes_since_ms: u64) -> 
         report.outcomes.insert(0, (Outcome::of(code), 1));
     }
 
-    let vote = Delivery::of_used(single(1, "ann").bundle().unwrap(), vec![number], &report);
-    vote.agrees_with(&refused(Code::EventSeqUsed))
+    let vote = Vote::of_used(single(1, "ann").bundle().unwrap(), vec![number], &report);
+    vote.delivery
+        .agrees_with(&refused(Code::EventSeqUsed).delivery)
 }
 
 #[test]
@@ -261,12 +276,12 @@ fn number_is_not_closed_if_the_event_has_an_outcome_or_a_mark() {
 #[test]
 fn last_voter_can_neither_lengthen_the_wait_nor_hide_the_event_at_fault() {
     let quota = Refusal::new(Code::QuotaExceeded, "");
-    let honest = Delivery::Refused(Refusal {
+    let honest = Vote::<()>::refused(Refusal {
         retry_after_ms: Some(600),
         event: Some(3),
         ..quota.clone()
     });
-    let lie = Delivery::Refused(Refusal {
+    let lie = Vote::<()>::refused(Refusal {
         retry_after_ms: Some(10_000),
         event: None,
         ..quota
@@ -274,5 +289,5 @@ fn last_voter_can_neither_lengthen_the_wait_nor_hide_the_event_at_fault() {
 
     let mut votes = Votes::default();
     assert_eq!(votes.add(0, honest.clone(), OF_FOUR), None);
-    assert_eq!(votes.add(1, lie, OF_FOUR), Some(honest));
+    assert_eq!(votes.add(1, lie, OF_FOUR), Some(honest.delivery));
 }
