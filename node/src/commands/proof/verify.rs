@@ -66,7 +66,7 @@ pub(super) struct Verify {
 #[derive(Args)]
 #[group(conflicts_with_all = ["records", "fork", "snapshot"])]
 struct OfReceipt {
-    /// Also check the producer's signatures, with its keys (.pub).
+    /// Demand that the producer with these keys (.pub) has signed the event.
     #[arg(long, value_name = "FILE")]
     producer: Option<PathBuf>,
     /// Accept a receipt that past validators have certified.
@@ -200,6 +200,9 @@ fn check_receipt(arguments: &Verify, chain: ChainId) -> Result<Answer, Failure> 
     let refused = |refusal| unproven(&arguments.path, refusal);
     let (mut verified, learned) = verify_receipt(&bytes, trust, &PureRust).map_err(refused)?;
     let receipt: cybermesh_proto::receipt::Receipt = decode_canonical(&bytes).map_err(refused)?;
+    if producer.is_some() {
+        demand_producer(&arguments.path, &verified)?;
+    }
 
     // A log that current keys have certified also confirms a receipt of retired keys. This holds
     // only because `demand` below fails unless the log contains the receipt's decision.
@@ -243,6 +246,25 @@ fn check_receipt(arguments: &Verify, chain: ChainId) -> Result<Answer, Failure> 
         );
     }
     Ok(answer)
+}
+
+/// Fails unless the keys of `--producer` have signed the item, because a script that passes the
+/// option asks exactly that.
+fn demand_producer(path: &Path, verified: &VerifiedReceipt) -> Result<(), Failure> {
+    let note = match verified.producer {
+        ProducerCheck::Valid => return Ok(()),
+        ProducerCheck::OtherKeys => "the event names another producer than the keys of --producer",
+        ProducerCheck::NotChecked => "the item has no producer's signature that a receipt can show",
+    };
+    let what = format!(
+        "{} is a valid receipt, but doesn't prove that this producer has signed it",
+        path.display()
+    );
+    let remedy = "pass the .pub file of the event's producer, or leave out --producer to check only the receipt";
+    Err(
+        Failure::failed_check(what, Refusal::new(Code::AuthnDenyOtherKey, note))
+            .with_remedy(remedy),
+    )
 }
 
 /// Demands a decision in the log, and describes the log.
@@ -473,8 +495,7 @@ fn answer(verified: &VerifiedReceipt, accept_retired_keys: bool) -> Answer {
         ..
     } = verified;
     let producer = match verified.producer {
-        ProducerCheck::NotChecked => "not checked",
-        ProducerCheck::OtherKeys => "not checked: the given keys are not its producer's",
+        ProducerCheck::NotChecked | ProducerCheck::OtherKeys => "not checked",
         ProducerCheck::Valid => "valid",
     };
     let left_out = verified
