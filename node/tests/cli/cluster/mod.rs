@@ -10,6 +10,7 @@ mod bridges;
 mod corrections;
 mod dead_letters;
 mod encryption;
+mod first_node;
 mod four_commands;
 mod gateway_http;
 mod gateway_policies;
