@@ -39,7 +39,7 @@ pub use hashes::SubtreeHashes;
 pub use prove::{part, prove, prove_entry};
 pub use subtree::StoredRow;
 use subtree::{Subtree, is_of_subjects};
-use trie::{Leaf, Trie, Value};
+use trie::{Leaf, SharedValue, Trie, Value};
 
 /// A scan takes 64 rows at a time, so that it holds no lock while its caller works.
 const SCAN_STEP: usize = 64;
@@ -543,13 +543,13 @@ fn values<V: Value>(trie: &Trie<V>) -> impl Iterator<Item = &V> {
         .map(|(_, value)| value)
 }
 
-impl Value for Arc<Subtree> {
+impl SharedValue for Subtree {
     fn hash(&self) -> Digest {
         value_hash(&self.entry().to_bytes())
     }
 }
 
-impl Value for Arc<Tenant> {
+impl SharedValue for Tenant {
     fn hash(&self) -> Digest {
         value_hash(self.subtrees.summary.hash.as_bytes())
     }

@@ -45,6 +45,18 @@ pub(super) trait Value: Clone + Send + Sync {
     }
 }
 
+/// The content of a leaf that is too large to copy, so that the leaf holds an [`Arc`] of it.
+pub(super) trait SharedValue: Send + Sync {
+    /// Returns the hash of the leaf's value.
+    fn hash(&self) -> Digest;
+}
+
+impl<V: SharedValue> Value for Arc<V> {
+    fn hash(&self) -> Digest {
+        V::hash(self)
+    }
+}
+
 /// A hashed key with its content.
 pub(super) type Leaf<V> = (Digest, V);
 

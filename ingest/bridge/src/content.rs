@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use cybermesh_client::motion::Motion;
 use cybermesh_kafka::source::{Record, bundle_bytes};
 use cybermesh_proto::event::Bundle;
 use cybermesh_proto::event_type::is_unnumbered;
 use cybermesh_proto::message::SignedGovernance;
-use cybermesh_proto::{ChainId, Code, Refusal};
+use cybermesh_proto::{ChainId, Code, Digest, Refusal};
 
 /// The only topic that carries motions.
 const POLICY_TOPIC: &str = "ai.policy.v1";
@@ -16,6 +15,12 @@ const POLICY_TOPIC: &str = "ai.policy.v1";
 pub(crate) enum Content {
     Bundle(Arc<Bundle>),
     Motion(Box<Motion>),
+}
+
+/// A signed change of the administrators.
+pub(crate) struct Motion {
+    pub(crate) bytes: Vec<u8>,
+    pub(crate) signed: SignedGovernance,
 }
 
 impl Content {
@@ -58,10 +63,11 @@ impl Content {
                 format!("the record is a motion; send it to {POLICY_TOPIC}"),
             ));
         }
-        if motion.chain() != chain {
+        let named = Digest::from_slice(&motion.signed.transaction().chain).unwrap_or(Digest::ZERO);
+        if named != chain.0 {
             return Err(Refusal::new(
                 Code::ChainOther,
-                format!("the motion names the chain {}", motion.chain()),
+                format!("the motion names the chain {named}"),
             ));
         }
         if motion.signed.signers().is_empty() {

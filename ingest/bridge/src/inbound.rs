@@ -16,7 +16,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cybermesh_client::motion::Motion;
 use cybermesh_client::{Backoff, Delivery, Number, PATIENCE};
 use cybermesh_kafka::source::{Record, dead_letter, shortened};
 use cybermesh_kafka::{Connection, KafkaError, PartitionReader, Sender, TopicPartition};
@@ -31,7 +30,7 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
 
 use crate::backlog::{Backlog, RecordPosition};
-use crate::content::Content;
+use crate::content::{Content, Motion};
 use crate::context::{Bridge, Interruption, pause};
 use crate::member::{Member, MemberEvent, Progress};
 use crate::metrics::Direction;
