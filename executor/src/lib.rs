@@ -88,7 +88,6 @@ pub mod block;
 pub mod context;
 mod events;
 mod governance;
-pub mod parallel;
 pub mod registry;
 mod rules;
 pub mod tree;

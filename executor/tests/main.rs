@@ -53,9 +53,6 @@ mod whatif;
 mod windows;
 mod years;
 
-// The private modules find this one at the root of their crate.
-use private::parallel;
-
 use cybermesh_effects::TestChain;
 use cybermesh_effects::items::governance;
 use cybermesh_executor::context::applied::Applied;

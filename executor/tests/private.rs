@@ -6,7 +6,5 @@
     reason = "the rest of the crate is not here"
 )]
 
-#[path = "../src/parallel.rs"]
-pub(crate) mod parallel;
 #[path = "../src/tree/mod.rs"]
 mod tree;

@@ -3,6 +3,7 @@
 //! Every transaction gets an outcome, a journal entry and a leaf in the block's tree. A transaction
 //! that fails affects no other, not even a neighbour in its bundle.
 
+use cybermesh_model::parallel;
 use cybermesh_model::view::{Result, ViewError};
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::consensus::LogState;
@@ -16,10 +17,10 @@ use crate::context::decoded::{Content, DecodedBatch, DecodedEvent, Transaction};
 use crate::context::{BlockContext, ItemResult, PendingRecord, code_of};
 use crate::events::event::Sender;
 use crate::events::{event, redrive};
+use crate::governance;
 use crate::governance::{log_report, members};
 use crate::rules::subject;
 use crate::tree::Tree;
-use crate::{governance, parallel};
 
 /// An executed transaction.
 pub(crate) struct ExecutedTransaction<'a> {

@@ -6,6 +6,7 @@
 //! bytes and its bundle's signatures are therefore stored only once.
 
 use cybermesh_model::chain::{Chain, TOPICS, Topic};
+use cybermesh_model::parallel;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{AgentRow, Origin, RuleRow, ValidatorQuarantine, Watch, keys};
 use cybermesh_model::score::SubjectRow;
@@ -28,7 +29,6 @@ use super::decoded::{DecodedEvent, subject_of};
 use super::heads::{RecordSeqs, advance_commits};
 pub use super::heads::{commits, heads};
 use super::{BlockContext, PendingRecord, RecordKey};
-use crate::parallel;
 
 /// The protobuf header of a leaf's last field, `event`, with the 32 bytes of an id.
 const EVENT_ID_HEADER: [u8; 2] = [(6 << 3) | 2, 32];

@@ -1,15 +1,14 @@
 //! Walks through a tree: lists its leaves, finds the oldest, and collects the hashes of proofs.
 //!
-//! A [`Branch`] hides how the nodes lie in memory, so a [trie](super::trie) and a
+//! A [`Branch`] hides how the nodes lie in memory, so a [trie](cybermesh_model::trie) and a
 //! [table](super::table) share each walk.
 
 use std::cmp::Ordering;
 
+use cybermesh_model::trie::{Half, Leaf, NEVER, Node, Summary, Trie, Value, split};
 use cybermesh_proto::Digest;
 use cybermesh_proto::state_proof::{StateLeaf, bit};
 use cybermesh_proto::state_range::{Span, StateRange};
-
-use super::trie::{Half, Leaf, NEVER, Node, Summary, Trie, Value, split};
 
 /// Nodes in an array. Node 1 is the root, and the halves of node n are the nodes 2n and 2n + 1.
 pub(super) trait Numbered<V> {

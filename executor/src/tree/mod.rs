@@ -9,16 +9,13 @@
 //! |---|---|
 //! | `subtree` | the rows of one subtree |
 //! | `table`, `versioned` | the tree of a tenant's subjects, which changes in place, and its earlier versions |
-//! | `trie` | every other tree, which copies the changed paths |
-//! | `branch`, `prove` | walks through both kinds, and the proofs |
+//! | `branch`, `prove` | walks through tables and [tries](cybermesh_model::trie), and the proofs |
 
 mod branch;
-mod hashes;
 pub mod memory;
 mod prove;
 mod subtree;
 mod table;
-mod trie;
 mod versioned;
 
 use std::collections::BTreeMap;
@@ -26,20 +23,19 @@ use std::ops::Bound::{Excluded, Included};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use cybermesh_model::active_policies::ActivePolicies;
+use cybermesh_model::parallel;
 use cybermesh_model::rows::{Space, keys};
+use cybermesh_model::trie::{Leaf, SharedValue, Trie, Value};
 use cybermesh_model::view::{RawRow, Result, View, ViewError, Writes};
 use cybermesh_proto::Digest;
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::state_proof::{Entry, key_hash, next_hash, scope_of, subtree_of, value_hash};
 use rpds::RedBlackTreeSetSync;
 
-use crate::parallel;
 use branch::Branch;
-pub use hashes::SubtreeHashes;
 pub use prove::{part, prove, prove_entry};
 pub use subtree::StoredRow;
 use subtree::{Subtree, is_of_subjects};
-use trie::{Leaf, SharedValue, Trie, Value};
 
 /// A scan takes 64 rows at a time, so that it holds no lock while its caller works.
 const SCAN_STEP: usize = 64;

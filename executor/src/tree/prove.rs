@@ -1,5 +1,6 @@
 //! Builds the proofs of single keys and of subtrees, and the parts of a snapshot.
 
+use cybermesh_model::trie::Value;
 use cybermesh_model::view::{RawRow, Result, ViewError};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::snapshot::{PART_BYTES, PART_ROWS_MAX, PartRequest, SnapshotPart};
@@ -12,7 +13,6 @@ use cybermesh_proto::wire::{Blob, List};
 use cybermesh_proto::{Digest, Height};
 
 use super::branch::Branch;
-use super::trie::Value;
 use super::{StoredRow, Tree, TreeView};
 
 /// Proves the entry of a subtree, or that the subtree is empty. The result is `None` for an unknown
@@ -180,8 +180,8 @@ mod tests {
     use cybermesh_proto::limits::STATE_RANGE_SHAPE_MAX;
     use cybermesh_proto::snapshot::TreeName;
 
-    use super::super::trie::{Leaf, Trie};
     use super::*;
+    use cybermesh_model::trie::{Leaf, Trie};
 
     /// Returns two leaves whose keys begin with `prefix`, and differ only in the last bit of one
     /// byte.

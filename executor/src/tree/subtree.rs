@@ -1,10 +1,11 @@
 //! The rows of one subtree with their hashes. Subjects lie in a [table](super::table), and all
-//! other rows in a [trie](super::trie).
+//! other rows in a [trie](cybermesh_model::trie).
 
 use std::sync::Arc;
 
 use cybermesh_model::rows::Space;
 use cybermesh_model::score::SubjectRow;
+use cybermesh_model::trie::{Leaf, NEVER, Summary, Trie, Value};
 use cybermesh_model::view::{RawRow, Result, ViewError};
 use cybermesh_proto::Digest;
 use cybermesh_proto::limits::{STATE_KEY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
@@ -13,7 +14,6 @@ use smallvec::SmallVec;
 
 use super::branch::Branch;
 use super::table::Table;
-use super::trie::{Leaf, NEVER, Summary, Trie, Value};
 
 /// The bytes of a stored row begin with the length of its key, in 2 bytes.
 const KEY_LENGTH_BYTES: u64 = 2;

@@ -1,4 +1,4 @@
-//! A large tree that changes in place. It has the same hashes as a [trie](super::trie) of the same
+//! A large tree that changes in place. It has the same hashes as a [trie](cybermesh_model::trie) of the same
 //! leaves.
 //!
 //! A trie follows and copies a path of pointers for each change, and each step misses the
@@ -22,12 +22,12 @@
 use std::hint::black_box;
 use std::sync::Arc;
 
+use cybermesh_model::parallel;
+use cybermesh_model::trie::{self, Leaf, Summary, Trie, Value, split};
 use cybermesh_proto::Digest;
 
 use super::branch::{Branch, Numbered};
-use super::trie::{self, Leaf, Summary, Trie, Value, split};
 use super::versioned::{Cells, Editor, Versioned};
-use crate::parallel;
 
 /// A table has a bucket for every 4 leaves. Its array then takes 36 bytes for a leaf, and few
 /// buckets outgrow one array.

@@ -12,7 +12,7 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::Failure;
-use cybermesh_service::persons::{Names, PersonStore};
+use cybermesh_stores::persons::{Names, PersonStore};
 use serde_json::Value;
 
 /// The members that name the tenant of a record.

@@ -3,8 +3,8 @@
 use cybermesh_kafka::KafkaError;
 use cybermesh_mapping::MappingError;
 use cybermesh_service::credentials::CredentialError;
-use cybermesh_service::redis::RedisConnectError;
 use cybermesh_service::tls::TlsRequired;
+use cybermesh_stores::redis::RedisConnectError;
 
 /// A mistake in the settings of a sink, or in a file that they name.
 #[derive(Debug, thiserror::Error)]

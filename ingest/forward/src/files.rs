@@ -15,7 +15,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use cybermesh_service::Failure;
-use cybermesh_service::dead_file::DeadFile;
+use cybermesh_stores::dead_file::DeadFile;
 
 /// The files of one sink.
 #[derive(Clone, Debug)]

@@ -14,8 +14,8 @@ use cybermesh_proto::message::outbox_leaf_hash;
 use cybermesh_proto::message::pb::control::v1::{ControlRecord, Leaf};
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_service::Failure;
-use cybermesh_service::dead_file::DeadLetter;
 use cybermesh_service::time::now_ms;
+use cybermesh_stores::dead_file::DeadLetter;
 use prost::Message as _;
 use serde_json::Value;
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use cybermesh_client::{ReadHeights, SourceError};
 use cybermesh_service::Failure;
-use cybermesh_service::dead_file::{DeadFile, DeadLetter};
+use cybermesh_stores::dead_file::{DeadFile, DeadLetter};
 
 use crate::clock::{Timing, pause};
 use crate::render::{render, render_again};

@@ -7,7 +7,7 @@ use cybermesh_mapping::{EvalScope, Expression, MappingError, Template, Transform
 use cybermesh_proto::event_type::is_covered;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_service::Failure;
-use cybermesh_service::persons::Names;
+use cybermesh_stores::persons::Names;
 use serde_json::{Value, json};
 
 use crate::decrypt::Decryptor;

@@ -11,9 +11,9 @@ use cybermesh_mapping::{Expression, Template, Transforms};
 use cybermesh_model::chain::Topic;
 use cybermesh_proto::event_type::is_type_pattern;
 use cybermesh_service::credentials::Access;
-use cybermesh_service::persons::PersonSettings;
 use cybermesh_service::tls::{KeyExchange, PqcMode};
 use cybermesh_service::toml_error;
+use cybermesh_stores::persons::PersonSettings;
 use serde::Deserialize;
 use serde_json::Value;
 

@@ -4,8 +4,8 @@
 use std::path::Path;
 
 use cybermesh_keys::{KeySet, ReaderKeys};
-use cybermesh_service::persons::PersonStore;
 use cybermesh_service::{Failure, files};
+use cybermesh_stores::persons::PersonStore;
 
 use crate::envelope::Envelope;
 use crate::error::{SinkSetupError, bad_setting};

@@ -4,8 +4,8 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use cybermesh_client::UnsignedEvent;
-use cybermesh_client::submitter::{Assessment, SubmitResult, Submitter};
+use cybermesh_producer::UnsignedEvent;
+use cybermesh_producer::submitter::{Assessment, SubmitResult, Submitter};
 use cybermesh_proto::{Kid, Refusal};
 use cybermesh_service::Failure;
 use futures::future::{BoxFuture, LocalBoxFuture};

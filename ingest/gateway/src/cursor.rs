@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use cybermesh_client::UnsignedEvent;
+use cybermesh_producer::UnsignedEvent;
 use cybermesh_proto::{Digest, Kid, Refusal};
 
 use crate::chain::Conditions;

@@ -17,9 +17,9 @@ use base64::engine::general_purpose::STANDARD;
 use cybermesh_kafka::source::Record;
 use cybermesh_proto::Refusal;
 use cybermesh_proto::hash::sha256;
-use cybermesh_service::dead_file::{DEAD_BYTES_MAX, DeadFile, DeadLetter, Input, LetterStage};
 use cybermesh_service::time::now_ms;
 use cybermesh_service::{Failure, files};
+use cybermesh_stores::dead_file::{DEAD_BYTES_MAX, DeadFile, DeadLetter, Input, LetterStage};
 
 use crate::mapping::Mapping;
 use crate::settings::Settings;

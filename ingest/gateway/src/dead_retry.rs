@@ -15,14 +15,14 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cybermesh_client::submitter::{SubmitResult, Submitter};
-use cybermesh_client::{UnsignedEvent, WINDOW_EVENTS_MAX};
 use cybermesh_kafka::source::Record;
+use cybermesh_producer::submitter::{SubmitResult, Submitter};
+use cybermesh_producer::{UnsignedEvent, WINDOW_EVENTS_MAX};
 use cybermesh_proto::event::BareEvent;
 use cybermesh_proto::{Code, Kid, Refusal};
 use cybermesh_service::Failure;
-use cybermesh_service::dead_file::{DeadFile, DeadLetter, Input, LetterStage};
 use cybermesh_service::process::blocking;
+use cybermesh_stores::dead_file::{DeadFile, DeadLetter, Input, LetterStage};
 use futures::future::join_all;
 
 use crate::dead_letters::{DeadLetters, is_requested, set_refusal};

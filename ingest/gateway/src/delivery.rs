@@ -14,12 +14,12 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use cybermesh_client::submitter::SubmitResult;
-use cybermesh_client::{Linger, LingerMs, Pipeline, unused_seq};
+use cybermesh_producer::submitter::SubmitResult;
+use cybermesh_producer::{Linger, LingerMs, Pipeline, unused_seq};
 use cybermesh_service::Failure;
-use cybermesh_service::dead_file::LetterStage;
 use cybermesh_service::process::{block_on, lock};
 use cybermesh_service::time::now_ms;
+use cybermesh_stores::dead_file::LetterStage;
 use futures::future::LocalBoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _};
 use tokio::sync::oneshot;

@@ -12,16 +12,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use cybermesh_client::submitter::{StreamState, Submitter};
-use cybermesh_client::{Backoff, KeySigner, UnsignedEvent, unknown_reader};
+use cybermesh_client::{Backoff, unknown_reader};
 use cybermesh_keys::{PersonSecret, Randomness, encrypt_payload};
+use cybermesh_producer::submitter::{StreamState, Submitter};
+use cybermesh_producer::{KeySigner, UnsignedEvent};
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::reader::Reader;
 use cybermesh_proto::{Code, Kid, Refusal};
 use cybermesh_service::Failure;
-use cybermesh_service::persons::PersonStore;
 use cybermesh_service::process::blocking;
 use cybermesh_service::time::now_ms;
+use cybermesh_stores::persons::PersonStore;
 use prometheus::Registry;
 
 use crate::fields::Fields;

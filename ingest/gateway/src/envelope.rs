@@ -6,7 +6,7 @@
 
 use std::borrow::Cow;
 
-use cybermesh_client::Members;
+use cybermesh_producer::Members;
 use cybermesh_proto::{Code, Refusal};
 
 /// Returns the record inside the value of a Kafka record.

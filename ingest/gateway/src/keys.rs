@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh_client::submitter::{StreamState, recent_state};
-use cybermesh_client::{Counter, DECISION_AGE_MS_MAX, KeySigner, RejectClauses};
+use cybermesh_client::DECISION_AGE_MS_MAX;
+use cybermesh_producer::submitter::{StreamState, recent_state};
+use cybermesh_producer::{Counter, KeySigner, RejectClauses};
 use cybermesh_proto::reader::Reader;
 use cybermesh_service::Failure;
-use cybermesh_service::persons::{PersonSettings, PersonStore};
 use cybermesh_service::time::now_ms;
+use cybermesh_stores::persons::{PersonSettings, PersonStore};
 use prometheus::Registry;
 use tokio::sync::watch;
 

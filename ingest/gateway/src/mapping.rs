@@ -13,11 +13,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use cybermesh_client::{Draft, too_large};
 use cybermesh_kafka::source::Record;
 use cybermesh_keys::PersonSecret;
 use cybermesh_mapping::{EvalScope, MappingError, Transforms, Versioned};
 use cybermesh_model::subject::Subject;
+use cybermesh_producer::{Draft, too_large};
 use cybermesh_proto::event_type::{PERSON_ERASE, is_covered, is_exempt};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::event::v1::{Event, Tlp, Trace};

@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use cybermesh_proto::{Code, Refusal};
-use cybermesh_service::persons::{PersonSettings, canonical_name};
+use cybermesh_stores::persons::{PersonSettings, canonical_name};
 use regex::Regex;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};

@@ -7,10 +7,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cybermesh_client::schedule::{Periods, Schedule};
-use cybermesh_client::{KeySigner, UnsignedEvent, read_row, sign_bundle};
+use cybermesh_client::read_row;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::RowName;
+use cybermesh_producer::schedule::{Periods, Schedule};
+use cybermesh_producer::{KeySigner, UnsignedEvent, sign_bundle};
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::pb::event::v1::SourceReport;
 use cybermesh_proto::message::source_event;

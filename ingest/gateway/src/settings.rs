@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cybermesh_client::LingerMs;
 use cybermesh_mapping::{Template, Transforms};
+use cybermesh_producer::LingerMs;
 use cybermesh_proto::Refusal;
 use cybermesh_proto::limits::EVENT_BYTES_MAX;
 use cybermesh_service::credentials::Access;

@@ -5,9 +5,9 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use cybermesh_client::submitter::SubmitResult;
-use cybermesh_client::{BundlePosition, Held, UnsignedEvent, WINDOW_EVENTS_MAX};
 use cybermesh_kafka::source::Record;
+use cybermesh_producer::submitter::SubmitResult;
+use cybermesh_producer::{BundlePosition, Held, UnsignedEvent, WINDOW_EVENTS_MAX};
 use cybermesh_proto::Refusal;
 
 use crate::chain::Conditions;

@@ -7,16 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cybermesh_client::UnsignedEvent;
-use cybermesh_client::submitter::SubmitResult;
 use cybermesh_gateway::{
     ChainStream, Conditions, DeadLetters, Delivery, Member, Settings, Source, StartAt,
 };
 use cybermesh_kafka::source::Record;
 use cybermesh_kafka::{Connection, PartitionReader, Retention, Sender, TopicSpec, review_topics};
+use cybermesh_producer::UnsignedEvent;
+use cybermesh_producer::submitter::SubmitResult;
 use cybermesh_proto::{Code, Digest, ItemId, Kid};
 use cybermesh_service::Failure;
-use cybermesh_service::dead_file::DeadFile;
+use cybermesh_stores::dead_file::DeadFile;
 use cybermesh_support::{Need, needs, until};
 use futures::future::{BoxFuture, LocalBoxFuture};
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};

@@ -1,9 +1,9 @@
 //! Tests the mapping of ordinary records: filters, patterns, several subjects, templates and
 //! transforms.
 
-use cybermesh_client::UnsignedEvent;
 use cybermesh_gateway::{BatchKeys, Mapped, Mapping, Settings};
 use cybermesh_kafka::source::Record;
+use cybermesh_producer::UnsignedEvent;
 use cybermesh_proto::event::BareEvent;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::event::v1::Event;

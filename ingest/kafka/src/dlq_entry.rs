@@ -7,7 +7,7 @@ use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::control::v1::DeadLetter;
 use cybermesh_proto::message::record_from_bytes;
 use cybermesh_proto::{Code, ItemId, Outcome};
-use cybermesh_service::dead_file;
+use cybermesh_stores::dead_file;
 use prost::Message as _;
 
 use crate::TopicPartition;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_client::Cluster;
-use cybermesh_client::schedule::Schedule;
 use cybermesh_model::rows::RuleAction;
+use cybermesh_producer::schedule::Schedule;
 use cybermesh_proto::message::{Enforcement, EnforcementFailure};
 use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Height};

@@ -17,11 +17,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cybermesh_api::pb;
-use cybermesh_executor::tree::SubtreeHashes;
 use cybermesh_model::rows::keys::{self, Key};
 use cybermesh_model::rows::{
     FrozenRule, PEER_BYTES_MAX, PeerRow, RULE_BYTES_MAX, Rule as _, Space,
 };
+use cybermesh_model::subtree_hashes::SubtreeHashes;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::limits::STATE_KEY_BYTES_MAX;
 use cybermesh_proto::scope::tenant_of;

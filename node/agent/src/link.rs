@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use cybermesh_api::pb::agent_update::Part;
 use cybermesh_api::pb::{AgentStatus, Proven, SubtreeUpdate};
-use cybermesh_client::schedule::Periods;
 use cybermesh_client::{
     AGE_MS_MAX, AgentStream, Backoff, Client, ClientError, Cluster, Notice, behind,
 };
+use cybermesh_producer::schedule::Periods;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::logs::shortened;

@@ -5,8 +5,8 @@
 
 use std::fmt;
 
-use cybermesh_client::sign_bundle;
 use cybermesh_keys::{KeyError, KeyRole, KeySet, SignError, Signer as _};
+use cybermesh_producer::sign_bundle;
 use cybermesh_proto::consensus::{Item, ItemKind};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::{Algorithm, KeyList};

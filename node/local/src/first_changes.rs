@@ -7,10 +7,10 @@
 use std::path::{Path, PathBuf};
 
 use cybermesh_agent::{SecretKey, Ticket, TicketInfo, TicketNode};
-use cybermesh_client::motion::{Motion, VALID_MS_MAX};
 use cybermesh_keys::{KeyRole, KeySet};
 use cybermesh_model::policy::Policy;
 use cybermesh_model::rows::{Mode, Policies};
+use cybermesh_operator::motion::{Motion, VALID_MS_MAX};
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::message::TICKET_AGENTS_MAX;

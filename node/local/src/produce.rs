@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
-use cybermesh_client::{Client, Cluster, draft_bundle, next_seq, tenant_of_key};
+use cybermesh_client::{Client, Cluster, next_seq, tenant_of_key};
 use cybermesh_keys::{KeySet, SignError, Signer as _};
 use cybermesh_model::rows::ProducerId;
+use cybermesh_producer::draft_bundle;
 use cybermesh_proto::event::Demand;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::keys::Algorithm;

@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
-use cybermesh_client::rights::parse::{parse_clearance, read_types};
-pub(crate) use cybermesh_client::rights::parse::{parse_key_name, parse_name, parse_tenant, text};
-use cybermesh_client::rights::{ProvenRights, unknown_role};
+use cybermesh_operator::rights::parse::{parse_clearance, read_types};
+pub(crate) use cybermesh_operator::rights::parse::{
+    parse_key_name, parse_name, parse_tenant, text,
+};
+use cybermesh_operator::rights::{ProvenRights, unknown_role};
 use cybermesh_proto::access::{ALL_TENANTS, Grant};
 use cybermesh_proto::limits::GROUPS_MAX;
 use cybermesh_service::Failure;

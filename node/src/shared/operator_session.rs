@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use cybermesh_client::operator::{Session, Urgency};
 use cybermesh_client::{Cluster, ProvenItem};
 use cybermesh_keys::KeySet;
+use cybermesh_operator::{Session, Urgency};
 use cybermesh_server::home::OPERATOR_KEY;
 use cybermesh_service::Failure;
 

@@ -7,8 +7,8 @@ use clap::Args;
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::scope::{is_tenant, tenant_of};
 use cybermesh_service::credentials::read_text;
-use cybermesh_service::persons::{PersonSettings, PersonStore};
 use cybermesh_service::{Failure, toml_error};
+use cybermesh_stores::persons::{PersonSettings, PersonStore};
 use serde::Deserialize;
 
 /// The prefix that marks a text as the name of a person.

@@ -6,8 +6,8 @@ use cybermesh_local::presets::POLICIES;
 use cybermesh_model::condition::{Node, NumberField};
 use cybermesh_model::policy::Policy;
 use cybermesh_policy::{FILE_BYTES_MAX, FileError, PolicyFile, TestResult};
-use cybermesh_service::persons::KEEP_MAX;
 use cybermesh_service::{Exit, Failure, files};
+use cybermesh_stores::persons::KEEP_MAX;
 
 use super::person::PersonsArg;
 

@@ -1,7 +1,7 @@
 //! The answers of the commands that list and change rights.
 
 use cybermesh_client::Cluster;
-use cybermesh_client::rights::ProvenRights;
+use cybermesh_operator::rights::ProvenRights;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::message::pb::control::v1::SetRights;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;

@@ -3,9 +3,9 @@
 use clap::Args;
 use cybermesh_answers::json::names::ruleaction;
 use cybermesh_answers::{ms, pb};
-use cybermesh_client::operator::scope_label;
-pub(crate) use cybermesh_client::operator::{creator, subject_label, summary};
 use cybermesh_model::subject::Subject;
+use cybermesh_operator::scope_label;
+pub(crate) use cybermesh_operator::{creator, subject_label, summary};
 use cybermesh_proto::scope::{is_scope, is_tenant};
 use cybermesh_service::Failure;
 use cybermesh_service::time::format_duration;

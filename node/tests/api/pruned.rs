@@ -2,11 +2,11 @@
 
 use std::net::SocketAddr;
 
-use cybermesh_client::motion::Motion;
 use cybermesh_client::{Channels, Cluster, Endpoints};
 use cybermesh_harness::{Request, cli};
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_node_api::http;
+use cybermesh_operator::motion::Motion;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::RevokeKey;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;

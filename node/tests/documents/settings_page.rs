@@ -13,8 +13,8 @@ use cybermesh_gateway::{Settings, StartAt, Transport};
 use cybermesh_harness::cli;
 use cybermesh_proto::limits::EVENT_BYTES_MAX;
 use cybermesh_server::config::{KEYS, Setting as _};
-use cybermesh_service::persons::PersonSettings;
 use cybermesh_service::tls::{Kem, KeyExchange, PqcMode};
+use cybermesh_stores::persons::PersonSettings;
 use cybermesh_support::assert_generated;
 use serde_json::{Value, json};
 
@@ -38,7 +38,7 @@ const PARTS: &[&str] = &[
     include_str!("../../../ingest/gateway/src/source_table.rs"),
     include_str!("../../../ingest/mapping/src/transform.rs"),
     include_str!("../../../proto/service/src/credentials.rs"),
-    include_str!("../../../proto/service/src/persons/mod.rs"),
+    include_str!("../../../ingest/stores/src/persons/mod.rs"),
     include_str!("../../../proto/service/src/tls.rs"),
 ];
 
@@ -252,7 +252,7 @@ fn gateway_defaults() -> Value {
     json!({
         "group": settings.group,
         "event_bytes": EVENT_BYTES_MAX,
-        "linger_ms": cybermesh_client::LingerMs::default().period().as_millis() as u64,
+        "linger_ms": cybermesh_producer::LingerMs::default().period().as_millis() as u64,
         "source.begin": snake_case(&format!("{:?}", StartAt::default())),
         "source.watcher": watcher,
         "source.types": settings.sockets[0].types,

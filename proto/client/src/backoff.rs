@@ -34,7 +34,7 @@ impl Backoff {
         clippy::disallowed_methods,
         reason = "backoff between retries needs a sleep"
     )]
-    pub(crate) async fn wait_for(&mut self, retry_after_ms: Option<u64>) {
+    pub async fn wait_for(&mut self, retry_after_ms: Option<u64>) {
         tokio::time::sleep(self.next_pause(retry_after_ms)).await;
     }
 

@@ -24,68 +24,41 @@
 mod agent;
 mod audit;
 mod backoff;
-mod bundling;
 mod channel;
 mod cluster;
 mod connect;
-mod counter;
-mod draft;
 mod endpoints;
 mod error;
 mod heights;
-mod key_signer;
-mod linger;
-pub mod lookup;
-pub mod motion;
-mod numbering;
-pub mod operator;
-mod own_stream;
 mod parse_error;
-mod pipeline;
 pub mod prefix;
 mod pruning;
 mod race;
 mod readers;
-pub mod redrive;
-mod reject_clauses;
 mod replies;
-pub mod rights;
 mod rpc;
-pub mod schedule;
 mod source;
 mod state;
 mod stored;
-pub mod submitter;
 mod token;
 mod traffic;
 
 pub use agent::AgentStream;
 pub use audit::FirstLeaf;
 pub use backoff::Backoff;
-pub use bundling::{BundleSize, draft_bundle, sign_bundle};
 pub use channel::NodeChannel;
 pub use cluster::{
     AGE_MS_MAX, Cluster, Delivery, NodeStatus, Notice, Number, Rows, Sent, Vote, behind,
     is_permanent,
 };
 pub use connect::{Channels, connect, is_loopback};
-pub use counter::Counter;
 pub use cybermesh_verify::heights::Detail;
-pub use draft::{DRAFT_BYTES_MAX, Draft, Members, marking, too_large};
 pub use endpoints::{Endpoint, Endpoints, LoginSettings, OwnProducer, genesis_as_hex};
 pub use error::{ClientError, unknown_outcome};
 pub use heights::HeightSource;
-pub use key_signer::KeySigner;
-pub use linger::{Held, Linger, LingerMs};
-pub use numbering::{
-    BATCH_EVENTS_MAX, BundlePosition, UnsignedEvent, WINDOW_EVENTS_MAX, unused_seq,
-};
-pub use own_stream::OwnStream;
 pub use parse_error::ParseError;
-pub use pipeline::Pipeline;
 pub use race::PATIENCE;
 pub use readers::{DECISION_AGE_MS_MAX, check_recent, unknown_reader};
-pub use reject_clauses::RejectClauses;
 pub use rpc::{CALLS_MAX, Client, ProvenItem, ProvenRow};
 pub use source::{Contents, ProvenHeight, ReadHeights, SourceError};
 pub use state::ProvenSubtree;

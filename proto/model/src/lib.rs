@@ -9,6 +9,7 @@
 //! | [`subject`], [`score`], [`protected`] | subjects, their scores, and the subjects that no rule may deny |
 //! | [`winner`], [`coverage`], [`history`] | which rule wins, which agents enforce it, and its changes |
 //! | [`policy`], [`condition`], [`counter`], [`active_policies`] | compiled policies, and the active ones of a tenant |
+//! | [`trie`], [`subtree_hashes`], [`parallel`] | the Merkle tree of the state, and the threads that hash it |
 //! | [`chain`], [`redrive`] | the constants of a chain, and the events that can be retried |
 #![cfg_attr(
     not(test),
@@ -30,6 +31,7 @@ pub mod counter;
 pub mod coverage;
 mod flat;
 pub mod history;
+pub mod parallel;
 pub mod parameters;
 pub mod policy;
 pub mod protected;
@@ -40,5 +42,7 @@ pub mod score;
 pub mod subject;
 #[doc(hidden)]
 pub mod subject_codec;
+pub mod subtree_hashes;
+pub mod trie;
 pub mod view;
 pub mod winner;

@@ -145,11 +145,7 @@ pub fn replace_with_mode(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()>
 
 /// Works like [`replace_with_mode`], but the new file has the owner and permissions of `old` before
 /// it gets its name.
-pub(crate) fn replace_keeping_owner(
-    path: &Path,
-    bytes: &[u8],
-    old: &fs::Metadata,
-) -> io::Result<()> {
+pub fn replace_keeping_owner(path: &Path, bytes: &[u8], old: &fs::Metadata) -> io::Result<()> {
     replace_with(path, bytes, PRIVATE, |file| {
         file.set_permissions(permissions_of(old))?;
         std::os::unix::fs::fchown(file, Some(old.uid()), None)

@@ -10,8 +10,6 @@
 //! | [`tls`], [`credentials`] | TLS between our components, and towards other systems |
 //! | [`logs`], [`time`], [`files`], [`process`] | the log, the clock, atomic files, runtimes and shutdown |
 //! | [`openid`] | requests to an issuer of tokens |
-//! | [`dead_file`] | the files with the dead letters of gateways and forwarders |
-//! | [`persons`] | the store of the secrets behind pseudonyms |
 //! | [`traces`] | OpenTelemetry traces of events |
 //!
 //! A process ends with a [`Failure`], which tells a person what happened and what to do.
@@ -24,7 +22,6 @@ compile_error!(
 pub mod body;
 pub mod certificates;
 pub mod credentials;
-pub mod dead_file;
 mod failure;
 pub mod files;
 pub mod host;
@@ -34,11 +31,8 @@ pub mod listen;
 pub mod logs;
 pub mod metrics;
 pub mod openid;
-pub mod persons;
 pub mod problem;
 pub mod process;
-#[cfg(feature = "redis")]
-pub mod redis;
 mod setup;
 pub mod standalone;
 pub mod time;

@@ -41,6 +41,8 @@ const APART: &[(&[&str], &[&str])] = &[
         VALIDATOR,
     ),
     (VALIDATOR, &["ingest", "executor/policy"]),
+    // The agent runs as root on every host, so it links only what it needs.
+    (&["node/agent"], &["executor"]),
     // The simulator must control every source of nondeterminism.
     (
         &[

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use cybermesh_model::parallel;
 use cybermesh_model::rows::{Key, Row, decode, keys};
 use cybermesh_model::view::{Result, View};
 
-use crate::parallel;
 use crate::tree::StoredRow;
 
 /// A changed row, with its bytes after and before the block. Rows sort by key.

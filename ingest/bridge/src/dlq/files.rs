@@ -7,9 +7,9 @@ use std::thread::park_timeout;
 use std::time::{Duration, Instant};
 
 use cybermesh_forward::{SinkFiles, Timing, retry_dead_letters, setup};
-use cybermesh_service::dead_file::{DeadFile, DeadLetter, LetterStage};
 use cybermesh_service::process::block_on;
 use cybermesh_service::{Failure, files};
+use cybermesh_stores::dead_file::{DeadFile, DeadLetter, LetterStage};
 
 /// The command looks for the gateway's results twice a second.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use cybermesh_client::redrive::{Candidate, RedriveResult};
+use crate::dlq::redrive::{Candidate, RedriveResult};
 use cybermesh_mapping::{MappingError, Transforms, Versioned};
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::message::pb::control::v1::Migration;

@@ -6,6 +6,7 @@
 mod files;
 mod migrate;
 mod queues;
+pub mod redrive;
 mod retry;
 
 pub use files::FileRetry;

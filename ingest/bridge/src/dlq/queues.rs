@@ -10,8 +10,8 @@ use cybermesh_kafka::{Connection, TopicPartition, is_embedded, purge, read_at, s
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::{ItemId, Outcome};
 use cybermesh_service::Failure;
-use cybermesh_service::dead_file::DeadFile;
 use cybermesh_service::process::block_on;
+use cybermesh_stores::dead_file::DeadFile;
 
 /// The outcomes that the nodes report, by event.
 pub type Outcomes = BTreeMap<ItemId, Outcome>;

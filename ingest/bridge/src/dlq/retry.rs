@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::thread::park_timeout;
 use std::time::{Duration, Instant};
 
+use crate::dlq::redrive::{self, Candidate, RedriveResult};
 use cybermesh_client::Cluster;
-use cybermesh_client::redrive::{self, Candidate, RedriveResult};
 use cybermesh_kafka::dlq_entry::{DlqEntry, Original};
 use cybermesh_kafka::source::Record;
 use cybermesh_kafka::{KafkaError, Sender};
@@ -14,8 +14,8 @@ use cybermesh_keys::KeySet;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::{Code, Digest, ItemId};
-use cybermesh_service::dead_file::{DeadFile, LetterStage};
 use cybermesh_service::{Exit, Failure};
+use cybermesh_stores::dead_file::{DeadFile, LetterStage};
 
 use super::files::{FileRetry, KEPT, REQUESTED, Reason};
 use super::queues::Queues;

@@ -10,7 +10,7 @@ use cybermesh_mapping::Template;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::control::v1::ControlRecord;
 use cybermesh_proto::reader::Reader;
-use cybermesh_service::persons::{KEEP_MAX, PersonSettings};
+use cybermesh_stores::persons::{KEEP_MAX, PersonSettings};
 use prost::Message as _;
 use serde_json::json;
 use tempfile::TempDir;

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cybermesh_proto::{Digest, Height};
 use cybermesh_service::credentials::Access;
 use cybermesh_service::logs::shortened;
-use cybermesh_service::redis::{client, connect};
+use cybermesh_stores::redis::{client, connect};
 use redis::aio::MultiplexedConnection;
 use redis::{Pipeline, Value};
 

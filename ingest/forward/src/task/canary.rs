@@ -18,7 +18,7 @@ use std::slice;
 
 use cybermesh_client::ReadHeights;
 use cybermesh_proto::Height;
-use cybermesh_service::dead_file::DeadLetter;
+use cybermesh_stores::dead_file::DeadLetter;
 
 use crate::clock::Timing;
 use crate::reader::HeightReader;

@@ -18,9 +18,9 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use cybermesh_client::ReadHeights;
-use cybermesh_service::dead_file::{Appended, DEAD_BYTES_MAX, DeadFile, DeadLetter};
 use cybermesh_service::time::now_us;
 use cybermesh_service::traces::{self, Sampler};
+use cybermesh_stores::dead_file::{Appended, DEAD_BYTES_MAX, DeadFile, DeadLetter};
 
 use crate::clock::{Timing, pause};
 use crate::files::SinkFiles;

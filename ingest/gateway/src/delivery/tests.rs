@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use cybermesh_client::UnsignedEvent;
 use cybermesh_kafka::source::Record;
+use cybermesh_producer::UnsignedEvent;
 use cybermesh_proto::{Code, Digest, Kid, Outcome};
 use futures::future::BoxFuture;
 

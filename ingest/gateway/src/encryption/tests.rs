@@ -9,7 +9,7 @@ use cybermesh_proto::event::BareEvent;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::limits::EVENT_BYTES_MAX;
 use cybermesh_proto::{ChainId, Digest};
-use cybermesh_service::persons::PersonSettings;
+use cybermesh_stores::persons::PersonSettings;
 use serde_json::json;
 use tempfile::TempDir;
 

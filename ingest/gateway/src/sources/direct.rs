@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cybermesh_client::Counter;
-use cybermesh_client::submitter::{Submitter, recent_state};
+use cybermesh_producer::Counter;
+use cybermesh_producer::submitter::{Submitter, recent_state};
 use cybermesh_proto::Kid;
 use cybermesh_service::Failure;
 use cybermesh_service::credentials::Access;

@@ -21,7 +21,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
-use cybermesh_client::{Counter, DRAFT_BYTES_MAX, Draft};
+use cybermesh_producer::{Counter, DRAFT_BYTES_MAX, Draft};
 use cybermesh_proto::event::{Bundle, SignedEvent};
 use cybermesh_proto::event_type::is_covered;
 use cybermesh_proto::limits::{BUNDLE_BYTES_SAFE, EVENT_BYTES_MAX};

@@ -14,9 +14,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use cybermesh_client::UnsignedEvent;
 use cybermesh_kafka::source::Record;
 use cybermesh_model::subject::Subject;
+use cybermesh_producer::UnsignedEvent;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Code, Digest, Kid, Refusal};

@@ -2,7 +2,7 @@
 
 pub(crate) mod geo;
 
-use cybermesh_client::submitter::Assessment;
+use cybermesh_producer::submitter::Assessment;
 use cybermesh_proto::{Code, Digest, Kid};
 use serde_json::json;
 

@@ -19,10 +19,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use cybermesh_client::operator::{Session, hint, step_result, with_reason};
 use cybermesh_client::{Client, ClientError, Cluster};
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_model::rows::{KeyRow, Space, keys};
+use cybermesh_operator::{Session, hint, step_result, with_reason};
 use cybermesh_proto::access::Permission;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Code, ItemId, Refusal};

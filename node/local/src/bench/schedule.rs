@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use clap::builder::RangedU64ValueParser;
-use cybermesh_client::{BundlePosition, BundleSize, LingerMs, UnsignedEvent};
 use cybermesh_keys::Signer as _;
+use cybermesh_producer::{BundlePosition, BundleSize, LingerMs, UnsignedEvent};
 use cybermesh_proto::limits::BUNDLE_EVENTS_MAX;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_service::Failure;

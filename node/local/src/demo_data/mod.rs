@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cybermesh_client::motion::apply_now;
-use cybermesh_client::{Cluster, Delivery, Draft, Vote};
+use cybermesh_client::{Cluster, Delivery, Vote};
 use cybermesh_keys::KeyRole;
 use cybermesh_model::rows::Mode;
+use cybermesh_operator::motion::apply_now;
+use cybermesh_producer::Draft;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::genesis::STANDING_MAX;
 use cybermesh_proto::message::pb::control::v1::RegisterKey;

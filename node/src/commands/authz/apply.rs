@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use cybermesh_client::rights::{RightsFile, Wanted};
+use cybermesh_operator::rights::{RightsFile, Wanted};
 use cybermesh_service::{Failure, files};
 
 use crate::shared::motion::Signing;
@@ -29,7 +29,7 @@ fn from_yaml(bytes: &[u8]) -> Result<Wanted, Failure> {
 
 #[cfg(test)]
 mod tests {
-    use cybermesh_client::rights::parents;
+    use cybermesh_operator::rights::parents;
 
     use super::*;
     use crate::shared::grant::describe;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use cybermesh_client::rights::ProvenRights;
-use cybermesh_client::rights::parse::{parse_permission, parse_principal};
 use cybermesh_node_api::access::{Credential, Identity, Table};
+use cybermesh_operator::rights::ProvenRights;
+use cybermesh_operator::rights::parse::{parse_permission, parse_principal};
 use cybermesh_proto::Digest;
 use cybermesh_proto::access::{Label, Permission, uses_api_keys};
 use cybermesh_service::time::{now_ms, utc_from_ms};

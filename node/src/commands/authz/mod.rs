@@ -7,9 +7,9 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use cybermesh_answers::plural;
-use cybermesh_client::rights::parse::{limited, parse_permission};
-use cybermesh_client::rights::{ProvenRights, Wanted, parents, role_row, set_principal};
 use cybermesh_model::rows::{RoleRow, Space, effective_permissions};
+use cybermesh_operator::rights::parse::{limited, parse_permission};
+use cybermesh_operator::rights::{ProvenRights, Wanted, parents, role_row, set_principal};
 use cybermesh_proto::access::{Grant, Permission, Permissions};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;

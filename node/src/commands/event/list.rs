@@ -3,7 +3,7 @@
 use clap::builder::{ArgPredicate, NonEmptyStringValueParser};
 use cybermesh_answers::{TARGET_LABEL, pb, plural};
 use cybermesh_service::Failure;
-use cybermesh_service::persons::Names;
+use cybermesh_stores::persons::Names;
 use serde_json::{Value, json};
 
 use super::found::Search;

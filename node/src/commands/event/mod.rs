@@ -12,8 +12,8 @@ mod top;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use cybermesh_client::{DRAFT_BYTES_MAX, Draft, LingerMs, RejectClauses};
 use cybermesh_keys::KeySet;
+use cybermesh_producer::{DRAFT_BYTES_MAX, Draft, LingerMs, RejectClauses};
 use cybermesh_proto::reader::Reader;
 use cybermesh_service::process::block_on;
 use cybermesh_service::{Failure, files};

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use cybermesh_client::operator::Urgency;
-use cybermesh_client::operator::Verdict;
 use cybermesh_client::prefix::Prefix;
 use cybermesh_client::{Cluster, Sent};
+use cybermesh_operator::Urgency;
+use cybermesh_operator::Verdict;
 use cybermesh_proto::Code;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::event::Bundle;

@@ -12,11 +12,12 @@ use std::time::Instant;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use cybermesh_answers::plural;
-use cybermesh_client::{
-    BundlePosition, BundleSize, DRAFT_BYTES_MAX, Draft, Endpoints, Held, Linger, LingerMs,
-    OwnStream, UnsignedEvent, too_large,
-};
+use cybermesh_client::Endpoints;
 use cybermesh_keys::{KeySet, Signer as _};
+use cybermesh_producer::{
+    BundlePosition, BundleSize, DRAFT_BYTES_MAX, Draft, Held, Linger, LingerMs, OwnStream,
+    UnsignedEvent, too_large,
+};
 use cybermesh_proto::event_type::{is_covered, is_evidence, is_reserved};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::hash::sha256;

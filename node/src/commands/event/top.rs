@@ -3,7 +3,7 @@
 use clap::Args;
 use cybermesh_answers::{COUNTRY_LABEL, NETWORK_LABEL, TARGET_LABEL, pb, plural};
 use cybermesh_service::Failure;
-use cybermesh_service::persons::Names;
+use cybermesh_stores::persons::Names;
 use serde_json::{Value, json};
 
 use crate::shared::agent_rows::{subject, title};

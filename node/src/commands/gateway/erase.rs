@@ -6,14 +6,14 @@
 
 use clap::Args;
 use cybermesh_answers::{pb, plural};
-use cybermesh_client::operator::Session;
-use cybermesh_client::operator::Urgency;
+use cybermesh_operator::Session;
+use cybermesh_operator::Urgency;
 use cybermesh_proto::Code;
 use cybermesh_proto::event_type::PERSON_ERASE;
 use cybermesh_proto::message::pb::event::v1::Event;
-use cybermesh_service::persons::PersonStore;
 use cybermesh_service::process::block_on;
 use cybermesh_service::{Exit, Failure};
+use cybermesh_stores::persons::PersonStore;
 
 use crate::shared::operator_session::Operator;
 use crate::shared::person::{PERSON, PersonsArg};

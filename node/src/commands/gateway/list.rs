@@ -4,8 +4,8 @@
 use clap::Args;
 use cybermesh_answers::{at, format_bp, ms, optional, plural};
 use cybermesh_api::pb;
-use cybermesh_client::operator::Urgency;
 use cybermesh_model::policy::Rate;
+use cybermesh_operator::Urgency;
 use cybermesh_policy::print_rate;
 use cybermesh_proto::Code;
 use cybermesh_proto::scope::is_source_name;

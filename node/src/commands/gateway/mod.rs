@@ -13,10 +13,11 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use cybermesh_client::{Backoff, Cluster, KeySigner, tenant_of_key};
+use cybermesh_client::{Backoff, Cluster, tenant_of_key};
 use cybermesh_gateway::{Settings, Start, read_config};
 use cybermesh_keys::{KeyRole, KeySet, Signer as _};
 use cybermesh_local::GATEWAY_KEY;
+use cybermesh_producer::KeySigner;
 use cybermesh_service::process::block_on;
 use cybermesh_service::{Exit, Failure};
 

@@ -1,9 +1,9 @@
 //! `cybermesh gateway list --quotas`: the proven usage of the active quotas, at block time.
 
 use cybermesh_answers::{Error, State};
-use cybermesh_client::lookup::{QuotaUsage, quota_usage};
 use cybermesh_model::policy::{Per, Priority, Quota};
 use cybermesh_model::rows::Meter;
+use cybermesh_operator::lookup::{QuotaUsage, quota_usage};
 use cybermesh_policy::{print_condition, print_rate};
 
 use crate::shared::nodes::with_proof;

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
-use cybermesh_client::LingerMs;
 use cybermesh_gateway::{Settings, ShortOptions, read_config};
+use cybermesh_producer::LingerMs;
 use cybermesh_service::Failure;
 use ipnet::IpNet;
 

@@ -4,9 +4,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use cybermesh_client::motion::check_upgrade;
 use cybermesh_keys::read_public_file;
 use cybermesh_model::parameters::Parameters;
+use cybermesh_operator::motion::check_upgrade;
 use cybermesh_proto::keys::KeyList;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{self as pb, Parameter};

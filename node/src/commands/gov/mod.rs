@@ -6,9 +6,9 @@ mod sign;
 
 use clap::{Args, Subcommand};
 use cybermesh_client::ProvenItem;
-use cybermesh_client::motion::headline;
-use cybermesh_client::motion::recent_motions;
-use cybermesh_client::rights::ProvenRights;
+use cybermesh_operator::motion::headline;
+use cybermesh_operator::motion::recent_motions;
+use cybermesh_operator::rights::ProvenRights;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;

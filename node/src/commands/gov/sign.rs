@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use cybermesh_client::motion::{Motion, Stage, WITHIN_S, names_stranger};
 use cybermesh_keys::Fast;
+use cybermesh_operator::motion::{Motion, Stage, WITHIN_S, names_stranger};
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::limits::GENESIS_BYTES_MAX;
 use cybermesh_proto::message::Administrators;

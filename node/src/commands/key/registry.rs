@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use cybermesh_answers::plural;
-use cybermesh_client::lookup::key_state;
 use cybermesh_client::prefix::Prefix;
-use cybermesh_client::rights::registered_keys;
 use cybermesh_keys::{KeyRole, read_public_file};
+use cybermesh_operator::lookup::key_state;
+use cybermesh_operator::rights::registered_keys;
 use cybermesh_proto::event_type::is_type_pattern;
 use cybermesh_proto::genesis::STANDING_MAX;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;

@@ -3,10 +3,10 @@
 use clap::Args;
 use cybermesh_answers::json::names::mode;
 use cybermesh_answers::{ProvenPolicies, pb, plural};
-use cybermesh_client::lookup::policies_with;
 use cybermesh_client::{Client, ParseError};
 use cybermesh_model::policy::PolicyId;
 use cybermesh_model::rows::{Activity, Revision};
+use cybermesh_operator::lookup::policies_with;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_service::Failure;
 

@@ -4,8 +4,8 @@ use clap::Args;
 use cybermesh_answers::{format_bp, pb, plural};
 use cybermesh_client::Client;
 use cybermesh_client::prefix::Prefix;
-use cybermesh_client::rights::registered_keys;
 use cybermesh_model::rows::RowName;
+use cybermesh_operator::rights::registered_keys;
 use cybermesh_service::process::block_on;
 use cybermesh_service::{Exit, Failure};
 

@@ -4,10 +4,10 @@
 use clap::Args;
 use clap::builder::ArgPredicate;
 use cybermesh_answers::{pb, plural};
-use cybermesh_client::operator::Urgency;
-use cybermesh_client::operator::{address_count, creator, scope_label};
 use cybermesh_client::prefix::Prefix;
 use cybermesh_model::rows::Held;
+use cybermesh_operator::Urgency;
+use cybermesh_operator::{address_count, creator, scope_label};
 use cybermesh_proto::{Code, Outcome};
 use cybermesh_service::{Exit, Failure};
 

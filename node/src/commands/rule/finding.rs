@@ -2,8 +2,8 @@
 
 use cybermesh_answers::{ms, pb};
 use cybermesh_client::Client;
-use cybermesh_client::operator::hint;
 use cybermesh_model::subject::Subject;
+use cybermesh_operator::hint;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::{Digest, ItemId};

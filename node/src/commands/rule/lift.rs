@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use clap::Args;
-use cybermesh_client::operator::{
-    Session, Urgency, hint, list_advice, scope_label, step_result, survives_lift,
-};
 use cybermesh_model::rows::RuleRow;
 use cybermesh_model::subject::Subject;
+use cybermesh_operator::{
+    Session, Urgency, hint, list_advice, scope_label, step_result, survives_lift,
+};
 use cybermesh_service::{Exit, Failure};
 
 use super::request::{Scoped, send};

@@ -4,14 +4,12 @@ use std::time::Duration;
 
 use clap::Args;
 use cybermesh_answers::pb;
-use cybermesh_client::marking;
-use cybermesh_client::operator::{
-    PRIORITY_DEFAULT, Session, Urgency, hint, rule_event, scope_label,
-};
 use cybermesh_model::policy::DAY_MS;
 use cybermesh_model::rows::{RuleAction, RuleRow};
 use cybermesh_model::subject::Subject;
 use cybermesh_model::winner::overrides;
+use cybermesh_operator::{PRIORITY_DEFAULT, Session, Urgency, hint, rule_event, scope_label};
+use cybermesh_producer::marking;
 use cybermesh_proto::Code;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest, Tlp};

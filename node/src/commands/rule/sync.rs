@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use cybermesh_answers::plural;
-use cybermesh_client::operator::Urgency;
-use cybermesh_client::operator::scope_label;
-use cybermesh_client::operator::sync::{Comparison, Goal, file};
 use cybermesh_model::rows::RuleAction;
+use cybermesh_operator::Urgency;
+use cybermesh_operator::scope_label;
+use cybermesh_operator::sync::{Comparison, Goal, file};
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::limits::LIST_NAME_BYTES_MAX;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;

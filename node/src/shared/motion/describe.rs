@@ -1,6 +1,6 @@
 //! Describes a motion for an administrator to review.
 
-use cybermesh_client::motion::{checked_policy, headline, parameters};
+use cybermesh_operator::motion::{checked_policy, headline, parameters};
 use cybermesh_proto::Refusal;
 use cybermesh_proto::access::{Grant, Permission, Permissions};
 use cybermesh_proto::consensus::Validator;

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use cybermesh_client::Cluster;
-use cybermesh_client::motion::{Motion, Stage, VALID_MS_MAX, WITHIN_S};
 use cybermesh_keys::{KeyRole, KeySet};
+use cybermesh_operator::motion::{Motion, Stage, VALID_MS_MAX, WITHIN_S};
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::{ChainId, Code};
 use cybermesh_service::time::{duration_ms, now_ms};

@@ -1,10 +1,10 @@
 //! A node lies about the administrators, or about the outcome of a motion.
 
 use cybermesh_api::pb;
-use cybermesh_client::motion::{Motion, Stage};
 use cybermesh_client::{Channels, Cluster};
 use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_keys::Signer as _;
+use cybermesh_operator::motion::{Motion, Stage};
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::message::SignedGovernance;
 use cybermesh_proto::message::pb::control::v1::ChangeAdministrators;

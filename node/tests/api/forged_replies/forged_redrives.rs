@@ -3,8 +3,8 @@
 use std::sync::Mutex;
 
 use cybermesh_api::pb;
+use cybermesh_bridge::dlq::redrive::{self, Candidate, RedriveResult};
 use cybermesh_client::Cluster;
-use cybermesh_client::redrive::{self, Candidate, RedriveResult};
 use cybermesh_keys::{KeyRole, KeySet, Signer as _};
 use cybermesh_proto::Code;
 use cybermesh_proto::consensus::ItemKind;

@@ -3,8 +3,8 @@
 
 use std::fs;
 
-use cybermesh_client::motion::Motion;
 use cybermesh_harness::{Cli, Dev};
+use cybermesh_operator::motion::Motion;
 use insta::assert_snapshot;
 use serde_json::Value;
 

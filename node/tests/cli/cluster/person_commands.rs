@@ -3,7 +3,7 @@
 use std::fs;
 
 use cybermesh_harness::{Dev, TWO_KEYS};
-use cybermesh_service::persons::{PersonSettings, PersonStore};
+use cybermesh_stores::persons::{PersonSettings, PersonStore};
 use insta::assert_snapshot;
 use serde_json::{Value, json};
 

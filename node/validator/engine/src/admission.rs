@@ -7,8 +7,8 @@
 use std::thread::park_timeout;
 use std::time::{Duration, Instant};
 
-use cybermesh_executor::parallel::map_parts;
 use cybermesh_mempool::{CheckError, CheckedItem};
+use cybermesh_model::parallel::map_parts;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::{Code, Refusal};
 use tokio::sync::oneshot;

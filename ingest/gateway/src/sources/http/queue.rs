@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::iter::Enumerate;
 use std::sync::Arc;
 
-use cybermesh_client::submitter::{StreamState, SubmitResult, Submitter};
-use cybermesh_client::{BundlePosition, Counter, Pipeline, UnsignedEvent, unused_seq};
 use cybermesh_kafka::source::Record;
+use cybermesh_producer::submitter::{StreamState, SubmitResult, Submitter};
+use cybermesh_producer::{BundlePosition, Counter, Pipeline, UnsignedEvent, unused_seq};
 use cybermesh_proto::{Code, Kid, Refusal};
 use cybermesh_service::Failure;
 use cybermesh_service::process::blocking;

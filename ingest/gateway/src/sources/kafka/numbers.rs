@@ -7,8 +7,8 @@
 
 use std::ops::RangeInclusive;
 
-use cybermesh_client::{WINDOW_EVENTS_MAX, unused_seq};
 use cybermesh_kafka::Committed;
+use cybermesh_producer::{WINDOW_EVENTS_MAX, unused_seq};
 
 use crate::StartAt;
 use crate::chain::Conditions;

@@ -6,7 +6,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use cybermesh_client::submitter::SubmitResult;
+use cybermesh_producer::submitter::SubmitResult;
 use cybermesh_proto::event::BareEvent;
 use cybermesh_proto::{Code, Digest, Kid};
 use futures::executor::block_on;

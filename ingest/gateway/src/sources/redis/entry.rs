@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_client::WINDOW_EVENTS_MAX;
 use cybermesh_kafka::source::Record;
+use cybermesh_producer::WINDOW_EVENTS_MAX;
 use redis::{ParsingError, Value};
 
 use crate::cursor::Location;

@@ -13,7 +13,8 @@ mod entry;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use cybermesh_client::{BATCH_EVENTS_MAX, Backoff, KeySigner};
+use cybermesh_client::Backoff;
+use cybermesh_producer::{BATCH_EVENTS_MAX, KeySigner};
 use cybermesh_service::Failure;
 use cybermesh_service::credentials::Access;
 use cybermesh_service::time::now_ms;
@@ -149,7 +150,7 @@ impl RedisSource {
     ) -> Result<(), Failure> {
         let mut backoff = Backoff::default();
         loop {
-            let error = match cybermesh_service::redis::connect(&url, &access).await {
+            let error = match cybermesh_stores::redis::connect(&url, &access).await {
                 Ok(mut connection) => {
                     connection.set_response_timeout(REPLY_TIMEOUT);
                     // The previous connection may have failed on too large a reply.

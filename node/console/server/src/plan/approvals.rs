@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cybermesh_answers::{TARGET_LABEL, ms, pb};
-use cybermesh_client::operator::{Session, creator, hint, summary};
 use cybermesh_model::rows::{Held, Origin, RuleAction, RuleRow, keys};
 use cybermesh_model::subject::Subject;
+use cybermesh_operator::{Session, creator, hint, summary};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::{Digest, ItemId};
 use cybermesh_service::Failure;

@@ -10,13 +10,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cybermesh_answers::{ms, parse_subject, pb};
-use cybermesh_client::operator::{
-    PRIORITY_DEFAULT, Session, Step, Urgency, address_count, creator, hint, malformed_pending_rule,
-    rule_event, scope_label, summary, survives_lift,
-};
 use cybermesh_model::rows::{Origin, RuleAction, RuleRow, keys};
 use cybermesh_model::subject::Subject;
 use cybermesh_model::winner::overrides;
+use cybermesh_operator::{
+    PRIORITY_DEFAULT, Session, Step, Urgency, address_count, creator, hint, malformed_pending_rule,
+    rule_event, scope_label, summary, survives_lift,
+};
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::scope::{is_scope, is_tenant};
 use cybermesh_service::Failure;

@@ -1,24 +1,19 @@
 //! Tests how a `Load` call matches a node's replies, honest or not, with its bundles.
 
+use cybermesh_effects::{Account, BEGIN_MS, items};
+
 use super::*;
-use crate::bundling::tests::{events, keys};
-use crate::sign_bundle;
 
 /// The height of all reported outcomes.
 const HEIGHT: u64 = 7;
 
 /// Returns the request for a bundle of two events, and the receiver of its report.
 fn request() -> (LoadRequest, oneshot::Receiver<BundleReport>) {
-    let keys = keys(1);
-    let bytes = sign_bundle(
-        &keys,
-        events(&keys, &[1, 1], 0)
-            .into_iter()
-            .map(|event| event.bytes),
-    )
-    .unwrap();
+    let producer = Account::producer("det-1", "acme");
+    let events = [1, 2].map(|seq| items::event(&producer, 0, seq, BEGIN_MS, "user", "ann"));
+    let bundle = items::bundle(&producer, &events).bundle().unwrap().clone();
     let (answer, answered) = oneshot::channel();
-    ((Arc::new(Bundle::decode(bytes).unwrap()), answer), answered)
+    ((Arc::new(bundle), answer), answered)
 }
 
 /// Sends a bundle of two events. The bundles of a call are numbered from 0.

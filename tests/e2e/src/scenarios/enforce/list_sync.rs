@@ -4,9 +4,9 @@ use std::ops::Range;
 use std::time::Instant;
 
 use cybermesh_client::next_seq;
-use cybermesh_client::operator::OPERATOR_STREAM;
 use cybermesh_keys::Signer as _;
 use cybermesh_model::rows::ProducerId;
+use cybermesh_operator::OPERATOR_STREAM;
 use rustix::process::Signal;
 
 use super::benchmarks::address;

@@ -4,11 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cybermesh_client::submitter::SubmitResult;
-use cybermesh_client::{RejectClauses, UnsignedEvent};
 use cybermesh_kafka::source::Record;
 use cybermesh_model::active_policies::ActivePolicies;
 use cybermesh_model::rows::{Mode, Policies, Terms};
+use cybermesh_producer::submitter::SubmitResult;
+use cybermesh_producer::{RejectClauses, UnsignedEvent};
 use cybermesh_proto::event::{BareEvent, Demand};
 use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::{Code, Digest, Height, Kid};
@@ -231,7 +231,7 @@ impl Model {
 }
 
 fn run() -> impl Strategy<Value = Step> {
-    let most = cybermesh_client::BATCH_EVENTS_MAX;
+    let most = cybermesh_producer::BATCH_EVENTS_MAX;
     (1..4_usize, 1..=most, 0..=most).prop_map(|(batches, records, sent)| Step::Run {
         batches,
         records,
