@@ -220,7 +220,7 @@ case "${1:-}" in
         start "$directory" >/dev/null
         [ -z "${KAFKA_SECURE:-}" ] || export KAFKA_CLIENT=$directory/client
         # Scenarios use the Python client to verify records.
-        export KAFKA_PYTHON=$PY PYTHONPATH=$PWD/deploy/kits/python:$PWD/tests/support
+        export KAFKA_PYTHON=$PY PYTHONPATH=$PWD/ingest/sdk:$PWD/tests/support
         KAFKA_BOOTSTRAP=$(cat "$directory/bootstrap") KAFKA_DIRECTORY=$directory KAFKA_SCRIPT=$PWD/scripts/kafka.sh "$@"
         ;;
     *) fail "run <command…> | start [directory] | down, up, stop <directory>" ;;

@@ -55,7 +55,7 @@ provide() {
         python)
             make_venv python tests/support/requirements.txt
             # Tests import the SDK from the sources, so they need the descriptors of the current .proto files there.
-            [ ! -e "$venv/.pins" ] || logged "$PY" deploy/kits/python/build_backend.py || echo "protoc failed; look at $log" ;;
+            [ ! -e "$venv/.pins" ] || logged "$PY" ingest/sdk/build_backend.py || echo "protoc failed; look at $log" ;;
         forward | openapi) make_venv "$1" "tests/e2e/$1/requirements.txt" ;;
         chart)
             [ "$(id -u)" = 0 ] || { echo 'run as root, because kubelets need namespaces and cgroups'; return; }
@@ -106,7 +106,7 @@ get_tools() {
 }
 
 make_venv() { # make_venv <name> <pins beside the kit's>
-    venv=$CYBERMESH_CACHE/venv-$1 pins=$(cat deploy/kits/python/pyproject.toml "$2" | cksum)
+    venv=$CYBERMESH_CACHE/venv-$1 pins=$(cat ingest/sdk/pyproject.toml "$2" | cksum)
     [ ! -x "$venv/bin/python" ] || [ "$(cat "$venv/.pins" 2>/dev/null)" != "$pins" ] || return 0
     if ! logged python3 -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then
         echo "python3 is $(python3 --version 2>&1); put Python 3.11 or newer first on the PATH"
@@ -118,7 +118,7 @@ make_venv() { # make_venv <name> <pins beside the kit's>
     # The wheels stay, so that a test can install the kit without a network. All other tests import the kit from the clone.
     # The marker comes last, so that an interrupted setup runs again.
     logged python3 -m venv "$venv" &&
-        logged "$venv/bin/python" -m pip wheel --quiet --wheel-dir "$venv/wheels" './deploy/kits/python[kafka]' \
+        logged "$venv/bin/python" -m pip wheel --quiet --wheel-dir "$venv/wheels" './ingest/sdk[kafka]' \
             flit_core==4.2.0 'grpcio-tools>=1.70,<2' &&
         logged "$venv/bin/python" -m pip install --quiet --no-compile --find-links "$venv/wheels" \
             "$(echo "$venv"/wheels/cybermesh-*.whl)[kafka]" flit_core==4.2.0 -r "$2" &&

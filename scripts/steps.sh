@@ -55,7 +55,7 @@ begin() {
     fi
     row pass "$SECONDS s" setup
 
-    export PYTHONPATH=$PWD/deploy/kits/python:$PWD/tests/support
+    export PYTHONPATH=$PWD/ingest/sdk:$PWD/tests/support
     # Each run has its own log directory, because clones share the cache. Logs are kept for a week.
     mkdir -p "$CYBERMESH_CACHE/log"
     find "$CYBERMESH_CACHE/log" -mindepth 1 -maxdepth 1 -mtime +7 -exec rm -rf {} +

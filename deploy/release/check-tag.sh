@@ -13,7 +13,7 @@ expect_line() { grep -qFx -e "$2" "$1" || refuse "$1 lacks the line: $2"; }
 # Debian, Python and Helm each spell and order a version with a suffix in their own way.
 [[ $tag =~ ^v[0-9]+\.[0-9]+\.[0-9]+$ ]] || refuse "the tag is $tag, but must have the form v1.2.3"
 expect_line Cargo.toml "version = \"$version\""
-expect_line deploy/kits/python/pyproject.toml "version = \"$version\""
+expect_line ingest/sdk/pyproject.toml "version = \"$version\""
 expect_line deploy/helm/cybermesh/Chart.yaml "version: $version"
 expect_line CHANGELOG.md "## $version"
 

@@ -16,8 +16,8 @@ write_image() {
 }
 
 write_wheel() {
-    python3 -m pip wheel --quiet --no-deps --wheel-dir "$scratch" deploy/kits/python || return
-    cp "$scratch/cybermesh-$version-py3-none-any.whl" "$dist/" || { echo "give deploy/kits/python/pyproject.toml the version $version"; return 1; }
+    python3 -m pip wheel --quiet --no-deps --wheel-dir "$scratch" ingest/sdk || return
+    cp "$scratch/cybermesh-$version-py3-none-any.whl" "$dist/" || { echo "give ingest/sdk/pyproject.toml the version $version"; return 1; }
 }
 
 # The packaged chart differs from the sources in one value: it names the image of this release.

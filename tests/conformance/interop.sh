@@ -3,7 +3,7 @@
 # files. The argument is SoftHSM's library.
 set -uo pipefail
 
-python=$PY kit=$PWD/deploy/kits/python binary=$BINARY
+python=$PY kit=$PWD/ingest/sdk binary=$BINARY
 work=$(mktemp -d) || exit 1
 trap 'rm -rf "$work"' EXIT
 passed=0 failed=0

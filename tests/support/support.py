@@ -13,7 +13,7 @@ from pathlib import Path
 from urllib.request import ProxyHandler, build_opener
 
 ROOT = Path(__file__).resolve().parents[2]
-KIT = ROOT / "deploy/kits/python"
+KIT = ROOT / "ingest/sdk"
 SHORT = os.environ.get("FULL") != "1"
 # The timeout is generous, so that a hang fails the test but a loaded machine does not.
 TIMEOUT_S = int(os.environ.get("TIMEOUT_S", 240))

@@ -111,8 +111,8 @@ fn guide_connects_a_model() {
     // The machine has no network, so the packages are installed already. The broker's jars include
     // its client.
     reader.run(
-        r#"pip() { [ "$*" = 'install scikit-learn ./deploy/kits/python[kafka]' ]; }
-        python() { PYTHONPATH=$ROOT/deploy/kits/python:$ROOT/tests/support "$CYBERMESH_CACHE/venv-model/bin/python" -B "$@"; }
+        r#"pip() { [ "$*" = 'install scikit-learn ./ingest/sdk[kafka]' ]; }
+        python() { PYTHONPATH=$ROOT/ingest/sdk:$ROOT/tests/support "$CYBERMESH_CACHE/venv-model/bin/python" -B "$@"; }
         KAFKA_HOME=.; ln -s "$CYBERMESH_CACHE/kafka-$(sed -n 's|.*apache/kafka:||p' compose.yaml)-tools" libs"#,
     );
     follow_part(

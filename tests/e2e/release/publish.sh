@@ -130,7 +130,7 @@ clone_gets_the_image_of_its_own_version() (
     git init --quiet --bare "$scratch/origin"
     git clone --quiet "$scratch/origin" "$scratch/branch"
     cp -r --parents .gitignore Cargo.toml CHANGELOG.md deploy/{helm,release} \
-        deploy/kits/python/pyproject.toml tests/conformance/fixtures/releases "$scratch/branch"
+        ingest/sdk/pyproject.toml tests/conformance/fixtures/releases "$scratch/branch"
     cd "$scratch/branch"
     git add . && git commit --quiet --message sources
 

@@ -13,7 +13,7 @@ use crate::tree::{File, assert_no_findings, files};
 const CRATE_LINES_MAX: usize = 18_000;
 
 /// The parts in other languages, which have the same limit as a crate.
-const OTHER_PARTS: [&str; 2] = ["node/console/web", "deploy/kits/python"];
+const OTHER_PARTS: [&str; 2] = ["node/console/web", "ingest/sdk"];
 
 fn is_product(file: &File) -> bool {
     let Some((stem, ending)) = file.path.rsplit_once('.') else {

@@ -80,7 +80,7 @@ fn detector_command(cluster: &TestCluster, broker: &str) -> Result<Command, Test
         .args([concat!(env!("CARGO_MANIFEST_DIR"), "/detector.py"), broker])
         .env(
             "PYTHONPATH",
-            concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/kits/python"),
+            concat!(env!("CARGO_MANIFEST_DIR"), "/../../ingest/sdk"),
         )
         .env("CYBERMESH_HOME", &cluster.local.directory)
         .stdin(Stdio::piped());

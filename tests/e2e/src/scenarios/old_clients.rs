@@ -25,7 +25,7 @@ use crate::operator::path;
 use crate::processes::Processes;
 use crate::{TestCluster, TestError, broker, runbook};
 
-const PYTHON_SDK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/kits/python");
+const PYTHON_SDK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../ingest/sdk");
 /// The agent's list of blocked addresses.
 const LIST: &str = "denied.txt";
 /// The file that the gateway follows.

@@ -11,7 +11,7 @@ from flit_core import buildapi
 from grpc_tools import protoc
 
 HERE = Path(__file__).resolve().parent
-PROTO = (HERE / "../../../proto").resolve()
+PROTO = (HERE / "../../proto").resolve()
 DESCRIPTORS = HERE / "cybermesh/messages.binpb"
 
 
