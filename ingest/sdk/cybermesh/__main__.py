@@ -48,7 +48,7 @@ def _parser() -> argparse.ArgumentParser:
         help="file of the known epoch ends; created on first use and kept up to date",
     )
     one.add_argument(
-        "--producer", metavar="PUB.json", help="public keys of the producer, to verify its signatures too"
+        "--producer", metavar="PUB.json", help="public keys of the producer that must have signed"
     )
     one.add_argument(
         "--accept-retired-keys", action="store_true", help="accept a certificate by replaced validators"
@@ -87,6 +87,8 @@ def _verify_receipt(options) -> int:
     memory = _read_memory(options.memory, options.genesis)
     try:
         verified = verify_receipt(data, options.genesis, memory, producer)
+        if producer is not None and verified.producer != "holds":
+            raise Refusal("authn.deny.other_key", "the keys of --producer have not signed this item")
     except Refusal as refusal:
         return _refused(refusal)
     if options.memory:

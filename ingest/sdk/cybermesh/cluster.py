@@ -28,7 +28,7 @@ HEDGE_S, TURN_S = 1, 8
 SLOW_S = 2
 # The timeouts of running queries are checked this often.
 TICK_S = 0.05
-# An idle chain decides every 10 s, so one node's word is enough for a state of at most 15 s.
+# An idle chain decides every 10 s, so a single answer is enough for a state of at most 15 s.
 FRESH_S = 15
 # An idle chain with a failed leader pauses for up to 25 s, so the newest of three is only old from 30 s on.
 STOPPED_S = 30
@@ -144,7 +144,7 @@ class Cluster:
         self._report(attempts)
 
     def raise_floor(self, decision: Decision) -> None:
-        """Records a proven decision. From now on, one node's word isn't enough for an earlier state."""
+        """Records a proven decision. From now on, a single answer isn't enough for an earlier state."""
         with _lock:
             _floors[self.chain] = max(_floors.get(self.chain, (0, 0)), _rank(decision))
 
@@ -219,6 +219,9 @@ class Cluster:
         if sum(status_of(error) == 401 for error in errors) > self.faults:
             advice = "the credential is missing or revoked, or this directory belongs to another cluster"
             return NoAnswer(f"{advice}; {reasons}", errors)
+        denials = [error for error in errors if status_of(error) == 403]
+        if len(denials) > self.faults:
+            return NoAnswer(f"the nodes refuse to show {what}: {denials[0]}", errors)
         return NoAnswer(f"no node proves {what}; {reasons}", errors)
 
     def _skew_s(self, attempts: list[_Attempt]) -> float:

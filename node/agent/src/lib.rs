@@ -6,7 +6,7 @@
 //! across its restarts.
 //!
 //! **Refusals.** The agent leaves a node that omits, alters or adds a rule, hides a scope, falls
-//! silent, has only old proofs, or drops acknowledgements.
+//! silent, or falls behind the others. Acknowledgements go to whichever node gets them decided.
 //!
 //! **Limit.** While all nodes that the agent can reach withhold a change, the agent enforces the
 //! older rules.

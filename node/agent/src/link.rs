@@ -83,9 +83,13 @@ impl Deadline {
         }
     }
 
+    const fn download_ms(&self) -> u64 {
+        self.downloaded_bytes.saturating_mul(1000) / DOWNLOAD_BYTES_PER_SECOND
+    }
+
     fn at(&self) -> Instant {
-        let download_ms = self.downloaded_bytes.saturating_mul(1000) / DOWNLOAD_BYTES_PER_SECOND;
-        self.began + (ROUND_TIMEOUT + Duration::from_millis(download_ms)).min(ROUND_TIMEOUT_MAX)
+        self.began
+            + (ROUND_TIMEOUT + Duration::from_millis(self.download_ms())).min(ROUND_TIMEOUT_MAX)
     }
 }
 
@@ -94,12 +98,26 @@ struct Visit {
     client: Client,
     stream: AgentStream,
     deadline: Deadline,
-    /// The decision of the round that is under way.
-    round: Option<Decision>,
-    /// The decision of the last complete round, while no other round is under way.
-    settled: watch::Sender<Option<Decision>>,
+    progress: watch::Sender<Progress>,
     /// The time of the first fresh proof.
     fresh_since: Option<Instant>,
+}
+
+/// How far a stream has come.
+#[derive(Clone, Copy)]
+struct Progress {
+    /// The time of the newest decision with which a round has begun.
+    proof_ms: u64,
+    /// The time that the downloads of this round have earned.
+    download_ms: u64,
+}
+
+impl Progress {
+    /// Returns how far the stream is behind a decision of this time, if nothing excuses that.
+    fn lag_ms(self, newest_ms: u64) -> Option<u64> {
+        let lag_ms = newest_ms.saturating_sub(self.proof_ms);
+        (lag_ms >= LAG_MS_MAX.saturating_add(self.download_ms)).then_some(lag_ms)
+    }
 }
 
 /// The beginning of a stream.
@@ -224,10 +242,13 @@ impl Link {
         log_failed_save(self.member.confirm(&self.home));
 
         let node = opened.client.name().to_owned();
-        let (settled, watched) = watch::channel(None);
+        let (progress, watched) = watch::channel(Progress {
+            proof_ms: opened.decision.time_us.ms(),
+            download_ms: 0,
+        });
         let cluster = self.cluster.clone();
         let failure = tokio::select! {
-            Err(error) = self.follow(opened, settled) => error.into(),
+            Err(error) = self.follow(opened, progress) => error.into(),
             lag_ms = until_behind(&cluster, watched) => behind(&node, lag_ms),
         };
         self.cluster.demote(&node);
@@ -274,20 +295,19 @@ impl Link {
     async fn follow(
         &mut self,
         opened: Opened,
-        settled: watch::Sender<Option<Decision>>,
+        progress: watch::Sender<Progress>,
     ) -> Result<Infallible, ClientError> {
         let mut visit = Visit {
             client: opened.client,
             stream: opened.stream,
             deadline: Deadline::start(),
-            round: None,
-            settled,
+            progress,
             fresh_since: None,
         };
         if let Some(status) = &opened.status {
             self.on_status(status);
         }
-        self.begin_round(&mut visit, opened.decision)?;
+        self.begin_round(&visit, &opened.decision)?;
 
         loop {
             let received = timeout_at(visit.deadline.at(), self.receive(&mut visit)).await;
@@ -307,6 +327,11 @@ impl Link {
             // A newer node may send parts that this agent does not need.
             None => {}
         }
+        let download_ms = visit.deadline.download_ms();
+        visit
+            .progress
+            .send_modify(|progress| progress.download_ms = download_ms);
+
         // The outputs share the thread, and must get it even while a node floods the agent.
         tokio::task::yield_now().await;
         Ok(())
@@ -322,14 +347,15 @@ impl Link {
     async fn on_decision(&mut self, visit: &mut Visit, proven: &Proven) -> Result<(), ClientError> {
         let decision = visit.client.prove(Some(proven), 0).await;
         self.remember(visit.client.light_client().memory());
-        self.begin_round(visit, decision?)
+        self.begin_round(visit, &decision?)
     }
 
-    fn begin_round(&mut self, visit: &mut Visit, decision: Decision) -> Result<(), ClientError> {
-        visit.client.check(self.follower.begin(&decision))?;
-        visit.round = Some(decision);
-        // A download may take minutes, and has its own deadline.
-        visit.settled.send_replace(None);
+    fn begin_round(&mut self, visit: &Visit, decision: &Decision) -> Result<(), ClientError> {
+        visit.client.check(self.follower.begin(decision))?;
+        let proof_ms = decision.time_us.ms();
+        visit
+            .progress
+            .send_modify(|progress| progress.proof_ms = proof_ms);
         Ok(())
     }
 
@@ -347,7 +373,6 @@ impl Link {
             return Ok(());
         };
         visit.deadline = Deadline::start();
-        visit.settled.send_replace(visit.round.take());
 
         // An old proof is still no older than the agent's rules, so the agent takes it.
         let height = set.height.get();
@@ -405,47 +430,32 @@ async fn first_proof(
 /// Waits until the cluster proves a height that the stream should have sent, and returns the lag.
 /// A stream that is cut off looks like a stopped chain, so the agent compares whenever its proof is
 /// over 15 s old.
-async fn until_behind(cluster: &Cluster, mut settled: watch::Receiver<Option<Decision>>) -> u64 {
+async fn until_behind(cluster: &Cluster, progress: watch::Receiver<Progress>) -> u64 {
     let mut pause = GRACE;
     loop {
-        let own = settled.borrow_and_update().clone();
-        let compare = async {
-            let Some(own) = &own else {
-                return std::future::pending().await;
-            };
-            let own_ms = own.time_us.ms();
-            let old_in_ms = own_ms.saturating_add(AGE_MS_MAX).saturating_sub(now_ms());
-            if old_in_ms > 0 {
-                pause = GRACE;
-            }
+        let proof_ms = progress.borrow().proof_ms;
+        let old_in_ms = proof_ms.saturating_add(AGE_MS_MAX).saturating_sub(now_ms());
+        if old_in_ms > 0 {
             sleep(Duration::from_millis(old_in_ms.min(AGE_MS_MAX))).await;
-
-            loop {
-                // The followed node could show a current state here, and still hold the stream
-                // back. That proves its lag all the same.
-                let newest = cluster
-                    .read(|mut client: Client| async move { Ok(client.newest_decision().await?) });
-                let lag_ms = newest
-                    .await
-                    .map_or(0, |newest| newest.time_us.ms().saturating_sub(own_ms));
-                if lag_ms >= LAG_MS_MAX {
-                    return lag_ms;
-                }
-                wait(&mut pause).await;
+            if progress.borrow().proof_ms != proof_ms {
+                pause = GRACE;
+                continue;
             }
-        };
-
-        let lag_ms = tokio::select! {
-            lag_ms = compare => lag_ms,
-            Ok(()) = settled.changed() => continue,
-        };
-        // Only a round with a later proof excuses the node, and not a repeat of the old one.
-        let due_ms = own.map_or(0, |own| own.time_us.ms().saturating_add(lag_ms));
-        sleep(GRACE).await;
-        let has_caught_up = |now: &Decision| now.time_us.ms().saturating_add(LAG_MS_MAX) > due_ms;
-        if !settled.borrow().as_ref().is_none_or(has_caught_up) {
-            return lag_ms;
         }
+
+        // The followed node could show a current state here, and still hold the stream back. That
+        // proves its lag all the same.
+        let newest =
+            cluster.read(|mut client: Client| async move { Ok(client.newest_decision().await?) });
+        let newest_ms = newest.await.map_or(0, |newest| newest.time_us.ms());
+        let lag_ms = || progress.borrow().lag_ms(newest_ms);
+        if lag_ms().is_some() {
+            sleep(GRACE).await;
+            if let Some(lag_ms) = lag_ms() {
+                return lag_ms;
+            }
+        }
+        wait(&mut pause).await;
     }
 }
 
@@ -523,6 +533,22 @@ mod tests {
         assert!(
             code == "wire.version" && cause.contains("unproven"),
             "{cause}"
+        );
+    }
+
+    #[test]
+    fn only_a_download_excuses_a_stream_that_is_nine_seconds_behind() {
+        let lag_ms = |newest_ms, download_ms| {
+            Progress {
+                proof_ms: 1000,
+                download_ms,
+            }
+            .lag_ms(newest_ms)
+        };
+        assert_eq!([lag_ms(9999, 0), lag_ms(10_000, 0)], [None, Some(9000)]);
+        assert_eq!(
+            [lag_ms(60_000, 60_000), lag_ms(70_000, 60_000)],
+            [None, Some(69_000)]
         );
     }
 

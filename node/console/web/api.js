@@ -1,7 +1,16 @@
 // Sends requests to the node and reads its streams. This module verifies nothing; `chain.js` does.
+// It chooses no node either; `failover.js` does.
 
 /** @typedef {import('./types.js').Query} Query */
 /** @typedef {import('./types.js').StreamMessage} StreamMessage */
+/** @typedef {'answer' | 'node' | 'never'} Dating What dates a result: its own proof, its node's newest decision, or nothing. */
+/**
+ * @typedef {object} Pin Directs requests through `cybermesh console` to one node.
+ * @property {string} node
+ * @property {boolean} isHedge Whether the requests overtake those of a stalled node, which may occupy every read slot.
+ * @property {() => void} onStall
+ * @property {(timeMs: number) => void} onDate Gets the node's clock.
+ */
 
 /** A request fails if the node is silent for 8 s, so that a page soon shows that its values are old. */
 const SILENCE_MS = 8000;
@@ -9,6 +18,9 @@ const SILENCE_MS = 8000;
 const REQUEST_MS = 60_000;
 /** A node sends a keepalive every 15 s. */
 const STREAM_SILENCE_MS = 40_000;
+/** A request has stalled after 1 s without data, or if it hasn't ended after 8 s. */
+const STALL_MS = 1000;
+const TRICKLE_MS = 8000;
 const RECONNECT_MS = 1000;
 /** The limit covers the largest receipt in base64. */
 const ANSWER_BYTES_MAX = 96 * 1024 * 1024;
@@ -18,6 +30,10 @@ const MESSAGE_CHARS_MAX = 1024 * 1024;
 const SAID_CHARS_MAX = 300;
 /** A browser opens six connections. Four reads leave one for a stream, and one for an action. */
 const READS_MAX = 4;
+
+let reads = 0;
+/** The reads that wait for a connection. Their timers have not started. @type {((value?: unknown) => void)[]} */
+const waiting = [];
 
 /** Whether the analyst's own `cybermesh console` serves the page, and not a node. */
 export const isLocal = Boolean(globalThis.document?.querySelector('meta[name=console][content=local]'));
@@ -172,18 +188,27 @@ function parseMessage(text) {
 
 export class Api {
   #token;
-  #origin;
-  #reads = 0;
-  /** The reads that wait for a connection. Their timers have not started. @type {((value?: unknown) => void)[]} */
-  #waiting = [];
+  #pin;
 
   /**
    * @param {() => string|null} token Returns the current bearer token.
-   * @param {string} [origin]
+   * @param {Pin} [pin]
    */
-  constructor(token, origin = location.origin) {
+  constructor(token, pin) {
     this.#token = token;
-    this.#origin = origin;
+    this.#pin = pin;
+  }
+
+  /**
+   * Runs a query, all of whose requests must go to one node. A node's own page has no other node to offer.
+   * @template T
+   * @param {(api: Api, signal?: AbortSignal) => Promise<T>} query A result with `proof: 'failed'` counts against its node.
+   * @param {Dating} _dating
+   * @param {AbortSignal} [signal]
+   * @returns {Promise<T>}
+   */
+  read(query, _dating, signal) {
+    return query(this, signal);
   }
 
   /**
@@ -195,7 +220,7 @@ export class Api {
    * @returns {AsyncGenerator<Uint8Array>}
    */
   async *#chunks(path, query, silenceMs, signal) {
-    const url = new URL(this.#origin + path);
+    const url = new URL(location.origin + path);
     for (const [name, value] of Object.entries(query)) {
       for (const each of [value].flat())
         if (each != null && each !== '') url.searchParams.append(name, String(each));
@@ -204,15 +229,20 @@ export class Api {
     const token = this.#token()?.replace(/[^!-~]/g, '?');
     const connection = new AbortController();
     const abort = () => connection.abort();
-    const watch = () =>
-      setTimeout(() => connection.abort(new Error(`no data for ${silenceMs / 1000} s`)), silenceMs);
-    let timer = watch();
+    const pin = this.#pin;
+    const stall = () => pin?.onStall();
+    const watch = () => [
+      setTimeout(() => connection.abort(new Error(`no data for ${silenceMs / 1000} s`)), silenceMs),
+      setTimeout(stall, STALL_MS),
+    ];
+    let timers = watch();
+    const trickle = setTimeout(stall, TRICKLE_MS);
     /** @param {Response} response */
     async function* body(response) {
       const reader = response.body?.getReader();
       for (let chunk = await reader?.read(); chunk?.value; chunk = await reader?.read()) {
-        clearTimeout(timer);
-        timer = watch();
+        timers.forEach(clearTimeout);
+        timers = watch();
         yield chunk.value;
       }
     }
@@ -221,7 +251,10 @@ export class Api {
       signal?.throwIfAborted();
       // `omit` would also withhold the browser's client certificate. Nodes neither set nor read cookies.
       const response = await fetch(url, {
-        headers: token ? { authorization: `Bearer ${token}` } : {},
+        headers: {
+          ...(token && { authorization: `Bearer ${token}` }),
+          ...(pin && { 'cybermesh-node': pin.node }),
+        },
         credentials: 'same-origin',
         cache: 'no-store',
         redirect: 'error',
@@ -233,12 +266,15 @@ export class Api {
           parseJson(new TextDecoder().decode(await concatenate(body(response)))),
         );
       }
+      // The header is rounded down to seconds.
+      const timeMs = Date.parse(response.headers.get('date') ?? '') + 500;
+      if (timeMs) pin?.onDate(timeMs);
       yield* body(response);
     } catch (error) {
       signal?.throwIfAborted();
       throw error instanceof ApiError ? error : unreachable(error);
     } finally {
-      clearTimeout(timer);
+      [...timers, trickle].forEach(clearTimeout);
       signal?.removeEventListener('abort', abort);
       abort();
     }
@@ -250,7 +286,8 @@ export class Api {
    * @param {AbortSignal} [signal]
    */
   async bytes(path, query = {}, signal) {
-    if (++this.#reads > READS_MAX) await new Promise((resolve) => this.#waiting.push(resolve));
+    const needsSlot = !this.#pin?.isHedge;
+    if (needsSlot && ++reads > READS_MAX) await new Promise((resolve) => waiting.push(resolve));
     const deadline = AbortSignal.timeout(REQUEST_MS);
     try {
       return await concatenate(
@@ -259,8 +296,10 @@ export class Api {
     } catch (error) {
       throw error === deadline.reason ? unreachable(error) : error;
     } finally {
-      this.#reads--;
-      this.#waiting.shift()?.();
+      if (needsSlot) {
+        reads--;
+        waiting.shift()?.();
+      }
     }
   }
 
@@ -285,7 +324,7 @@ export class Api {
    */
   async local(path, body, signal) {
     const fail = (/** @type {unknown} */ cause) => Promise.reject(unreachable(cause));
-    const response = await fetch(`${this.#origin}/local/${path}`, {
+    const response = await fetch(`${location.origin}/local/${path}`, {
       method: body ? 'POST' : 'GET',
       body: body && JSON.stringify(body),
       headers: { authorization: `Bearer ${this.#token()}`, 'content-type': 'application/json' },
@@ -337,6 +376,16 @@ export class Api {
   }
 
   /**
+   * Yields the chunks of one connection of a stream.
+   * @param {string} path
+   * @param {Query} query
+   * @param {AbortSignal} signal
+   */
+  streamChunks(path, query, signal) {
+    return this.#chunks(path, query, STREAM_SILENCE_MS, signal);
+  }
+
+  /**
    * @param {string} path
    * @param {Query} query
    * @param {AbortSignal} signal
@@ -346,7 +395,7 @@ export class Api {
     const decoder = new TextDecoder();
     /** @type {string|null} */
     let rest = null;
-    for await (const chunk of this.#chunks(path, query, STREAM_SILENCE_MS, signal)) {
+    for await (const chunk of this.streamChunks(path, query, signal)) {
       if (rest === null) onOpen();
       /** @type {string[]} */
       const texts = ((rest ?? '') + decoder.decode(chunk, { stream: true })).split('\n\n');

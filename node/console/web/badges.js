@@ -2,7 +2,18 @@
 
 import { ApiError } from './api.js';
 import { h, isolated, patch } from './dom.js';
-import { SEVERITIES, clock, listed, msOf, number, plural, relative, severityName, short } from './format.js';
+import {
+  SEVERITIES,
+  clock,
+  listed,
+  msOf,
+  now,
+  number,
+  plural,
+  relative,
+  severityName,
+  short,
+} from './format.js';
 import { explanation, failedProof, lead, loading, mark, note, refusalBox, toned } from './parts.js';
 import { lookedUp } from './proof.js';
 
@@ -18,13 +29,13 @@ export const ACTION_TONES = { deny: 'failed', quarantine: 'warning', allow: 'ok'
 
 /** @param {number} timeMs The time of the newest decision. */
 export function isOverdue(timeMs) {
-  return Date.now() - timeMs > DECISION_AGE_MS;
+  return now() - timeMs > DECISION_AGE_MS;
 }
 
 /** Says why even a proven list may hide a trouble. @param {string} what @param {AsOf} asOf @param {string} href @returns {Trouble[]} */
 export function gaps(what, { time, all_tenants, withheld }, href) {
   if (isOverdue(msOf(time)))
-    return [{ tone: 'warning', text: `The node shows no recent state of the ${what}.`, href, isDoubt: true }];
+    return [{ tone: 'warning', text: `The node shows no recent state of the ${what}.`, href }];
   if (all_tenants && withheld.length === 0) return [];
   return [{ tone: 'neutral', text: `The node shows you only a part of the ${what}.`, href, isDoubt: true }];
 }

@@ -5,16 +5,25 @@
 // and unanswered requests throw an `ApiError`.
 
 import { ApiError, nullFor } from './api.js';
+import { now } from './format.js';
 import { atOneHeight, fetchLists, inWorker } from './lists.js';
 import { bytesFromBase64, loadVerifier } from './verifier.js';
 
-/** @import { Api } from './api.js' */
+/** @import { Api, Dating } from './api.js' */
 /** @import { Verifier } from './verifier.js' */
 /** @import { Height } from 'answers' */
 /** @import { Epoch, Explained, Failure, Finding, ItemDetails, ItemResult, Lookup, ReceiptReport, Result } from './types.js' */
 /** @import { AgentList, PendingRuleList, RuleList, Subject } from 'answers' */
 /** @import { Trust, Validators } from './types.js' */
 /** @typedef {(reported: Result<any> & {proof: 'unchecked'}) => void} Early Gets the node's own answer, if the proof needs further lists. */
+/**
+ * @typedef {object} Request
+ * @property {object} [named] The fields that the path contains.
+ * @property {import('./types.js').Query} [query]
+ * @property {boolean} [whole] Whether the verifier returns all pages of a list.
+ * @property {Early} [early]
+ * @property {Dating} [dating] `node` for a proof of the past, whose time doesn't show whether the node is current.
+ */
 /** @typedef {{get(): string|null, set(value: string): void}} Stored A text that outlives the page. */
 
 /** Heartbeats that are older than 30 s say nothing about the present, even allowing for a wrong clock. */
@@ -54,8 +63,11 @@ export async function openChain(api, pinned, memory) {
     const cause = module ? NOT_LOADED : NOT_BUILT;
     throw new ApiError(404, { code: 'console.verifier', ...cause, detail: '' });
   }
-  const genesis = await api.bytes('/v1/genesis');
-  const hash = verifier.call('genesis_hash', {}, genesis);
+  const { genesis, hash } = await api.read(async (node, signal) => {
+    const genesis = await node.bytes('/v1/genesis', {}, signal);
+    const hash = verifier.call('genesis_hash', {}, genesis);
+    return { genesis, hash, proof: hash.ok && hash.value === pinned ? 'verified' : 'failed' };
+  }, 'never');
   trust.node_genesis = hash.ok ? hash.value : null;
   /** @type {import('./verifier.js').Call} */
   const opening = ['open', { genesis: pinned ?? trust.node_genesis }, genesis];
@@ -99,35 +111,54 @@ export class Chain {
   }
 
   /**
-   * Fetches an answer and verifies it. If the epoch changes meanwhile, the function asks again.
+   * Fetches an answer and verifies it.
    * @param {string} operation The name of a call of `Query`.
    * @param {string} path
-   * @param {{named?: object, query?: import('./types.js').Query, whole?: boolean, early?: Early}} request `named` has the fields that
-   *   the path contains. With `whole`, the verifier returns all pages of a list.
+   * @param {Request} request
    * @param {AbortSignal} [signal]
    * @returns {Promise<Result<any> & {reply?: any}>}
    */
-  async prove(operation, path, { named, query, whole, early }, signal) {
+  async prove(operation, path, request, signal) {
+    const { failure } = this.trust;
+    if (failure) return { proof: 'failed', failure };
+    return this.#api.read(
+      (api, signal) => this.#proveAt(api, operation, path, request, signal),
+      request.dating ?? 'answer',
+      signal,
+    );
+  }
+
+  /** Proves the newest decision of one node. @param {Api} api @param {AbortSignal} signal */
+  newestAt(api, signal) {
+    const request = { named: { height: 0 }, query: { page_size: 0 } };
+    return this.#proveAt(api, 'GetHeight', '/v1/blocks/newest', request, signal);
+  }
+
+  /**
+   * Sends all requests of a proof to one node. If the epoch changes meanwhile, the function starts again.
+   * @param {Api} api @param {string} operation @param {string} path @param {Request} request @param {AbortSignal} [signal]
+   * @returns {Promise<Result<any> & {reply?: any}>}
+   */
+  async #proveAt(api, operation, path, { named, query, whole, early }, signal) {
     const question = Object.fromEntries(
       Object.entries({ ...query, ...named }).filter(([, value]) => value !== null),
     );
-    const { failure, reason } = this.trust;
-    if (failure) return { proof: 'failed', failure };
+    const { reason } = this.trust;
     // The loop terminates, because each further round needs a verified epoch change.
     for (;;) {
-      const behind = await this.#recall(this.verifier);
+      const behind = await this.#recall(api, this.verifier, signal);
       if (behind) return { proof: 'failed', failure: behind };
       const epoch = this.#epoch;
       const { verifier } = this;
       const { reply, answer } = await atOneHeight(async () => {
-        const reply = await this.#api.json(path, { ...query, proof: true }, signal);
+        const reply = await api.json(path, { ...query, proof: true }, signal);
         const request = { question, whole, reply };
         let answer = verifier.call(operation, request);
         let rows = 0;
         // The loop terminates, because each round adds proven lists of one state.
         while (answer.ok && answer.value.missing) {
           early?.({ proof: 'unchecked', reason: 'pending', value: reply, height: null, time_ms: null });
-          for (const list of await fetchLists(this.#api, verifier, answer.value, signal)) {
+          for (const list of await fetchLists(api, verifier, answer.value, signal)) {
             reply.proof.lists.push(list);
             rows += list.rows.length;
           }
@@ -145,7 +176,7 @@ export class Chain {
         return reason
           ? { ...answer.value, reply, proof: 'unchecked', reason }
           : { ...answer.value, reply, proof: 'verified' };
-      const refused = answer.needs_epoch ? await this.#follow(verifier) : null;
+      const refused = answer.needs_epoch ? await this.#follow(api, verifier, signal) : null;
       if (refused || epoch === this.#epoch)
         return { proof: 'failed', failure: refused ?? answer.failure, reply };
     }
@@ -164,27 +195,27 @@ export class Chain {
 
   /**
    * Follows the epoch changes up to the stored memory, so that neither a reload nor a restart revives retired keys.
-   * @param {Verifier} verifier
+   * @param {Api} api @param {Verifier} verifier @param {AbortSignal} [signal]
    * @returns {Promise<Failure|null>}
    */
-  async #recall(verifier) {
+  async #recall(api, verifier, signal) {
     for (;;) {
       const epoch = this.#epoch;
       const answer = this.#remember(verifier);
       if (answer.ok) return null;
-      if (answer.needs_epoch) await this.#follow(verifier);
+      if (answer.needs_epoch) await this.#follow(api, verifier, signal);
       if (epoch === this.#epoch) return answer.failure;
     }
   }
 
   /**
    * Fetches and verifies the next epoch changes.
-   * @param {Verifier} verifier
+   * @param {Api} api @param {Verifier} verifier @param {AbortSignal} [signal]
    * @returns {Promise<Failure|null>}
    */
-  async #follow(verifier) {
+  async #follow(api, verifier, signal) {
     const from_epoch = this.#epoch;
-    const reply = await this.#api.json('/v1/epoch-changes', { from_epoch });
+    const reply = await api.json('/v1/epoch-changes', { from_epoch }, signal);
     if (from_epoch !== this.#epoch) return null;
     const answer = verifier.call('follow', { reply });
     // The epoch changes before a refused one stay valid.
@@ -209,7 +240,7 @@ export class Chain {
     const result = await this.prove('ListValidators', '/v1/validators', {}, signal);
     if (result.proof === 'failed') return result;
     this.#node = String(result.value.node);
-    const checked = this.verifier.call('presence', { reply: result.reply, now_ms: Date.now() });
+    const checked = this.verifier.call('presence', { reply: result.reply, now_ms: now() });
     if (!checked.ok) return { proof: 'failed', failure: checked.failure };
 
     const { newest_age_ms = null, validators: beats = [] } = checked.value.value ?? {};
@@ -251,7 +282,7 @@ export class Chain {
     return this.prove(
       'GetHeight',
       `/v1/blocks/${height || 'newest'}`,
-      { named: { height }, query: range },
+      { named: { height }, query: range, dating: height ? 'node' : 'answer' },
       signal,
     );
   }
@@ -266,7 +297,7 @@ export class Chain {
     let result = await this.prove(
       'GetEvent',
       `/v1/events/${encodeURIComponent(id)}`,
-      { named: { id }, query: { records: true } },
+      { named: { id }, query: { records: true }, dating: 'node' },
       signal,
     );
     const { reply } = result;
@@ -301,7 +332,12 @@ export class Chain {
    * @returns {Promise<Result<ItemDetails>>}
    */
   item(id, signal) {
-    return this.prove('GetEvent', `/v1/events/${encodeURIComponent(id)}`, { named: { id } }, signal);
+    return this.prove(
+      'GetEvent',
+      `/v1/events/${encodeURIComponent(id)}`,
+      { named: { id }, dating: 'node' },
+      signal,
+    );
   }
 
   /**
@@ -314,7 +350,7 @@ export class Chain {
     return this.prove(
       'GetEvent',
       `/v1/events/${encodeURIComponent(id)}`,
-      { named: { id }, query: { explain: true } },
+      { named: { id }, query: { explain: true }, dating: 'node' },
       signal,
     );
   }

@@ -16,7 +16,7 @@ import {
 } from './badges.js';
 import { barChart, ring } from './charts.js';
 import { h, isolated } from './dom.js';
-import { MINUTE_MS, clock, duration, listed, number, plural, sentence } from './format.js';
+import { MINUTE_MS, clock, duration, listed, now, number, plural, sentence } from './format.js';
 import {
   card,
   empty,
@@ -73,7 +73,7 @@ function conclusion({ validators: result, health }) {
     return ['failed', `The state of the cluster is unknown. ${refusalSentence(result)}`, ''];
   if (result.proof === 'failed') return ['failed', 'The list of validators fails its proof.', ''];
 
-  const ahead = Number(result.time_ms) - Date.now();
+  const ahead = Number(result.time_ms) - now();
   if (ahead > AHEAD_MS) {
     const cause = `It is ${duration(ahead)} ahead of this computer's clock. The runbook ChainAhead has the way back.`;
     return ['failed', "The chain's time is ahead, so new attackers are not blocked.", cause];
@@ -160,23 +160,23 @@ function checkTroubles(health) {
     });
 }
 
-/** @param {number | null} height @param {Health['current']} now */
-function figures(height, now) {
-  const idle = now.finality_p50_ms === null && now.events_per_s === 0;
+/** @param {number | null} height @param {Health['current']} load */
+function figures(height, load) {
+  const idle = load.finality_p50_ms === null && load.events_per_s === 0;
   return h(
     'dl',
     { class: 'figures' },
     figure('Height', height ? blockLink(height) : number(height), 'certified'),
     figure(
       'Time to decide',
-      idle ? 'idle' : duration(now.finality_p50_ms),
-      idle ? 'no event in the last minute' : `median; 99 % within ${duration(now.finality_p99_ms)}`,
+      idle ? 'idle' : duration(load.finality_p50_ms),
+      idle ? 'no event in the last minute' : `median; 99 % within ${duration(load.finality_p99_ms)}`,
     ),
-    figure('Events', number(now.events_per_s), 'per second'),
+    figure('Events', number(load.events_per_s), 'per second'),
     figure(
       'Waiting',
-      number(now.waiting),
-      now.waiting ? `oldest ${duration(now.oldest_waiting_ms)}` : 'items',
+      number(load.waiting),
+      load.waiting ? `oldest ${duration(load.oldest_waiting_ms)}` : 'items',
     ),
   );
 }

@@ -11,6 +11,18 @@ const DIGITS = new Intl.NumberFormat('en-US', { maximumFractionDigits: 1 });
 /** The severities of events, by their number. */
 export const SEVERITIES = ['unknown', 'informational', 'low', 'medium', 'high', 'critical', 'fatal'];
 
+let clockErrorMs = 0;
+
+/** Returns the time by which ages are measured. It follows the nodes if this computer's clock is wrong. */
+export function now() {
+  return Date.now() + clockErrorMs;
+}
+
+/** @param {number} errorMs How far the nodes' clocks are ahead of this computer's. */
+export function correctClock(errorMs) {
+  clockErrorMs = errorMs;
+}
+
 /** @param {Measured} value */
 export function number(value) {
   if (typeof value !== 'number') return UNKNOWN;
@@ -46,7 +58,7 @@ export function msOf(time) {
 
 /** Returns "in 41 min" or "2 s ago". @param {number | string} time */
 export function relative(time) {
-  const ahead = msOf(time) - Date.now();
+  const ahead = msOf(time) - now();
   if (Math.abs(ahead) < 1000) return 'just now';
   const span = duration(Math.round(Math.abs(ahead) / 1000) * 1000);
   return ahead > 0 ? `in ${span}` : `${span} ago`;

@@ -7,9 +7,10 @@ import { clusterPage } from './cluster.js';
 import { h, isolated, patch, replace, select } from './dom.js';
 import { eventPage } from './event.js';
 import { eventsPage } from './events.js';
+import { FailoverApi } from './failover.js';
 import { fleetPage } from './fleet.js';
-import { clock, parseHash, plural, sentence, short } from './format.js';
-import { ask, session, startSession } from './local.js';
+import { clock, duration, parseHash, plural, relative, sentence, short } from './format.js';
+import { session, startSession } from './local.js';
 import { nowPage } from './now.js';
 import { explanation, facts, lead, loading, mark, prose, toned } from './parts.js';
 import { policiesPage } from './policies.js';
@@ -36,6 +37,13 @@ const PAGES = new Map([
   ['subject', [subjectPage, null]],
   ['block', [blockPage, null]],
 ]);
+
+const SKIP_REASONS = {
+  failed: 'it gave no valid answer',
+  refused: 'it refused a request',
+  slow: 'it was too slow',
+  stale: 'its state was out of date',
+};
 
 const main = select('main', HTMLElement);
 const pinForm = select('#pin', HTMLFormElement);
@@ -69,7 +77,8 @@ function stored(storage, key) {
 const genesis = stored(() => localStorage, 'cybermesh.genesis');
 const theme = stored(() => localStorage, 'cybermesh.theme');
 const token = stored(() => sessionStorage, 'cybermesh.token');
-const api = new Api(token.get);
+const failover = isLocal ? new FailoverApi(token.get, chain, showNotices) : null;
+const api = failover ?? new Api(token.get);
 const pinned = () => session?.genesis ?? parseHash(genesis.get());
 const epochsOf = (/** @type {string} */ hash) => stored(() => localStorage, `cybermesh.epochs.${hash}`);
 
@@ -118,11 +127,11 @@ async function showNames() {
   const opening = state.chain;
   state.named = true;
   const [name, identity] = await Promise.all([
-    opening?.then((one) => one.nodeName()).catch(() => null),
+    failover ? null : opening?.then((one) => one.nodeName()).catch(() => null),
     api.json('/v1/identity').catch(() => null),
   ]);
   if (state.chain !== opening) return;
-  replace(select('#node', HTMLElement), name && isolated(name));
+  if (!failover) replace(select('#node', HTMLElement), name && isolated(name));
   replace(
     select('#principal', HTMLElement),
     identity && ['logged in as ', isolated(String(identity.principal)), ' · ', tenantsName(identity.tenants)],
@@ -150,12 +159,15 @@ function restart() {
   navigate();
 }
 
-/** Returns the button that leaves a node. `pages.css` shows it while the page has a refusal, or a failed or old proof. */
-function anotherNode() {
+/**
+ * Returns the button that leaves a node whose answers are valid and current, but may be incomplete: no proof shows
+ * whether it's right to withhold a list or a heartbeat. `pages.css` shows the button while the page has such a doubt.
+ * @param {FailoverApi} nodes
+ */
+function anotherNode(nodes) {
   const button = h('button', { type: 'button' }, 'Try another node');
-  button.addEventListener('click', async () => {
-    // The next load reports a local process that has stopped.
-    await ask('node', {}).catch(() => null);
+  button.addEventListener('click', () => {
+    if (nodes.firstNode) nodes.skip(nodes.firstNode, 'refused');
     state.status = null;
     main.focus();
     restart();
@@ -164,6 +176,7 @@ function anotherNode() {
 }
 
 function changeSession() {
+  failover?.reset();
   state.error = null;
   restart();
   if (session) trackUnsettled();
@@ -245,10 +258,45 @@ function foreignNode({ pinned: hash, node_genesis }, failure) {
   ];
 }
 
+/** Names the node in use, and the last one that was skipped. @param {FailoverApi} nodes */
+function showNodes({ firstNode, skipped }) {
+  patch(select('#node', HTMLElement), firstNode && isolated(firstNode));
+  patch(
+    select('#skipped', HTMLElement),
+    skipped && ['skipped ', isolated(skipped.node), ` at ${clock(skipped.at)}: ${SKIP_REASONS[skipped.why]}`],
+  );
+}
+
+/** @param {FailoverApi} nodes */
+function timeNotices({ stoppedAt, clockErrorMs }) {
+  // A screen reader would otherwise announce each new figure.
+  const quiet = (/** @type {string} */ text) => h('p', { 'aria-live': 'off' }, text);
+  const error = `${duration(Math.abs(clockErrorMs))} ${clockErrorMs > 0 ? 'behind' : 'ahead of'}`;
+  return [
+    stoppedAt !== null &&
+      notice(
+        'warning',
+        'No node proves a recent state.',
+        quiet(
+          `The newest is from ${clock(stoppedAt)}, ${relative(stoppedAt)}. The chain has stopped, or the reachable nodes are behind.`,
+        ),
+      ),
+    clockErrorMs !== 0 &&
+      notice(
+        'warning',
+        "This computer's clock is wrong.",
+        quiet(
+          `It is about ${error} the nodes' clocks. Ages are corrected, but time ranges aren't, so set the clock.`,
+        ),
+      ),
+  ];
+}
+
 function showNotices() {
   const { trust, status, linked, error } = state;
   const shownAt = state.open?.view.shownAt ?? null;
   showTrust();
+  if (failover) showNodes(failover);
   const foreign = select('#foreign', HTMLElement);
   foreign.hidden = !trust?.failure;
   select('#pinned', HTMLElement).hidden = !foreign.hidden;
@@ -256,6 +304,7 @@ function showNotices() {
   if (trust?.failure) return patch(select('#notices', HTMLElement));
   patch(
     select('#notices', HTMLElement),
+    failover && timeNotices(failover),
     state.pinnedByLink &&
       notice(
         'neutral',
@@ -463,6 +512,6 @@ addEventListener('storage', ({ key }) => (key === 'cybermesh.genesis' || key ===
 document.addEventListener('visibilitychange', () => document.hidden || checkNode());
 togglePinForm(!pinned());
 showTrust();
-if (isLocal) select('#page', HTMLElement).before(anotherNode());
+if (failover) select('#page', HTMLElement).before(anotherNode(failover));
 if (isLocal) startSession({ api, chain, token, onChange: changeSession });
 else navigate();

@@ -145,12 +145,7 @@ function activity(view, asked, search) {
 function troublesOf(page, found = []) {
   if (!(found instanceof ApiError)) return found;
   return [
-    {
-      tone: 'warning',
-      text: `The state of the ${page} is unknown (${found.code}).`,
-      href: href([page]),
-      isDoubt: true,
-    },
+    { tone: 'warning', text: `The state of the ${page} is unknown (${found.code}).`, href: href([page]) },
   ];
 }
 
@@ -167,7 +162,6 @@ function hiddenRules(pending, rules) {
         tone: 'neutral',
         text: `The node refuses to show you the ${what}.`,
         href: '#/rules',
-        isDoubt: true,
       });
   return found;
 }

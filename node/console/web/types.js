@@ -121,7 +121,7 @@
 
 /** @typedef {import('answers').Subject & {findings: Finding[], evidence: Finding[]}} Explained `evidence` has the first events that the rules cite. */
 
-/** @typedef {{tone: import('./parts.js').Tone, text: string, href: string, isDoubt?: boolean}} Trouble A neutral one names a state that the client may not read. Another node may settle a doubt. */
+/** @typedef {{tone: import('./parts.js').Tone, text: string, href: string, isDoubt?: boolean}} Trouble A neutral one names a state that the client may not read. Another node may settle a doubt, which failover can't detect. */
 
 // The answers below are reported by the node, without proof.
 

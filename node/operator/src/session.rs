@@ -19,7 +19,7 @@ use cybermesh_proto::message::pb::event::v1::{Event, SourceReport};
 use cybermesh_proto::message::source_event;
 use cybermesh_proto::protocol::Protocol;
 use cybermesh_proto::{Code, ItemId, Kid, Outcome};
-use cybermesh_service::Failure;
+use cybermesh_service::{Exit, Failure};
 use futures::StreamExt as _;
 use prost::Message as _;
 
@@ -392,6 +392,20 @@ impl Session {
         while let Some(delivery) = deliveries.next().await {
             let bundle = match delivery {
                 Err(failure) if failure.refusal_code() == Some(Code::EventSeqUsed) => continue,
+                // Other bundles are decided or still on their way.
+                Err(failure) if events.len() > BUNDLE_EVENTS_MAX => {
+                    let what = format!(
+                        "only a part may have taken effect: {} of {} commands are decided, and then {}",
+                        decided.len(),
+                        events.len(),
+                        failure.what
+                    );
+                    return Err(Failure {
+                        exit: Exit::OutcomeUnknown,
+                        what,
+                        ..failure
+                    });
+                }
                 Err(failure) => return Err(failure),
                 Ok(delivered) => delivered,
             };
@@ -416,7 +430,14 @@ impl Session {
             }
             Ok(outcomes)
         };
-        self.cluster.read(query).await
+        self.cluster.read(query).await.map_err(|failure| Failure {
+            exit: Exit::OutcomeUnknown,
+            what: format!(
+                "the commands are decided, but their outcomes are unknown: {}",
+                failure.what
+            ),
+            ..failure
+        })
     }
 }
 

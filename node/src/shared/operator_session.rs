@@ -11,6 +11,7 @@ use cybermesh_service::Failure;
 use super::nodes::NodeArgs;
 use super::outcome;
 use super::passphrase::PassphraseFile;
+use crate::terminal::answer::forget_state_age;
 use crate::terminal::{Answer, progress};
 
 #[derive(clap::Args)]
@@ -75,6 +76,7 @@ impl Operator {
 
 /// Describes an outcome, under the headline `done` if the event was applied.
 pub(crate) fn report(proven: &ProvenItem, done: String) -> Answer {
+    forget_state_age();
     let answer = outcome::describe(proven);
     if !proven.verified.outcome.is_applied() {
         return answer;

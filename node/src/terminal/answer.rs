@@ -386,6 +386,11 @@ pub static IS_LOG: AtomicBool = AtomicBool::new(false);
 /// The age of the state that the command has read, or 0 unless that state is old.
 static STATE_AGE_MS: AtomicU64 = AtomicU64::new(0);
 
+/// Takes the age out of the headline, because a decided command shows that the chain runs again.
+pub fn forget_state_age() {
+    STATE_AGE_MS.store(0, Ordering::Relaxed);
+}
+
 /// Prints a notice of the client: once in a command, or as a line of a daemon's log.
 pub fn print_notice(notice: &Notice) {
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());

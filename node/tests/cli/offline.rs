@@ -434,6 +434,19 @@ fn a_receipt_is_verified_from_the_genesis_hash_alone() {
 }
 
 #[test]
+fn receipt_fails_with_the_keys_of_another_producer() {
+    let home = Home::new();
+    let (_, chain) = with_receipts(&home);
+    home.cli("key create other.key --open-keys").ok();
+
+    let verify = format!("proof verify new.cmr --genesis {chain} --producer other.key.pub");
+    assert_eq!(
+        home.cli(verify).json_exits(6)["code"],
+        "authn.deny.other_key"
+    );
+}
+
+#[test]
 fn an_altered_receipt_is_refused_with_exit_code_6() {
     let home = Home::new();
     let (_, chain) = with_receipts(&home);

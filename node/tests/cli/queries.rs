@@ -75,7 +75,7 @@ async fn an_event_is_sent_explained_and_proven_offline() {
     }
     let why = cli(here, "event show event.bin").ok();
     assert_snapshot!(why.masked(), @"
-    event [ID] ended with event.applied
+    event [ID] ended with event.applied (as of [AGE] ago)
       outcome  event.applied
       meaning  The event was decided and applied.
       height  [N]
@@ -88,6 +88,8 @@ async fn an_event_is_sent_explained_and_proven_offline() {
       claims  the severity fatal, with a confidence of 100 %
       proven  height [N], [TIME] ([AGE] ago)
       weighs  100 % in its subject's score of 100 %
+    --- stderr
+    warning: the newest proven state is from [AGE] ago; the chain may have stopped, see `cybermesh status`
     ");
 
     cli(here, format!("proof save {id} --out event.cmr")).ok();
@@ -411,19 +413,24 @@ async fn without_a_quorum_the_sender_learns_that_the_event_was_accepted() {
     let directory = tempfile::tempdir().unwrap();
     let here = directory.path();
     // The deadline passes while the client tries an unreachable node.
-    let nodes = [vec![endpoint], vec![endpoint_at("127.0.0.1:1"); 9]].concat();
+    let down = Endpoint {
+        name: "node-2".into(),
+        ..endpoint_at("127.0.0.1:1")
+    };
+    let nodes = [vec![endpoint], vec![down; 9]].concat();
     Endpoints::new(node.chain_id(), nodes).write(here).unwrap();
     std::fs::write(here.join("event.bin"), node.event(1).bytes()).unwrap();
     let admitting = tokio::spawn(async move {
         node.admit_only().await;
         node
     });
-    let output = cli(here, "event send event.bin --within 6").exits(3);
+    let output = cli(here, "event send event.bin --within 6").exits(9);
     assert_snapshot!(output.masked(), @"
     --- stderr
-    error: node-1 has accepted [ID], but cannot decide now (sees 2 validators); it may still be applied
-      do  see `cybermesh status`; ask for the outcome later with `cybermesh event show ID`
-    --- exit code 3
+    warning: skipped node-2: node-2 is unreachable: Connection refused (os error 111)
+    error: the outcome is unknown: [ID] may still be applied; node-1 has accepted it, but cannot decide now (sees 2 validators)
+      do  check with `cybermesh event show [ID]` before you repeat the command, and see `cybermesh status`
+    --- exit code 9
     ");
     admitting.await.unwrap();
 }

@@ -9,7 +9,6 @@ use std::time::Duration;
 use cybermesh_api::codec::is_stream;
 use cybermesh_api::status;
 use cybermesh_proto::Code;
-use cybermesh_service::Exit;
 use cybermesh_service::body::read_body;
 use futures::future::BoxFuture;
 use tonic::Status;
@@ -90,7 +89,6 @@ async fn send_once(
     match refusal_code(&response) {
         // A node must not hold a request by refusing each call for its rate.
         Some(Code::ApiRate) => traffic.lock().active_at = None,
-        Some(code) if Exit::of(code) == Exit::Access => traffic.lock().was_denied = true,
         _ => traffic.note_activity(),
     }
     Ok(response)

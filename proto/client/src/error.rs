@@ -151,8 +151,14 @@ impl From<ClientError> for Failure {
             ClientError::Refused { node, refusal } => Self {
                 exit: Exit::of(refusal.code),
                 what: format!("{node} refused the request"),
+                // A node doesn't even show its genesis to an unknown key, so the client can't tell.
+                remedy: (refusal.code == Code::AuthnDenyApiKey).then(|| {
+                    format!(
+                        "{} Or this directory belongs to another cluster.",
+                        refusal.code.remedy()
+                    )
+                }),
                 because: Some(refusal),
-                remedy: None,
             },
             ClientError::InvalidReply { node, refusal } => Self::failed_check(
                 format!("the reply of {node} failed verification and was discarded"),

@@ -233,7 +233,7 @@ impl<'a, A: Fn(usize, Traffic) -> F, F: Future> Race<'a, A, F> {
         }
     }
 
-    /// Demotes the awaited node, unless it is making progress with a request of many calls.
+    /// Demotes the awaited node, or gives it more time if it is making progress with many calls.
     fn on_late(&mut self, now: Instant) {
         self.late_at = None;
         let Some(node) = self.awaited else { return };
@@ -247,7 +247,9 @@ impl<'a, A: Fn(usize, Traffic) -> F, F: Future> Race<'a, A, F> {
         if extended > now {
             self.late_at = Some(extended);
             self.due = self.due.max(Some(extended));
-        } else {
+        }
+        // The caller may give up before the limit, so a trickling node loses its place earlier.
+        if extended <= now || now >= *asked_at + 2 * PATIENCE {
             self.order.demote(node);
         }
     }
@@ -431,7 +433,7 @@ mod tests {
         assert_eq!(*order.lock(), [0, 1, 2]);
 
         // The first second is over, but the 8 s before the next node is asked are not.
-        race.late_at = Some(Instant::now());
+        race.on_late(Instant::now() + PATIENCE);
         assert!(race.next().now_or_never().is_none());
 
         assert_eq!(*order.lock(), [1, 2, 0]);
@@ -470,15 +472,13 @@ mod tests {
         let (asked_at, traffic) = race.open[&0].clone();
         let second = |seconds| asked_at + Duration::from_secs(seconds);
 
-        traffic.lock().active_at = Some(second(3));
-        race.on_late(second(3));
-        assert_eq!(
-            (race.due, order.lock().clone()),
-            (Some(second(4)), vec![0, 1])
-        );
-
-        traffic.lock().active_at = Some(second(8));
-        race.on_late(second(8));
-        assert_eq!(*order.lock(), [1, 0]);
+        let mut active_at = |seconds| {
+            traffic.lock().active_at = Some(second(seconds));
+            race.on_late(second(seconds));
+            (race.due, order.lock()[0])
+        };
+        assert_eq!(active_at(1), (Some(second(2)), 0));
+        assert_eq!(active_at(3), (Some(second(4)), 1));
+        assert_eq!(active_at(8), (Some(second(4)), 1));
     }
 }

@@ -648,7 +648,17 @@ impl Client {
 
     /// Takes the message out of the answer to a raw call.
     pub fn reply_of<T>(&self, answer: Result<tonic::Response<T>, tonic::Status>) -> Result<T> {
-        reply_of(&self.name, answer)
+        let reply = reply_of(&self.name, answer);
+        if reply.as_ref().is_err_and(ClientError::is_denial) {
+            self.note_withheld();
+        }
+        reply
+    }
+
+    /// Notes that the node has withheld something. The query may go on without it, but then needs a
+    /// second node.
+    pub(crate) fn note_withheld(&self) {
+        self.channel.traffic.lock().was_denied = true;
     }
 
     /// Blames this node for a failed check of its reply.

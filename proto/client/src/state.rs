@@ -243,6 +243,9 @@ impl Client {
     ) -> Result<T, Failure> {
         let decision = self.prove(proof.decision.as_ref(), height).await?;
         let rows = self.check(ProvenRows::new(decision, proof))?;
+        if !proof.withheld.is_empty() {
+            self.note_withheld();
+        }
         self.build(rows, build).await
     }
 

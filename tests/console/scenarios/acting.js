@@ -167,14 +167,15 @@ export const tests = {
     }
   },
 
-  async 'a node that withholds a proof prevents no unblock, and the analyst can leave it'() {
+  async 'nodes that withhold a proof prevent no unblock, and the page finds the one that supplies it'() {
     const { cluster, cli, expectBlocked } = await world();
     await cli('rule deny 44.10.0.1 --reason scans');
     await expectBlocked('44.10.0.1', true);
     // This console changes its node. It has another key, because `--code` serves the newest console of a key.
     const tab = await openSession(await startConsole(cluster, '--key', 'bob.key'), '/rules');
-    assert.equal(await tab.button('Try another node').count(), 0);
+    let honest = null;
     await tab.page.route('**/v1/subjects/**', async (route) => {
+      if (route.request().headers()['cybermesh-node'] === honest) return route.continue();
       const json = await cluster.get(
         route
           .request()
@@ -191,11 +192,10 @@ export const tests = {
     await tab.shows('The proof has not arrived', /is blocked\s+as the node reports/);
     await closeDialog(tab);
 
-    await tab.page.unroute('**/v1/subjects/**');
-    const moved = tab.page.waitForResponse('**/local/node');
-    await press(tab.main, 'Try another node');
-    assert.equal((await moved).status(), 200);
+    honest = 'node-3';
+    await tab.visit('/subject/ip/44.10.0.1');
     await tab.proofs('verified').first().waitFor();
+    assert.doesNotMatch(await tab.text(), /The proof has not arrived/);
   },
 
   async 'a late preview is never confirmed, and a double click signs once'() {

@@ -2,6 +2,7 @@
 
 import { once } from 'node:events';
 import { createServer, request } from 'node:http';
+import { Transform } from 'node:stream';
 import { buffer } from 'node:stream/consumers';
 
 /** `loadEvents` counts the streamed events of this type, which `cybermesh bench` sends. */
@@ -9,22 +10,25 @@ const LOAD_TYPE = 'Anomaly.Load.v1';
 const servers = [];
 
 /**
- * Starts a proxy for the node at `target`. A test may set three fields of the result:
+ * Starts a proxy for the node at `target`. A test may set four fields of the result:
  * `redirect(path)` returns the path to ask the node for; `rewrite(answer)` changes the `status`, `headers`, `body` or
- * `json` of an answer to `path`; `isDown` breaks every new connection.
+ * `json` of an answer to `path`; `isDown` breaks every new connection; `isMuted` drops the data of all streams.
+ * `breakStreams()` ends the open ones.
  */
 export async function startProxy(target, extraHeaders = {}) {
   const proxy = {
     redirect: (path) => path,
     rewrite() {},
     isDown: false,
+    isMuted: false,
     requests: [],
     streams: new Set(),
     loadEvents: 0,
+    breakStreams: () => proxy.streams.forEach((stream) => stream.destroy()),
   };
 
   function relayStream(path, from, to) {
-    const stream = { path };
+    const stream = { path, destroy: () => to.destroy() };
     proxy.streams.add(stream);
     to.on('close', () => proxy.streams.delete(stream));
     let rest = '';
@@ -34,7 +38,10 @@ export async function startProxy(target, extraHeaders = {}) {
       proxy.loadEvents += lines.filter((line) => line.includes(LOAD_TYPE)).length;
     });
     to.writeHead(from.statusCode, from.headers).flushHeaders();
-    from.pipe(to);
+    const mute = new Transform({
+      transform: (chunk, _, done) => done(null, proxy.isMuted ? undefined : chunk),
+    });
+    from.pipe(mute).pipe(to);
   }
 
   async function relayAnswer(path, from, to) {

@@ -193,6 +193,10 @@ fn operation() -> Vec<Test> {
                 )])
             },
         ),
+        scenario(&[Cluster], "client-clock", async |plan| {
+            clock_skew::run_for_client(&plan)?;
+            Ok(Vec::<(&str, String)>::new())
+        }),
         scenario(&[Cluster], "clock-skew", async |plan| {
             Ok(vec![("the node reported", clock_skew::run(&plan).await?)])
         }),

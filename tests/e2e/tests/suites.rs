@@ -184,6 +184,7 @@ fn in_browser(tags: &'static [Tag], name: &str, pattern: &str) -> Test {
 fn console() -> Vec<Test> {
     let scenarios = [
         "module", "offline", "pages", "proofs", "input", "failures", "remote", "agents", "analyst",
+        "failover",
     ];
     let mut tests =
         Vec::from(scenarios.map(|name| in_browser(&[Console], name, &format!("^{name}: "))));

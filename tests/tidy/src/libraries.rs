@@ -59,6 +59,8 @@ const RESTRICTIONS: &[Restriction] = &[
         crates: &[
             "cybermesh-service",
             "cybermesh-client",
+            "cybermesh-producer",
+            "cybermesh-operator",
             "cybermesh-agent",
             "cybermesh-auditor",
             "cybermesh-bridge",

@@ -116,8 +116,12 @@ async fn false_positive(
                     .with_exit(Exit::Error);
                 format!("{} {}", outcome.meaning(), outcome.remedy())
             }
-            _ if may_be_pending && session.proposed_by(&proven, &subject).await?.is_some() => {
-                "pending; it needs a second operator".into()
+            Some(words) if may_be_pending => {
+                match hint(session.proposed_by(&proven, &subject)).await {
+                    Some(Some(_)) => "pending; it needs a second operator".into(),
+                    Some(None) => words.into(),
+                    None => "active or pending; see `cybermesh rule list --pending`".into(),
+                }
             }
             Some(words) => words.into(),
         };

@@ -17,6 +17,7 @@ use describe::review;
 
 use super::nodes::NodeArgs;
 use super::passphrase::PassphraseFile;
+use crate::terminal::answer::forget_state_age;
 use crate::terminal::{Answer, progress};
 
 /// The progress of a command that may have submitted its motion.
@@ -88,6 +89,9 @@ impl Signing {
         let stage = motion.advance(cluster, self.within).await?;
         motion.check_outcome(&stage)?;
 
+        if matches!(stage, Stage::Decided(_)) {
+            forget_state_age();
+        }
         let answer = report(&motion, &stage);
         match stage {
             Stage::NeedsSignatures(_) => Ok(self

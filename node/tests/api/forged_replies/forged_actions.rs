@@ -446,9 +446,7 @@ async fn stale_state_gets_no_preview() {
     let desk = Desk::with(now_us() - 600_000_000, &KeyProtection::Unencrypted).await;
     let refusal = desk.preview(deny(ADDRESS)).await;
     assert!(
-        refusal["detail"]
-            .to_string()
-            .contains("proof that is recent"),
+        refusal["detail"].to_string().contains("a recent proof"),
         "{refusal}"
     );
     assert!(!refusal.to_string().contains("--"), "{refusal}");

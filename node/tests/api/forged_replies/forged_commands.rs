@@ -39,10 +39,12 @@ async fn rule_explain_reads_one_height_while_the_chain_advances() {
     let output = cli(&directory, line).run_async().await;
     assert!(output.stdout.contains("height 1,"), "{output:?}");
     assert_snapshot!(output.masked(), @"
-    ip 203.0.113.7 is not blocked
+    ip 203.0.113.7 is not blocked (as of [AGE] ago)
       because  no operator and no policy blocks the subject now
       proven  height [N], [TIME] ([AGE] ago)
       complete for  every tenant
+    --- stderr
+    warning: the newest proven state is from [AGE] ago; the chain may have stopped, see `cybermesh status`
     ");
 }
 
@@ -64,6 +66,7 @@ async fn snapshot_with_a_forged_row_is_not_saved() {
     );
     assert_snapshot!(cli(&directory, line).run_async().await.masked(), @"
     --- stderr
+    warning: the newest proven state is from [AGE] ago; the chain may have stopped, see `cybermesh status`
     error: the reply of 127.0.0.1:[PORT] failed verification and was discarded
       code  snapshot.false (490)
       meaning  A piece of a snapshot does not match its certified decision, or does not answer the request.
@@ -87,12 +90,10 @@ async fn node_that_lies_about_a_used_number_gets_only_one_signed_command() {
     let line = "rule deny 198.51.100.7 --reason test --key own.key --passphrase-file words";
     assert_snapshot!(cli(&home, line).run_async().await.masked(), @"
     --- stderr
-    error: node-1 refused the request
-      code  event.seq_used (2)
-      meaning  The event's sequence number is already used in its stream, either by this event or too long ago to compare.
-      because  made up
-      do  If the event was sent twice, no action is needed. A producer that lost its counter must continue above its highest seq.
-    --- exit code 1
+    warning: the newest proven state is from [AGE] ago; the chain may have stopped, see `cybermesh status`
+    error: the outcome is unknown: [ID] may still be applied; nodes call its number used, but prove nothing
+      do  check with `cybermesh event show [ID]` before you repeat the command, and see `cybermesh status`
+    --- exit code 9
     ");
     assert_eq!(proxied.withheld.lock().unwrap().len(), 1);
 }

@@ -34,7 +34,7 @@ async fn event_list_refuses_a_forged_field() {
         command.run_async().await
     };
     assert_snapshot!(list(|_| {}).await.masked(), @"
-    3 events, newest first
+    3 events, newest first (as of [AGE] ago)
       proven  each event, with its time, producer and outcome
       completeness  reported by 127.0.0.1:[PORT] and not verified, up to height [N], [TIME]
 
@@ -42,6 +42,8 @@ async fn event_list_refuses_a_forged_field() {
       [TIME]  sensor-12, key det-1  ip 203.0.113.7  fatal  Anomaly.Detected.v1  –  event.applied  case-3  [ID]
       [TIME]  sensor-12, key det-1  ip 203.0.113.7  fatal  Anomaly.Detected.v1  –  event.applied  case-2  [ID]
       [TIME]  sensor-12, key det-1  ip 203.0.113.7  fatal  Anomaly.Detected.v1  –  event.applied  case-1  [ID]
+    --- stderr
+    warning: the newest proven state is from [AGE] ago; the chain may have stopped, see `cybermesh status`
     ");
 
     let forgeries: [fn(&mut [pb::Item]); 6] = [

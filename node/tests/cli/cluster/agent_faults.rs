@@ -155,7 +155,7 @@ fn agent_keeps_its_rules_and_leaves_a_node_that_lies_or_falls_silent() {
         (4, Fault::AddsRule, "state_proof.root"),
         (5, Fault::HidesScope, "state_proof.form"),
         (6, Fault::OldProof, "node.old_proof"),
-        (7, Fault::Silent, "node.silent"),
+        (7, Fault::Silent, "node.old_proof"),
     ] {
         let (logged, (liar, proxy)) = (site.read("fra.log").len(), site.followed());
         let address = format!("198.51.{number}.1");

@@ -92,6 +92,7 @@ impl Cluster {
             // The quorum shrinks to fit a short list of nodes, so the chain's own f is checked as
             // well.
             if reached.len() >= self.quorums().honest && reached.len() > self.known().faults {
+                for node in race.silent() { self.skip_silent(node); }
                 return;
             }
         }
@@ -280,7 +281,7 @@ fn vote_of_outcome(id: ItemId, outcome: Outcome) -> Vote<()> {
     }
 }
 
-/// Returns whether the node's pool, or the producer's share of it, has no room.
+/// Returns whether the node's pool, or the producer's share of it, is full.
 const fn is_pool_full(code: Code) -> bool {
     matches!(code, Code::MempoolFull | Code::MempoolShare)
 }

@@ -69,7 +69,7 @@ impl fmt::Display for Notice {
             ),
             Self::Old { age_ms } => write!(
                 formatter,
-                "the newest proven state is {} old; the chain may have stopped, see `cybermesh status`",
+                "the newest proven state is from {} ago; the chain may have stopped, see `cybermesh status`",
                 whole_seconds(*age_ms)
             ),
             Self::Clock { ahead_ms } => write!(

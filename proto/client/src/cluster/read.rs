@@ -50,7 +50,7 @@ impl Cluster {
     }
 
     /// Works like [`Self::read`], but always takes the newest of n − f answers, so that the result
-    /// depends neither on one node's word nor on the local clock.
+    /// depends neither on a single node nor on the local clock.
     pub async fn read_newest<T, F>(&self, query: impl Fn(Client) -> F) -> Result<T, Failure>
     where
         F: Future<Output = Result<T, Failure>>,
@@ -74,7 +74,7 @@ impl Cluster {
         }
     }
 
-    /// Reads the answer to a question. A list is whole.
+    /// Sends a query of the service `Query`, and fetches all pages of a list.
     pub async fn ask<Q: Question>(&self, question: Q) -> Result<Q::Answer, Failure> {
         self.read(async |mut client| client.ask_all(question.clone()).await)
             .await
@@ -246,7 +246,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the index of the result that stands, and remembers its state.
+    /// Returns the index of the winning result, and remembers its state.
     fn accept(&self, verdict: Verdict, floor: Position) -> Result<usize, Failure> {
         let winner = verdict.winner?;
         let position = verdict.position.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Decides when a read has heard enough, and which reply stands (ADR 0089). This is pure logic:
+//! Decides when a read has enough replies, and which one wins (ADR 0089). This is pure logic:
 //! `read.rs` queries the nodes, and keeps their results.
 
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::ClientError;
 use crate::race::PATIENCE;
 use crate::traffic::Position;
 
-/// One node's word is enough for a state of up to 15 s ago. An idle chain makes a block every 10 s.
+/// A single node's answer is enough for a state of up to 15 s ago. An idle chain makes a block every 10 s.
 pub const AGE_MS_MAX: u64 = 15_000;
 /// A state that a quorum confirms is old after 30 s. An idle chain with a failed leader pauses for
 /// up to 25 s.
@@ -88,7 +88,7 @@ pub(super) enum Step {
 /// The end of a read.
 #[derive(Debug)]
 pub(super) struct Verdict {
-    /// The index of the reply that stands, in the order of arrival, or the error of the read.
+    /// The index of the winning reply, in the order of arrival, or the error of the read.
     pub(super) winner: Result<usize, Failure>,
     /// The state of that reply.
     pub(super) position: Option<Position>,
@@ -131,7 +131,11 @@ impl Reading {
             let is_old = position.time_ms.saturating_add(AGE_MS_MAX) < self.began_ms;
             let is_ahead = position.time_ms > now_ms.saturating_add(CLOCK_MS_MAX);
             self.asks_all |= is_old || is_ahead;
-            self.is_fresh = !self.asks_all && position >= self.floor;
+
+            // Withholding has no proof, and can turn "blocked" into "not blocked".
+            let withholders = self.answers().filter(|(_, other)| other.was_denied).count() + 1;
+            let is_credible = !reply.was_denied || withholders >= self.quorums().honest;
+            self.is_fresh = !self.asks_all && position >= self.floor && is_credible;
         }
         self.replies.push(reply);
 
@@ -251,7 +255,8 @@ impl Reading {
         if !reply.is_answer() {
             return reply.failure.clone();
         }
-        if self.is_disputed(reply) {
+        let is_refuted = |fresh: &Reply| self.is_fresh && reply.was_denied && !fresh.was_denied;
+        if self.is_disputed(reply) || self.replies.last().is_some_and(is_refuted) {
             let note = "other nodes show other epochs, or rows that it withholds";
             let refusal = Refusal::new(Code::ApiArgument, note);
             return Some(ClientError::invalid_reply(&reply.node, refusal).into());

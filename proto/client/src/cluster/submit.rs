@@ -139,7 +139,7 @@ impl Cluster {
         self.agree(&self.shared.order, attempt).await.1
     }
 
-    /// Collects votes until one stands, and returns it with the node that cast it last.
+    /// Collects votes until enough agree, and returns it with the node that cast it last.
     pub(super) async fn agree<T, F>(
         &self,
         order: &Order,
@@ -153,9 +153,16 @@ impl Cluster {
         let earlier = self.known().decided;
         let mut race = Race::new(order, attempt).after(earlier);
         let mut votes = Votes::default();
+        let mut undecided = BTreeSet::new();
         loop {
             let (node, vote) = match race.next().await {
                 (node, Ok(vote)) => (node, vote),
+                // If the cluster can't decide, each node says so, and the caller reports that once.
+                (node, Err(ClientError::Undecided { .. })) => {
+                    order.demote(node);
+                    undecided.insert(node);
+                    continue;
+                }
                 (node, Err(error)) => {
                     order.demote(node);
                     self.report_skipped(node, error.into());
@@ -172,7 +179,8 @@ impl Cluster {
                 let name = &self.nodes[contradicted].name;
                 self.report_skipped(contradicted, ClientError::refused(name, why).into());
             }
-            for silent in race.silent() {
+            undecided.remove(&node);
+            for silent in race.silent().into_iter().chain(undecided) {
                 let name = &self.nodes[silent].name;
                 let why = Failure::new(Exit::Unhealthy, format!("{name} gave no outcome in time"));
                 self.report_skipped(silent, why);
@@ -283,15 +291,19 @@ impl Cluster {
         })
     }
 
-    /// Returns the error for a refusal that stands.
+    /// Returns the error for a refusal on which enough nodes agree.
     fn refused(&self, id: ItemId, trail: &Trail, node: usize, refusal: Refusal) -> Failure {
         // The node that has the item may pass it on when the refusal no longer holds. The item
         // may even be the cause, if it has ended this client's access.
         let may_pass = depends_on_state(refusal.code) || refusal.code == Code::QuotaExceeded;
-        match trail.accepted.first_key_value() {
-            Some((holder, _)) if may_pass => {
+        // A silent node would refuse a missing right too, unless it is malicious (ADR 0089).
+        let silent = trail.holders.first().filter(|_| {
+            refusal.code == Code::QuotaExceeded || refusal.code.name().starts_with("authn")
+        });
+        match trail.accepted.keys().next().or(silent) {
+            Some(holder) if may_pass => {
                 let holder = &self.nodes[*holder].name;
-                let cause = format!("{holder} has accepted it, but other nodes refuse it");
+                let cause = format!("{holder} has got it, but other nodes refuse it");
                 Failure {
                     because: Some(refusal),
                     ..unknown_outcome(id, &cause)
@@ -315,12 +327,18 @@ impl Cluster {
             );
         }
 
-        let is_agreed = trail.refusals.len() >= self.quorums().honest;
+        let refusals = || trail.refusals.values();
+        let is_agreed = |refusal: &&ClientError| {
+            let alike = refusals().filter(|other| other.refusal_code() == refusal.refusal_code());
+            alike.count() >= self.quorums().honest
+        };
+        if let Some(refusal) = refusals().find(is_agreed) {
+            return refusal.clone().into();
+        }
         match trail.refusals.pop_first() {
-            Some((_, refusal)) if is_agreed => refusal.into(),
-            // The one node that has refused the item may be lying, and may have kept it.
+            // A node that is alone with its refusal may be lying, and may have kept the item.
             Some((_, refusal)) => {
-                unknown_outcome(id, &format!("no other node has replied, and {refusal}"))
+                unknown_outcome(id, &format!("no other node confirms that {refusal}"))
             }
             None => {
                 let silence = ClientError::unreachable("the cluster", "no node has answered");

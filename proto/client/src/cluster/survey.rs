@@ -150,7 +150,7 @@ async fn status_of(mut client: Client) -> Result<NodeStatus> {
     })
 }
 
-/// Returns the time limit of a question to all nodes, after one more answer has arrived. The
+/// Returns the time limit of a query to all nodes, after one more answer has arrived. The
 /// slowest nodes may be the only ones that keep old outcomes, so they get as much time again as
 /// has elapsed.
 fn time_limit(quorums: Quorums, earlier: Duration, answers: usize, elapsed: Duration) -> Duration {

@@ -50,6 +50,8 @@ pub enum Delivery<T> {
 pub struct Vote<T> {
     delivery: Delivery<T>,
     is_proven: bool,
+    /// What an unproven outcome says, if two of them can differ.
+    claim: Vec<Option<Code>>,
 }
 
 impl<T> Vote<T> {
@@ -58,6 +60,7 @@ impl<T> Vote<T> {
         Self {
             delivery: Delivery::Decided(outcome),
             is_proven: true,
+            claim: Vec::new(),
         }
     }
 
@@ -66,6 +69,15 @@ impl<T> Vote<T> {
         Self {
             delivery: Delivery::Decided(outcome),
             is_proven: false,
+            claim: Vec::new(),
+        }
+    }
+
+    /// Works like [`Self::reported`], but agrees only with reports that have the same codes.
+    pub fn reported_with(outcome: T, codes: Vec<Option<Code>>) -> Self {
+        Self {
+            claim: codes,
+            ..Self::reported(outcome)
         }
     }
 
@@ -74,6 +86,7 @@ impl<T> Vote<T> {
         Self {
             delivery: Delivery::Refused(refusal),
             is_proven: false,
+            claim: Vec::new(),
         }
     }
 
@@ -81,10 +94,11 @@ impl<T> Vote<T> {
         Self {
             delivery: Delivery::Busy,
             is_proven: false,
+            claim: Vec::new(),
         }
     }
 
-    /// Returns how many nodes must give this answer before it stands.
+    /// Returns how many nodes must give this answer before it is accepted.
     fn needed(&self, quorums: Quorums) -> usize {
         match &self.delivery {
             _ if self.is_proven => 1,
@@ -173,7 +187,7 @@ impl<T> Delivery<T> {
 }
 
 /// The newest answer of each node about one item.
-pub(super) struct Votes<T>(BTreeMap<usize, Delivery<T>>);
+pub(super) struct Votes<T>(BTreeMap<usize, Vote<T>>);
 
 impl<T> Default for Votes<T> {
     fn default() -> Self {
@@ -182,7 +196,7 @@ impl<T> Default for Votes<T> {
 }
 
 impl<T> Votes<T> {
-    /// Counts an answer, and returns it if it stands.
+    /// Counts an answer, and returns it if enough nodes agree.
     pub(super) fn add(
         &mut self,
         node: usize,
@@ -192,25 +206,29 @@ impl<T> Votes<T> {
         // A node counts once, so a liar cannot reach a quorum by repeating itself.
         self.0.remove(&node);
 
-        let needed = vote.needed(quorums);
-        let mut delivery = vote.delivery;
-        let others = self.0.values().filter(|other| other.agrees_with(&delivery));
-        if others.count() + 1 < needed {
-            self.0.insert(node, delivery);
+        let agrees = |other: &&Vote<T>| {
+            other.delivery.agrees_with(&vote.delivery) && other.claim == vote.claim
+        };
+        if self.0.values().filter(agrees).count() + 1 < vote.needed(quorums) {
+            self.0.insert(node, vote);
             return None;
         }
 
+        let mut delivery = vote.delivery;
         for other in self.0.values() {
-            delivery.merge_advice(other);
+            delivery.merge_advice(&other.delivery);
         }
         Some(delivery)
     }
 
-    /// Returns the nodes whose answers contradict the one that stands, each with its claim.
+    /// Returns the nodes whose answers contradict the accepted one, each with its claim.
     pub(super) fn against(&self, result: &Delivery<T>) -> impl Iterator<Item = (usize, Refusal)> {
-        let contradicted = self.0.iter().filter(|(_, vote)| !vote.agrees_with(result));
+        let contradicted = self
+            .0
+            .iter()
+            .filter(|(_, vote)| !vote.delivery.agrees_with(result));
         contradicted.map(|(node, vote)| {
-            let claim = match vote {
+            let claim = match &vote.delivery {
                 Delivery::Refused(refusal) => refusal.clone(),
                 Delivery::Busy => Refusal::new(Code::MempoolFull, "other nodes have room"),
                 Delivery::Decided(_) => {

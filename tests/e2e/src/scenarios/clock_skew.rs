@@ -2,9 +2,13 @@
 //!
 //! **Checks**: the node reports the skew and is not ready, while the other nodes keep deciding.
 //! With a correct clock, the node becomes ready again.
+//!
+//! A second scenario gives the wrong clock to an operator instead.
 
 use cybermesh_api::pb;
+use cybermesh_harness::Dev;
 
+use crate::error::ensure;
 use crate::faulty_machine::{self, FaultyMachines};
 use crate::load::Load;
 use crate::{Plan, TestCluster, TestError};
@@ -48,4 +52,36 @@ async fn scenario(cluster: &mut TestCluster) -> Result<String, TestError> {
     cluster.start_node(index)?;
     cluster.check_invariants(&load.finish().await?).await?;
     Ok(reason)
+}
+
+/// Runs an operator's commands with a clock that is an hour fast, and then an hour slow. Each must
+/// take effect, and must name the clock.
+pub fn run_for_client(plan: &Plan) -> Result<(), TestError> {
+    let machine = FaultyMachines::new(plan)?;
+    let dev = Dev::start_with("--bus none");
+    for (ahead_s, words) in [
+        ("3600", "ahead of the nodes' clocks"),
+        ("-3600", "behind the nodes' clocks"),
+    ] {
+        for (line, headline) in [
+            (
+                "rule suspend --ttl 1m",
+                "automatic rules and deny lists are suspended",
+            ),
+            ("rule resume", "kill switch lifted"),
+            ("rule deny 203.0.113.1 --reason test", "rule created"),
+            ("rule list", "1 active rule\n"),
+            ("rule lift 203.0.113.1 --reason test", "rule lifted"),
+        ] {
+            let command = dev.cli(line).env("LD_PRELOAD", &machine.library);
+            let output = command.env(faulty_machine::CLOCK, ahead_s).run();
+            let is_right = output.is_ok()
+                && output.stdout.starts_with(headline)
+                && output.stderr.contains(words);
+            ensure(is_right, || {
+                format!("{line}, with a clock that is off by {ahead_s} s: {output:?}")
+            })?;
+        }
+    }
+    Ok(())
 }

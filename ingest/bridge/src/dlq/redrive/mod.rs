@@ -114,6 +114,14 @@ impl Candidate {
 }
 
 impl RedriveResult {
+    fn code(&self) -> Option<Code> {
+        match self {
+            Self::Decided(code) => Some(*code),
+            Self::Failed(failure) => failure.refusal_code(),
+            Self::Ready | Self::NotNeeded | Self::Impossible(_) => None,
+        }
+    }
+
     /// Returns whether a later redrive may succeed.
     fn can_heal(&self) -> bool {
         match self {
@@ -304,7 +312,8 @@ async fn vote(
     Ok(if results.iter().all(is_applied) {
         Vote::proven(results)
     } else {
-        Vote::reported(results)
+        let codes = results.iter().map(RedriveResult::code).collect();
+        Vote::reported_with(results, codes)
     })
 }
 

@@ -336,7 +336,9 @@ impl Plan {
             tenant: session.scope.clone(),
             ..Default::default()
         };
-        match hint(session.cluster.ask(question)).await {
+        // A slow first node must not hold up the preview of the kill switch.
+        let agents = session.read(async |mut client| client.ask_all(question.clone()).await);
+        match hint(agents).await {
             Some(pb::AgentList { agents, .. }) => {
                 let names: Vec<_> = agents
                     .iter()

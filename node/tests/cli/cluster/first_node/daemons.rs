@@ -63,7 +63,7 @@ pub fn agent(site: &Site) {
 
 /// Follows four logs. Their streams begin at four different nodes.
 pub fn gateway(site: &Site) {
-    let mut line = "gateway --key producers/edge-4.key".to_owned();
+    let mut line = "gateway --key producers/edge-1.key".to_owned();
     for number in 0..4 {
         fs::write(site.dev.path(&format!("auth-{number}.log")), "").unwrap();
         line += &format!(" --sshd auth-{number}.log");
@@ -75,7 +75,7 @@ pub fn gateway(site: &Site) {
         let log = site.dev.path(&format!("auth-{number}.log"));
         fs::write(log, super::failed_login(&format!("198.51.100.6{number}"))).unwrap();
     }
-    site.cli("event list --producer edge-4 --type Login.Fail.v1")
+    site.cli("event list --producer edge-1 --type Login.Fail.v1")
         .until(|output| output.stdout.starts_with("4 events"));
     expect_skipped(site, &mut gateway, "node_failed");
 }

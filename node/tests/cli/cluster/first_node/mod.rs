@@ -2,6 +2,7 @@
 //! `commands.txt` has the commands, and the results that they have on a healthy cluster.
 
 mod daemons;
+mod messages;
 mod proxy;
 mod table;
 
@@ -16,6 +17,7 @@ use cybermesh_kafka::source::Record;
 use cybermesh_kafka::{Connection, EmbeddedBroker, Sender};
 use cybermesh_server::home::Home;
 use cybermesh_service::time::{ms_from_rfc3339, now_ms, utc_from_ms};
+use cybermesh_stores::persons::{PersonSettings, PersonStore};
 use rustix::process::{Pid, kill_process};
 use serde_json::json;
 use tokio::runtime::Runtime;
@@ -79,13 +81,12 @@ impl Site {
             .govern("key register bob.key.pub --tenant acme --owner bob --type Rule.*");
         self.dev.govern("gov set approvals=2");
         self.dev.cli("rule deny 203.0.113.9 --reason before").ok();
-        self.dev
-            .cli("rule deny person:alice --kind user --persons persons --reason before")
-            .ok();
+        let persons = PersonStore::open(&PersonSettings::default(), &self.dev.path("")).unwrap();
+        persons.secrets("acme", &["alice".into()]).unwrap();
 
         let finding = json!({
             "network": "cybermesh", "tenant": "acme", "seq": 1, "type": "Anomaly.Found.v1",
-            "entity_kind": "ip", "entity_value": "198.51.100.7", "payload_text": "secret",
+            "entity_kind": "ip", "entity_value": "198.51.100.7", "payload_text": "secret", "confidence": 0.1, "severity_id": 1,
         });
         for (file, text) in [
             ("feed.txt", "203.0.113.200\n"),

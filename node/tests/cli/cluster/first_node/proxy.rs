@@ -2,6 +2,7 @@
 //! client only finds the fault in the middle of its query.
 
 use std::future::{pending, poll_fn};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use axum::Router;
@@ -34,6 +35,8 @@ pub struct Proxy {
     /// The node, with the addresses of the proxy.
     pub endpoint: Endpoint,
     pub fault: Arc<Mutex<Fault>>,
+    /// The number of gRPC calls so far.
+    pub calls: Arc<AtomicUsize>,
     channel: Channel,
     http: String,
 }
@@ -51,6 +54,7 @@ impl Proxy {
                 ..node.clone()
             },
             fault: Arc::new(Mutex::new(Fault::None)),
+            calls: Arc::default(),
             channel: Channel::from_shared(format!("http://{}", node.grpc))
                 .unwrap()
                 .connect_lazy(),
@@ -78,6 +82,7 @@ fn denial() -> Refusal {
 }
 
 async fn call(State(mut proxy): State<Proxy>, request: Request) -> Response {
+    proxy.calls.fetch_add(1, Ordering::Relaxed);
     let method = request.uri().path().rsplit('/').next().unwrap().to_owned();
     let is_corrupt = match proxy.fault() {
         _ if method == "Genesis" => false,
@@ -114,6 +119,7 @@ async fn request(State(proxy): State<Proxy>, request: Request) -> Response {
     match proxy.fault() {
         Fault::Silent => pending().await,
         Fault::Refusing => Problem::from(denial()).into_response(),
+        // Only the pages verify what comes over HTTP, so tests/console corrupts those replies.
         _ => {
             let response = Channels::default()
                 .request("node-1", &proxy.http, request)

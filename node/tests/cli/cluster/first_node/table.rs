@@ -1,11 +1,17 @@
 //! Reads `commands.txt`, and runs its scripts.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use cybermesh_harness::TWO_KEYS;
 use regex::Regex;
 
 use super::{Fault, Site};
+
+static TABLE: LazyLock<String> = LazyLock::new(|| {
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cli/cluster/first_node");
+    std::fs::read_to_string(format!("{directory}/commands.txt")).unwrap()
+});
 
 /// One command with its expected results.
 pub struct Row {
@@ -16,7 +22,7 @@ pub struct Row {
 
 /// Returns the paragraphs of the table.
 pub fn scripts() -> Vec<Vec<Row>> {
-    let paragraphs = include_str!("commands.txt").split("\n\n").skip(1);
+    let paragraphs = TABLE.split("\n\n").skip(1);
     let script = |text: &'static str| text[2..].split("\n$ ").map(Row::parse).collect();
     paragraphs.map(script).collect()
 }

@@ -1,4 +1,4 @@
-//! Feeds the replies of four nodes to a read, and checks which one stands.
+//! Feeds the replies of four nodes to a read, and checks which one wins.
 
 use cybermesh_proto::{DecisionHash, Digest, Epoch, Height};
 
@@ -230,6 +230,22 @@ fn node_that_withholds_rows_loses_to_two_that_show_them() {
         answer(1),
     ]);
     assert_eq!((read.winner(), read.skipped()), (Ok(1), vec![0]));
+}
+
+#[test]
+fn answer_that_withholds_rows_needs_a_second_node() {
+    let partial = Reply {
+        was_denied: true,
+        ..answer(0)
+    };
+    for (second, skipped) in [(answer(0), vec![0]), (partial.clone(), vec![])] {
+        let mut read = Read::new();
+        assert_eq!(
+            read.gets([partial.clone(), second]),
+            [Step::AskNext, Step::Finish]
+        );
+        assert_eq!((read.winner(), read.skipped()), (Ok(1), skipped));
+    }
 }
 
 #[test]

@@ -79,6 +79,24 @@ fn different_answers_do_not_add_up() {
 }
 
 #[test]
+fn last_voter_cannot_replace_the_reported_codes() {
+    let report = |name, code| Vote::reported_with(name, vec![Some(code)]);
+    let mut votes = Votes::default();
+    assert_eq!(
+        votes.add(0, report("honest", Code::RedriveAttempt), OF_FOUR),
+        None
+    );
+    assert_eq!(
+        votes.add(1, report("liar", Code::RedriveRejected), OF_FOUR),
+        None
+    );
+    assert_eq!(
+        votes.add(2, report("honest", Code::RedriveAttempt), OF_FOUR),
+        Some(Delivery::Decided("honest"))
+    );
+}
+
+#[test]
 fn node_counts_once_with_its_newest_answer() {
     let mut votes = Votes::default();
     assert_eq!(votes.add(0, refused(Code::QuotaExceeded), OF_FOUR), None);
