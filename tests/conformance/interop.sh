@@ -48,6 +48,14 @@ for level in 44 65 87; do
         expect 6 "altered, refused by Python" in_python verify-event "altered-$by.bin" --key "$level.key.pub"
     done
 done
+
+# The first vector is the valid receipt of an event that none of these keys has signed.
+chain=$("$python" -c 'import json, sys
+case = json.load(open(sys.argv[1]))["cases"][0]
+open("event.cmr", "wb").write(bytes.fromhex(case["bytes"]))
+print(case["chain"])' "$kit/../../proto/vectors/receipt.json")
+expect 0 'a receipt, accepted by Python' in_python verify-receipt event.cmr --genesis "$chain"
+expect 6 'but not for another producer' in_python verify-receipt event.cmr --genesis "$chain" --producer 44.key.pub
 mkdir tokens && echo "directories.tokendir = $work/tokens" >softhsm2.conf
 export SOFTHSM2_CONF=$work/softhsm2.conf
 expect 0 'a token of SoftHSM' softhsm2-util --init-token --free --label test --pin "$(cat passphrase)" --so-pin officer

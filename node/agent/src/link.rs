@@ -99,8 +99,6 @@ struct Visit {
     stream: AgentStream,
     deadline: Deadline,
     progress: watch::Sender<Progress>,
-    /// The time of the first fresh proof.
-    fresh_since: Option<Instant>,
 }
 
 /// How far a stream has come.
@@ -108,6 +106,8 @@ struct Visit {
 struct Progress {
     /// The time of the newest decision with which a round has begun.
     proof_ms: u64,
+    /// The height of that decision.
+    height: u64,
     /// The time that the downloads of this round have earned.
     download_ms: u64,
 }
@@ -162,8 +162,8 @@ pub(crate) struct Link {
     follower: Follower,
     epochs: EpochMemory,
     reporter: Reporter,
-    /// Whether the present node has sent fresh proofs for a while.
-    has_served: bool,
+    /// The time of the present node's first fresh proof.
+    fresh_since: Option<Instant>,
 }
 
 impl Link {
@@ -188,7 +188,7 @@ impl Link {
             follower,
             epochs,
             reporter,
-            has_served: false,
+            fresh_since: None,
         })
     }
 
@@ -206,7 +206,11 @@ impl Link {
             must_enrol = failure.refusal_code() == Some(Code::AgentUnknown);
 
             failures += 1;
-            if std::mem::take(&mut self.has_served) {
+            if self
+                .fresh_since
+                .take()
+                .is_some_and(|since| since.elapsed() >= GRACE)
+            {
                 (backoff, pause, failures) = (Backoff::default(), GRACE, 1);
             }
             // The end of an outage should show at once. Refusals and lies cost more to repeat.
@@ -244,12 +248,16 @@ impl Link {
         let node = opened.client.name().to_owned();
         let (progress, watched) = watch::channel(Progress {
             proof_ms: opened.decision.time_us.ms(),
+            height: opened.decision.height.get(),
             download_ms: 0,
         });
-        let cluster = self.cluster.clone();
+        let mut others = self.cluster.preferred_nodes();
+        others.retain(|other| other.name != node);
+        let others = self.cluster.with_nodes(others).on_notice(Notice::log);
+        let path = self.member.membership.path.clone();
         let failure = tokio::select! {
             Err(error) = self.follow(opened, progress) => error.into(),
-            lag_ms = until_behind(&cluster, watched) => behind(&node, lag_ms),
+            lag_ms = until_behind(&others, &path, watched) => behind(&node, lag_ms),
         };
         self.cluster.demote(&node);
         self.reporter.disconnected(&node, &failure);
@@ -302,7 +310,6 @@ impl Link {
             stream: opened.stream,
             deadline: Deadline::start(),
             progress,
-            fresh_since: None,
         };
         if let Some(status) = &opened.status {
             self.on_status(status);
@@ -352,10 +359,10 @@ impl Link {
 
     fn begin_round(&mut self, visit: &Visit, decision: &Decision) -> Result<(), ClientError> {
         visit.client.check(self.follower.begin(decision))?;
-        let proof_ms = decision.time_us.ms();
-        visit
-            .progress
-            .send_modify(|progress| progress.proof_ms = proof_ms);
+        visit.progress.send_modify(|progress| {
+            progress.proof_ms = decision.time_us.ms();
+            progress.height = decision.height.get();
+        });
         Ok(())
     }
 
@@ -387,11 +394,9 @@ impl Link {
             followed.problem = freshness.as_ref().err().map(Refusal::to_string);
         });
 
-        if freshness.is_ok() {
-            if visit.fresh_since.is_none() {
-                tracing::info!(event = "agent_follows", node = visit.client.name(), height);
-            }
-            self.has_served = visit.fresh_since.get_or_insert_with(Instant::now).elapsed() >= GRACE;
+        if freshness.is_ok() && self.fresh_since.is_none() {
+            tracing::info!(event = "agent_follows", node = visit.client.name(), height);
+            self.fresh_since = Some(Instant::now());
         }
         Ok(())
     }
@@ -427,10 +432,10 @@ async fn first_proof(
     }
 }
 
-/// Waits until the cluster proves a height that the stream should have sent, and returns the lag.
+/// Waits until another node proves a height that the stream should have sent, and returns the lag.
 /// A stream that is cut off looks like a stopped chain, so the agent compares whenever its proof is
 /// over 15 s old.
-async fn until_behind(cluster: &Cluster, progress: watch::Receiver<Progress>) -> u64 {
+async fn until_behind(others: &Cluster, path: &str, progress: watch::Receiver<Progress>) -> u64 {
     let mut pause = GRACE;
     loop {
         let proof_ms = progress.borrow().proof_ms;
@@ -443,10 +448,14 @@ async fn until_behind(cluster: &Cluster, progress: watch::Receiver<Progress>) ->
             }
         }
 
-        // The followed node could show a current state here, and still hold the stream back. That
-        // proves its lag all the same.
-        let newest =
-            cluster.read(|mut client: Client| async move { Ok(client.newest_decision().await?) });
+        // An agent may not read a node's status, so it opens a stream just for its first proof.
+        let height = progress.borrow().height;
+        let newest = others.read(|mut client: Client| async move {
+            let opened = timeout(OPEN_TIMEOUT, first_proof(&mut client, path, height)).await;
+            Ok(opened
+                .map_err(|_| silent(&client, "the stream did not open in time"))??
+                .decision)
+        });
         let newest_ms = newest.await.map_or(0, |newest| newest.time_us.ms());
         let lag_ms = || progress.borrow().lag_ms(newest_ms);
         if lag_ms().is_some() {
@@ -541,6 +550,7 @@ mod tests {
         let lag_ms = |newest_ms, download_ms| {
             Progress {
                 proof_ms: 1000,
+                height: 1,
                 download_ms,
             }
             .lag_ms(newest_ms)

@@ -289,7 +289,7 @@ impl Answer {
             age_ms => format!(
                 "{} (as of {} ago)",
                 printable(&self.headline),
-                format_duration(age_ms / 1000 * 1000)
+                format_duration(age_ms.saturating_add(500) / 1000 * 1000)
             ),
         };
         let headline = screen.paint(&headline, style.bold());

@@ -48,11 +48,20 @@ pub(super) fn assert_denied(command: &Cli, code: &str) {
 #[test]
 fn directory_of_an_earlier_cluster_is_called_that() {
     let (earlier, running) = (cluster_with_tls(), cluster_with_tls());
-    fs::copy(running.path("endpoints.json"), earlier.path("endpoints.json")).unwrap();
+    fs::copy(
+        running.path("endpoints.json"),
+        earlier.path("endpoints.json"),
+    )
+    .unwrap();
 
     // The genesis hash is right, so only the CA can tell.
     let output = earlier.cli("rule list").exits(6);
-    assert!(output.stderr.starts_with("error: this directory belongs to another cluster"), "{output:?}");
+    assert!(
+        output
+            .stderr
+            .starts_with("error: this directory belongs to another cluster"),
+        "{output:?}"
+    );
 }
 
 #[test]

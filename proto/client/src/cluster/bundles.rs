@@ -92,7 +92,9 @@ impl Cluster {
             // The quorum shrinks to fit a short list of nodes, so the chain's own f is checked as
             // well.
             if reached.len() >= self.quorums().honest && reached.len() > self.known().faults {
-                for node in race.silent() { self.skip_silent(node); }
+                for node in race.silent() {
+                    self.skip_silent(node);
+                }
                 return;
             }
         }

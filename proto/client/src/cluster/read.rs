@@ -316,6 +316,7 @@ impl Cluster {
         if is_undated
             && failure.as_ref().is_none_or(is_orderly)
             && let Err(error) = Box::pin(client.status()).await
+            && !failure.as_ref().is_some_and(is_refusal)
         {
             failure = Some(error.into());
         }

@@ -63,12 +63,17 @@ pub fn agent(site: &Site) {
 
 /// Follows four logs. Their streams begin at four different nodes.
 pub fn gateway(site: &Site) {
-    let mut line = "gateway --key producers/edge-1.key".to_owned();
+    let mut settings = "network = 'cybermesh'\ntenant = 'acme'\n".to_owned();
     for number in 0..4 {
         fs::write(site.dev.path(&format!("auth-{number}.log")), "").unwrap();
-        line += &format!(" --sshd auth-{number}.log");
+        settings += &format!(
+            "[[source]]\nfile = 'auth-{number}.log'\npreset = 'sshd'\nbegin = 'oldest'\nnumber = 1{number}\n"
+        );
     }
-    let mut gateway = site.cli(line).spawn();
+    fs::write(site.dev.path("gateway.toml"), settings).unwrap();
+    let mut gateway = site
+        .cli("gateway --config gateway.toml --key producers/edge-1.key")
+        .spawn();
     gateway.until_logged("gateway_started");
 
     for number in 0..4 {
