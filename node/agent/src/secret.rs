@@ -48,7 +48,7 @@ impl SecretKey {
         })
     }
 
-    /// Parses the output of [`Self::to_hex`].
+    /// Parses a secret in hexadecimal.
     pub fn from_hex(text: &str) -> Option<Self> {
         let mut secret = Zeroizing::new([0; 32]);
         hex::decode_to_slice(text, secret.as_mut()).ok()?;
