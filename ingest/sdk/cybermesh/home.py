@@ -59,6 +59,15 @@ class Home:
         self.patience_s: float = PATIENCE_S
         self._producer = endpoints.get("producer")
 
+    def _kafka(self) -> dict[str, object]:
+        # Without an address, the Kafka client would only log a warning and wait.
+        if not self.kafka["bootstrap.servers"]:
+            raise OSError(
+                f"{self.directory / 'endpoints.json'} lists no Kafka brokers; start the cluster with Kafka,"
+                ' or pass kafka={"bootstrap.servers": …}'
+            )
+        return self.kafka
+
     def producer(
         self,
         topic: str = "ai.anomalies.v1",
@@ -84,7 +93,7 @@ class Home:
         )
         defaults, size = {"network": genesis.network, "tenant": tenant}, genesis.event_bytes
         return SignedProducer(
-            self.kafka,
+            self._kafka(),
             topic,
             keys,
             Seqs(key + ".seqs"),
@@ -139,7 +148,7 @@ class Home:
         cluster = Cluster(
             self.nodes, self.tls, self.token, self.chain, KnownEpochs(genesis.committee, [], None)
         )
-        return Follower(genesis, topic, self.kafka, cluster, self.patience_s)
+        return Follower(genesis, topic, self._kafka(), cluster, self.patience_s)
 
 
 def _tls(directory: Path) -> ssl.SSLContext:

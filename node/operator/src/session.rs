@@ -29,6 +29,9 @@ pub const OPERATOR_STREAM: u32 = cybermesh_model::rows::FIRST_RESERVED_STREAM;
 /// Maximum number of sequence numbers tried for one event. Up to 8 commands can therefore use one
 /// key concurrently.
 const ATTEMPTS_MAX: u32 = 8;
+/// During an outage, a command skips up to 16 million numbers at random. Even a large list import
+/// that is still waiting then hardly ever has its number.
+const GAP_MAX: u32 = 1 << 24;
 /// The nodes get 10 s to certify a block that one of them has executed.
 const LAG_MS: u32 = 10_000;
 /// 4 bundles in flight keep the nodes busy. With more, a slow cluster would get each bundle through
@@ -207,6 +210,13 @@ impl Session {
 
     /// Sends an event until it has an outcome.
     pub async fn decide(&mut self, event: Event) -> Result<ProvenItem, Failure> {
+        // A stopped chain doesn't show the numbers of the commands that wait in its mempools. With
+        // the next number, this command would lose to one of them after its sender has given up.
+        if self.cluster.may_have_stopped() {
+            let gap = getrandom::u32().unwrap_or_default() % GAP_MAX;
+            self.seq = self.seq.saturating_add(u64::from(gap) + 1);
+        }
+
         let mut attempts = 1;
         loop {
             let bundle = self.sign(std::slice::from_ref(&event))?;

@@ -3,7 +3,7 @@
 //!
 //! ```
 //! let json = br#"{"type": "Anomaly.Detected.v1", "entity_kind": "ip", "entity_value": "203.0.113.7", "confidence": 0.93}"#;
-//! let draft = crate::Draft::parse(json)?.of_tenant("cybermesh", "acme")?;
+//! let draft = cybermesh_producer::Draft::parse(json)?.of_tenant("cybermesh", "acme")?;
 //! assert_eq!(draft.into_event(1_800_000_000_000).confidence_bp, 9300);
 //! # Ok::<(), cybermesh_service::Failure>(())
 //! ```

@@ -5,7 +5,9 @@
 //! start. A running node checks itself, and the command reads the results from `/v1/health` on the
 //! admin port. A node that is not ready always fails, as with `--ready`.
 
+use std::net::TcpStream;
 use std::path::Path;
+use std::time::Duration;
 
 use cybermesh_answers::plural;
 use cybermesh_local::admin;
@@ -19,6 +21,9 @@ use crate::terminal::Answer;
 
 /// This command repeats the checks of the settings, the genesis and the keys.
 const CHECK_HOME: &str = "cybermesh node config --check --home {home}";
+
+/// The admin port is on this machine, so a second is plenty.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The part of `/v1/health` that the command prints.
 #[derive(Deserialize)]
@@ -41,8 +46,12 @@ pub(super) fn examine(directory: &Path) -> Answer {
 }
 
 fn run_checks(home: &Home) -> Vec<Check> {
-    let Ok(body) = admin::get(home.config.admin.listen, "/v1/health") else {
-        return check_stopped(home);
+    let address = home.config.admin.listen;
+    let body = match admin::get(address, "/v1/health") {
+        Ok(body) => body,
+        // The kernel still accepts connections for a process that hangs.
+        Err(_) if TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok() => String::new(),
+        Err(_) => return check_stopped(home),
     };
     match serde_json::from_str::<Reported>(&body) {
         Ok(reported) => reported.checks,

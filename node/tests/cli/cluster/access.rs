@@ -311,7 +311,7 @@ fn client_that_replaces_its_own_key_keeps_the_new_one(cluster: &Cluster) {
     // The old key usually cannot read the outcome of its own replacement.
     let line = format!("auth renew ops --out ops-2 --token-file ops/client.token {TWO_KEYS}");
     let output = cluster.cli(line).run();
-    assert!(matches!(output.code, Some(0 | 3)), "{output:?}");
+    assert!(matches!(output.code, Some(0 | 9)), "{output:?}");
     cluster
         .cli("auth list --token-file ops-2/client.token")
         .ok();
@@ -566,7 +566,7 @@ fn quorum_repairs_the_lockout_of_all_clients(cluster: &mut Cluster) {
                 "auth revoke {principal} --token-file ops-2/client.token {ONE_KEY}"
             ))
             .run();
-        assert!(matches!(output.code, Some(0 | 3)), "{output:?}");
+        assert!(matches!(output.code, Some(0 | 9)), "{output:?}");
     }
     cluster
         .cli(format!(

@@ -94,6 +94,8 @@ struct Known {
     faults: usize,
     /// The error of the local clock, as far as the nodes agree on it.
     clock_ahead_ms: i64,
+    /// Whether the last read has found an old state, or no quorum.
+    may_have_stopped: bool,
     /// The times of the newest item that a block has decided. Refusals are quick even under
     /// overload.
     decided: Option<RoundTrip>,
@@ -208,6 +210,12 @@ impl Cluster {
         let known = self.known();
         let corrected_ms = now_ms().saturating_sub_signed(known.clock_ahead_ms.max(0));
         corrected_ms.max(known.position.time_ms)
+    }
+
+    /// Returns whether the last read suggests that the chain has stopped. The nodes may then hold
+    /// items that no state shows yet.
+    pub fn may_have_stopped(&self) -> bool {
+        self.known().may_have_stopped
     }
 
     /// Moves a node to the end of the order, and reports why. This is for a fault that shows only

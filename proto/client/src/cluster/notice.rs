@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use cybermesh_proto::ItemId;
 use cybermesh_service::Failure;
 use cybermesh_service::logs::shortened;
 use cybermesh_service::time::format_duration;
@@ -18,6 +19,13 @@ pub enum Notice {
     },
     /// A read has failed on all nodes, and the client tries again.
     Retrying(Failure),
+    /// A node has accepted an item but can't decide it, and the client keeps waiting.
+    Undecided {
+        /// The item's id, with which the user can look it up after interrupting the wait.
+        id: ItemId,
+        /// The node's reason.
+        why: String,
+    },
     /// The newest answer that any node could prove is old.
     Old {
         /// The age of the answer.
@@ -36,6 +44,7 @@ impl Notice {
         match self {
             Self::Skipped { node, .. } => format!("node {node}"),
             Self::Retrying(_) => "retry".into(),
+            Self::Undecided { .. } => "undecided".into(),
             Self::Old { .. } => "age".into(),
             Self::Clock { .. } => "clock".into(),
         }
@@ -49,6 +58,9 @@ impl Notice {
             }
             Self::Retrying(why) => {
                 tracing::warn!(event = "node_failed", node = "all", error = %why)
+            }
+            Self::Undecided { .. } => {
+                tracing::warn!(event = "node_failed", node = "all", error = %self)
             }
             Self::Old { .. } => tracing::warn!(event = "state_old", error = %self),
             Self::Clock { .. } => tracing::warn!(event = "clock_wrong", error = %self),
@@ -66,6 +78,11 @@ impl fmt::Display for Notice {
                 formatter,
                 "waiting for the nodes: {}",
                 shortened(&why.to_string())
+            ),
+            Self::Undecided { id, why } => write!(
+                formatter,
+                "still waiting for the outcome of {id}: {}",
+                shortened(why)
             ),
             Self::Old { age_ms } => write!(
                 formatter,

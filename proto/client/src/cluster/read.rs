@@ -248,6 +248,11 @@ impl Cluster {
 
     /// Returns the index of the winning result, and remembers its state.
     fn accept(&self, verdict: Verdict, floor: Position) -> Result<usize, Failure> {
+        self.known().may_have_stopped = verdict.lacks_quorum || verdict.old_ms.is_some();
+        if let Some(age_ms) = verdict.old_ms {
+            self.report(&Notice::Old { age_ms });
+        }
+
         let winner = verdict.winner?;
         let position = verdict.position.unwrap_or_default();
         if position >= floor {
@@ -261,10 +266,6 @@ impl Cluster {
                 position.height, floor.height
             );
             return Err(Failure::unhealthy(what, "see `cybermesh status`"));
-        }
-
-        if let Some(age_ms) = verdict.old_ms {
-            self.report(&Notice::Old { age_ms });
         }
         Ok(winner)
     }

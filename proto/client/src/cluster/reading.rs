@@ -94,9 +94,11 @@ pub(super) struct Verdict {
     pub(super) position: Option<Position>,
     /// Whether a quorum has answered, so that no liar can have hidden a newer state.
     pub(super) is_confirmed: bool,
+    /// Whether all nodes were asked, and too few for a quorum have shown a state.
+    pub(super) lacks_quorum: bool,
     /// The other replies that deserve a warning.
     pub(super) skipped: Vec<(usize, Failure)>,
-    /// The age of the answer, if the user must be told.
+    /// The age of the answer, or of the state that lacks the item, if the user must be told.
     pub(super) old_ms: Option<u64>,
     /// The error of the local clock, if enough nodes have replied to tell.
     pub(super) clock_ahead_ms: Option<i64>,
@@ -204,8 +206,14 @@ impl Reading {
         let began_ms = self
             .began_ms
             .saturating_sub_signed(clock_ahead_ms.unwrap_or(0));
-        let age_ms = position.map(|position| began_ms.saturating_sub(position.time_ms));
-        let age_ms_max = if is_confirmed {
+        // "Not found" depends on the state's age too: a stopped chain may still apply the item.
+        let states = || self.replies.iter().filter_map(|reply| reply.position);
+        let dated = match &winner {
+            Err(failure) if failure.exit == Exit::NotFound => states().max(),
+            _ => position,
+        };
+        let age_ms = dated.map(|position| began_ms.saturating_sub(position.time_ms));
+        let age_ms_max = if is_confirmed || (winner.is_err() && states().count() >= current) {
             CONFIRMED_AGE_MS_MAX
         } else {
             AGE_MS_MAX
@@ -214,6 +222,8 @@ impl Reading {
             winner,
             position,
             is_confirmed,
+            lacks_quorum: self.asks_all && states().count() < current,
+
             skipped,
             old_ms: age_ms.filter(|age_ms| *age_ms > age_ms_max),
             clock_ahead_ms,

@@ -13,8 +13,8 @@ use cybermesh_service::process::lock;
 use cybermesh_service::{Exit, Failure};
 use tokio::time::{Instant, timeout_at};
 
-use super::Cluster;
 use super::votes::{Delivery, Vote, Votes, depends_on_state};
+use super::{Cluster, Notice};
 use crate::error::{Result, unknown_outcome};
 use crate::race::{Order, Race};
 use crate::rpc::first_id;
@@ -283,7 +283,17 @@ impl Cluster {
             Err(error @ ClientError::InvalidReply { .. }) => return Err(error),
             Err(error) => format!("then {error}"),
         };
-        lock(trail).accepted.insert(node, cause.clone());
+        let accepted = {
+            let mut trail = lock(trail);
+            trail.accepted.insert(node, cause.clone());
+            trail.accepted.len()
+        };
+
+        // One node alone may just be cut off. Near the deadline, the error will say the same.
+        if accepted >= self.quorums().honest && submission.until > Instant::now() + WAIT_MAX {
+            let why = format!("{} {cause}", client.name());
+            self.report(&Notice::Undecided { id: *id, why });
+        }
         Err(ClientError::Undecided {
             node: client.name().to_owned(),
             id: *id,

@@ -80,6 +80,13 @@ fn stopped_chain_gives_dated_answers_and_unknown_outcomes() {
             .stdout
             .starts_with("ip 203.0.113.1 is blocked (as of ")
     });
+    let id = unknown.stderr.split("event show ").nth(1).unwrap();
+    let lookup = site.cli(format!("event show {}", &id[..64])).run();
+    let later = ["rule lift 203.0.113.1 --reason during", "rule suspend"]
+        .map(|line| site.cli(format!("{line} --within 1")).run());
+    let mut waiting = site.cli("rule deny 203.0.113.3 --reason during").spawn();
+    waiting.until_logged("warning: still waiting for the outcome of ");
+    let doctor = site.dev.cli("node doctor --home node-4").run();
     signal_last_two(Signal::CONT);
 
     assert_eq!(unknown.code, Some(9), "{unknown:?}");
@@ -88,7 +95,26 @@ fn stopped_chain_gives_dated_answers_and_unknown_outcomes() {
             && unknown.stderr.contains("event show")
     );
     assert!(dated.is_ok() && dated.stderr.contains("the chain may have stopped"));
-    // The command does take effect, so calling it failed would have been wrong.
-    site.cli("rule explain 203.0.113.2")
-        .until(|output| output.stdout.contains("is blocked"));
+    assert!(
+        lookup.stderr.contains("the chain may have stopped"),
+        "{lookup:?}"
+    );
+    assert!(
+        doctor.stdout.contains("does not answer") && !doctor.stdout.contains("not running"),
+        "{doctor:?}"
+    );
+
+    // Each command does take effect, so calling it failed would have been wrong.
+    assert!(waiting.wait().success());
+    for output in later.iter().chain([&unknown]) {
+        assert_eq!(output.code, Some(9), "{output:?}");
+        let id = output.stderr.split("event show ").nth(1).unwrap();
+        let shown = site
+            .cli(format!("event show {}", &id[..64]))
+            .until(|output| output.code != Some(5));
+        assert!(
+            shown.is_ok() && !shown.stdout.contains("event.seq_taken"),
+            "{shown:?}"
+        );
+    }
 }

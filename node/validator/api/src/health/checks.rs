@@ -231,7 +231,7 @@ pub(crate) fn link(peer: PeerState) -> Check {
         peer.last_error.as_str()
     };
     let remedy = format!(
-        "start {}, or run `cybermesh node doctor` there; docs/reference/codes.md explains codes",
+        "check that {} runs and is reachable, and run `cybermesh node doctor` on both; docs/reference/codes.md explains codes",
         peer.name
     );
     Check::warning(&name, seen, &remedy, PEERS)
