@@ -76,7 +76,7 @@ provide() {
                 echo "put Go on the PATH; if it is there, $no_download" ;;
         kafka | broker) logged scripts/kafka.sh fetch || echo "$no_download" ;;
         keycloak) [ -f "$KEYCLOAK" ] || logged fetch_keycloak || echo "$no_download" ;;
-        prometheus | enforcers | detectors | registry)
+        prometheus | enforcers | detectors | mail | registry)
             have apt-get || no_download='this system has no apt-get'
             logged scripts/unpack.sh "$1" || echo "its binaries come from Debian's packages, and $no_download" ;;
         browser | npm) get_npm_packages ;;

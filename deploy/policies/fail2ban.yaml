@@ -1,8 +1,8 @@
 # yaml-language-server: $schema=policy.schema.json
 #
-# Counts fail2ban's failures across hosts, and blocks for the bans of the jails listed below. The bans of another jail
-# block only if the gateway has `--trust-jail NAME`, which sets the label `trusted`. docs/reference/presets.md says which
-# jails deserve no trust.
+# Counts fail2ban's failures across hosts, and blocks for its bans. Only the jails that the gateway names with
+# `--trust-jail` count, which sets the label `trusted`. A jail's name proves nothing about its filter:
+# docs/reference/presets.md lists stock jails that a client can mislead.
 # The policy `defaults` of every chain spares private ranges and public resolvers. Add your own with `never_block`.
 # Only a key in the group `fail2ban` makes rules.
 policy:
@@ -13,12 +13,12 @@ policy:
   # An operator decides about a wider prefix, and about the rules of a key if over a third of its rules were refuted.
   propose_if: producer.conduct < 6666 || (subject.kind == "cidr" && !subject.value.endsWith("/64"))
   rules:
-    # In these jails, a failure is a refused login. The numbers are those of fail2ban.
+    # The numbers are those of fail2ban.
     - name: failures
       condition: >-
         "fail2ban" in producer.groups && subject.kind in ["ip", "cidr"]
         && event.labels.detector == "fail2ban" && event.labels.home != "true" && event.labels.stage == "failure"
-        && event.labels.jail in ["nginx-login", "postfix-sasl", "dovecot"]
+        && event.labels.trusted == "true"
       count: 5
       within: 10m
       action: block
@@ -29,7 +29,7 @@ policy:
       condition: >-
         "fail2ban" in producer.groups && "daily" in producer.groups && subject.kind in ["ip", "cidr"]
         && event.labels.detector == "fail2ban" && event.labels.home != "true" && event.labels.stage == "failure"
-        && event.labels.jail in ["nginx-login", "postfix-sasl", "dovecot"]
+        && event.labels.trusted == "true"
       count: 20
       within: 1d
       action: block
@@ -38,7 +38,7 @@ policy:
       condition: >-
         "fail2ban" in producer.groups && subject.kind in ["ip", "cidr"]
         && event.labels.detector == "fail2ban" && event.labels.home != "true" && event.labels.stage == "ban"
-        && (event.labels.trusted == "true" || event.labels.jail in ["nginx-login", "postfix-sasl", "dovecot", "apache-shellshock"])
+        && event.labels.trusted == "true"
       action: block
       for: [10m, 1h, 1d]
     # The jail `recidive` counts the bans of all jails, also of those for UDP. Alone, its ban is therefore only proposed.
@@ -56,22 +56,20 @@ policy:
         && event.labels.trusted == "true"
       action: block
       for: 7d
-    # Together with a ban of a listed or trusted jail, it blocks.
+    # Together with a ban of a trusted jail, it blocks.
     - name: recidive-after-ban
       condition: >-
         "fail2ban" in producer.groups && subject.kind in ["ip", "cidr"]
         && event.labels.detector == "fail2ban" && event.labels.home != "true" && event.labels.stage in ["ban", "recidive"]
-        && (event.labels.trusted == "true" || event.labels.jail in ["nginx-login", "postfix-sasl", "dovecot", "apache-shellshock", "recidive"])
+        && (event.labels.trusted == "true" || event.labels.stage == "recidive")
       count: 2
       distinct: event.labels.stage
       within: 1d
       action: block
       for: 7d
-    # The name of this clause is the answer of `rule explain` for such a ban.
+    # The name of this clause is the answer of `rule explain` for such an event.
     - name: jail-not-trusted
-      condition: >-
-        event.labels.detector == "fail2ban" && event.labels.stage == "ban" && event.labels.trusted != "true"
-        && !(event.labels.jail in ["nginx-login", "postfix-sasl", "dovecot", "apache-shellshock"])
+      condition: event.labels.detector == "fail2ban" && event.labels.stage in ["failure", "ban"] && event.labels.trusted != "true"
       action: ignore
     # Without this clause, mistyped passwords or forged packets on several hosts would block through the score.
     - name: unproven
@@ -85,7 +83,7 @@ policy:
         type: Host.Alert.v1
         entity_kind: ip
         entity_value: 203.0.113.7
-        labels: {detector: fail2ban, jail: postfix-sasl, stage: failure}
+        labels: {detector: fail2ban, jail: postfix-login, stage: failure, trusted: "true"}
       groups: [fail2ban]
       expect: block
     - name: four failures do not
@@ -94,32 +92,24 @@ policy:
         type: Host.Alert.v1
         entity_kind: ip
         entity_value: 203.0.113.7
-        labels: {detector: fail2ban, jail: postfix-sasl, stage: failure}
+        labels: {detector: fail2ban, jail: postfix-login, stage: failure, trusted: "true"}
       groups: [fail2ban]
       expect: ignore
-    - name: the failures of a rate limit do not count
+    - name: the failures of an untrusted jail do not count
       repeat: 50
       event:
         type: Host.Alert.v1
         entity_kind: ip
         entity_value: 203.0.113.7
-        labels: {detector: fail2ban, jail: nginx-limit-req, stage: failure}
+        labels: {detector: fail2ban, jail: postfix-sasl, stage: failure}
       groups: [fail2ban]
       expect: ignore
-    - name: a ban of a listed jail blocks
+    - name: a ban of an untrusted jail makes no rule
       event:
         type: Ban.Requested.v1
         entity_kind: ip
         entity_value: 203.0.113.7
         labels: {detector: fail2ban, jail: postfix-sasl, stage: ban}
-      groups: [fail2ban]
-      expect: block
-    - name: a ban of another jail makes no rule
-      event:
-        type: Ban.Requested.v1
-        entity_kind: ip
-        entity_value: 203.0.113.7
-        labels: {detector: fail2ban, jail: named-refused, stage: ban}
       groups: [fail2ban]
       expect: ignore
     - name: a ban of a trusted jail blocks
@@ -137,7 +127,7 @@ policy:
         type: Host.Alert.v1
         entity_kind: ip
         entity_value: 203.0.113.7
-        labels: {detector: fail2ban, jail: postfix-sasl, stage: failure}
+        labels: {detector: fail2ban, jail: postfix-login, stage: failure, trusted: "true"}
       groups: [daily, fail2ban]
       expect: block
     - name: slow failures do not without it
@@ -147,7 +137,7 @@ policy:
         type: Host.Alert.v1
         entity_kind: ip
         entity_value: 203.0.113.7
-        labels: {detector: fail2ban, jail: postfix-sasl, stage: failure}
+        labels: {detector: fail2ban, jail: postfix-login, stage: failure, trusted: "true"}
       groups: [fail2ban]
       expect: ignore
     - name: a home address is ignored
@@ -155,7 +145,7 @@ policy:
         type: Ban.Requested.v1
         entity_kind: ip
         entity_value: 203.0.113.7
-        labels: {detector: fail2ban, jail: postfix-sasl, stage: ban, home: "true"}
+        labels: {detector: fail2ban, jail: postfix-login, stage: ban, trusted: "true", home: "true"}
       groups: [fail2ban]
       expect: ignore
     - name: a prefix is only proposed
@@ -163,7 +153,7 @@ policy:
         type: Ban.Requested.v1
         entity_kind: cidr
         entity_value: 203.0.113.0/24
-        labels: {detector: fail2ban, jail: postfix-sasl, stage: ban}
+        labels: {detector: fail2ban, jail: postfix-login, stage: ban, trusted: "true"}
       groups: [fail2ban]
       expect: propose
     - name: a key outside the group makes no rule
@@ -171,5 +161,5 @@ policy:
         type: Ban.Requested.v1
         entity_kind: ip
         entity_value: 203.0.113.7
-        labels: {detector: fail2ban, jail: postfix-sasl, stage: ban}
+        labels: {detector: fail2ban, jail: postfix-login, stage: ban, trusted: "true"}
       expect: ignore

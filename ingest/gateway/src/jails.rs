@@ -1,8 +1,8 @@
 //! Says which jails of fail2ban block on all hosts, and words the warnings about the others.
 //!
-//! The policy `fail2ban` blocks for the bans of a few safe jails, and for each ban with the label
-//! `trusted`. The owner of a gateway chooses the jails that get this label, because only the owner
-//! knows what a home-made jail matches.
+//! The policy `fail2ban` counts only failures and bans with the label `trusted`. The owner of a
+//! gateway chooses the jails that get this label, because a jail's name says nothing about what its
+//! filter matches.
 
 use cybermesh_mapping::Template;
 use cybermesh_proto::Refusal;
@@ -11,15 +11,6 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use crate::bad_setting;
 use crate::texts::label;
 
-/// The jails that the built-in policy acts on without the label. A test compares this list with the
-/// policy.
-pub const KNOWN_JAILS: [&str; 5] = [
-    "nginx-login",
-    "postfix-sasl",
-    "dovecot",
-    "apache-shellshock",
-    "recidive",
-];
 /// A process remembers 256 jails, several times as many as fail2ban ships.
 pub(crate) const JAILS_MAX: usize = 256;
 
@@ -66,6 +57,14 @@ fn known_risk(jail: &str) -> Option<Risk> {
             FRAMING,
             "use the jail nginx-login of docs/guides/web-and-mail.md, and --sshd for SSH",
         ),
+        "postfix-sasl" => (
+            FRAMING,
+            "use the jail postfix-login of docs/guides/web-and-mail.md",
+        ),
+        "dovecot" => (
+            "it counts a wrong password up to twice, also one that Postfix has logged",
+            "use the jail dovecot-login of docs/guides/web-and-mail.md",
+        ),
         "recidive" => (
             "it counts the bans of all jails, also of those that a client can mislead",
             "trust single jails",
@@ -91,10 +90,8 @@ pub(crate) fn risk_of_trust(jail: &str) -> Option<String> {
 /// Returns the jail of a ban that the built-in policy ignores.
 pub(crate) fn untrusted_jail(event: &Event) -> Option<&str> {
     let is_ban = label(event, "detector") == "fail2ban" && label(event, "stage") == "ban";
-    let jail = label(event, "jail");
-    let is_trusted = label(event, "trusted") == "true" || KNOWN_JAILS.contains(&jail);
-    if is_ban && !is_trusted {
-        Some(jail)
+    if is_ban && label(event, "trusted") != "true" {
+        Some(label(event, "jail"))
     } else {
         None
     }

@@ -65,7 +65,7 @@ pub use dead_letters::DeadLetters;
 pub use delivery::Delivery;
 pub use encryption::BatchKeys;
 pub use fields::Fields;
-pub use jails::{KNOWN_JAILS, jail_remedy};
+pub use jails::jail_remedy;
 pub use keys::Start;
 pub use mapping::{Mapped, Mapping, RECORD_EVENTS_MAX};
 pub use rules::{PRESETS, Preset};

@@ -72,7 +72,7 @@ pub(crate) struct SourceTable {
     /// A built-in mapping, such as `suricata`. Each key, field and label of the source replaces
     /// that of the preset.
     pub(crate) preset: Option<String>,
-    /// The jails whose bans block on all hosts, beside the safe ones. The setting needs the preset
+    /// The jails whose failures and bans count. All others are ignored. The setting needs the preset
     /// `fail2ban`.
     #[serde(default)]
     pub(crate) trust_jails: Vec<String>,

@@ -221,10 +221,10 @@ fn several_logs_are_read_together_but_one_file_needs_a_source() {
         ("auth.log", &*failures("203.0.113.1", &[0; 5])),
         (
             "bans",
-            "2026-03-01 10:00:00,000 fail2ban.actions [7]: NOTICE  [dovecot] Ban 203.0.113.2",
+            "2026-03-01 10:00:00,000 fail2ban.actions [7]: NOTICE  [shop] Ban 203.0.113.2",
         ),
     ];
-    let options = "--sshd auth.log --fail2ban bans";
+    let options = "--sshd auth.log --fail2ban bans --trust-jail shop";
     assert_eq!(
         check(options, &files)["subjects"].as_array().unwrap().len(),
         2

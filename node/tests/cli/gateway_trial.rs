@@ -107,20 +107,20 @@ fn attacker_below_the_limit_of_each_of_three_hosts_is_found_in_rotated_logs() {
 fn logs_of_fail2ban_name_no_host_so_each_file_with_its_rotations_is_one() {
     let workspace = Workspace::new();
     let found = format!(
-        "2026-03-01 10:00:01,250 fail2ban.filter [7]: INFO [dovecot] Found {SLOW} - 2026-03-01 10:00:00\n"
+        "2026-03-01 10:00:01,250 fail2ban.filter [7]: INFO [shop] Found {SLOW} - 2026-03-01 10:00:00\n"
     );
     for name in ["a/fail2ban.log", "a/fail2ban.log.1", "b/fail2ban.log"] {
         write(&workspace, name, found.repeat(3));
     }
 
-    let apart = trial(&workspace, "--fail2ban a/fail2ban.log b/fail2ban.log");
+    let apart = trial(&workspace, "--fail2ban a/fail2ban.log b/fail2ban.log --trust-jail shop");
     assert_eq!(
         (&apart["hosts"], &apart["pass_each_host_alone"]),
         (&json!(["a/fail2ban.log", "b/fail2ban.log"]), &json!([SLOW]))
     );
     let rotated = trial(
         &workspace,
-        "--fail2ban a/fail2ban.log a/fail2ban.log.1 b/fail2ban.log",
+        "--fail2ban a/fail2ban.log a/fail2ban.log.1 b/fail2ban.log --trust-jail shop",
     );
     assert_eq!(
         (blocked(&rotated), &rotated["pass_each_host_alone"]),

@@ -467,9 +467,9 @@ fn falco_names_user_container_or_host_and_blocks_none() {
 fn range_is_only_proposed_and_only_without_a_home_address() {
     let alert =
         json!({"source": {"scope": "Range", "value": "203.0.113.0/24"}, "remediation": true});
-    let ban = "2026-03-01 10:00:00,000 fail2ban.actions [7]: NOTICE  [dovecot] Ban 203.0.113.0/24";
+    let ban = "2026-03-01 10:00:00,000 fail2ban.actions [7]: NOTICE  [shop] Ban 203.0.113.0/24";
     for (source, log) in [
-        ("--fail2ban log", ban.to_owned()),
+        ("--fail2ban log --trust-jail shop", ban.to_owned()),
         ("--crowdsec 127.0.0.1:1 log", alert.to_string()),
     ] {
         for (home, pending) in [("203.0.113.9/32", 0), ("203.0.114.9/32", 1)] {

@@ -210,24 +210,22 @@ fn ban(jail: &str, address: &str) -> String {
     format!("2026-03-01 10:00:02,500 fail2ban.actions        [7]: NOTICE  [{jail}] Ban {address}")
 }
 
-#[test]
-fn fail2ban_adds_up_the_failures_of_listed_jails() {
-    let jails = [
-        "nginx-login",
-        "nginx-login",
-        "nginx-limit-req",
-        "recidive",
-        "dovecot",
-        "dovecot",
-        "postfix-sasl",
-    ];
-    let failures = jails.map(|jail| found(jail, ATTACKER));
-    assert_eq!(run("fail2ban", &failures[..6])["subjects"], json!([]));
-    assert_eq!(blocked(&run("fail2ban", &failures)), [ATTACKER]);
+/// Checks a log of fail2ban in which the jails `shop` and `mail` are trusted.
+fn run_trusting(lines: &[String]) -> Value {
+    let options = "--fail2ban log --trust-jail shop,mail --home-network 198.18.0.0/16";
+    check(options, &[("log", &lines.join("\n"))])
 }
 
 #[test]
-fn fail2ban_blocks_a_ban_of_a_listed_jail_outside_the_home_networks() {
+fn fail2ban_adds_up_the_failures_of_trusted_jails() {
+    let jails = ["shop", "shop", "postfix-sasl", "recidive", "mail", "mail", "shop"];
+    let failures = jails.map(|jail| found(jail, ATTACKER));
+    assert_eq!(run_trusting(&failures[..6])["subjects"], json!([]));
+    assert_eq!(blocked(&run_trusting(&failures)), [ATTACKER]);
+}
+
+#[test]
+fn fail2ban_blocks_a_ban_of_a_trusted_jail_outside_the_home_networks() {
     let addresses = [
         ATTACKER,
         HOME,
@@ -236,10 +234,7 @@ fn fail2ban_blocks_a_ban_of_a_listed_jail_outside_the_home_networks() {
         "127.0.0.1",
         "fe80::1",
     ];
-    let answer = run(
-        "fail2ban",
-        &addresses.map(|address| ban("dovecot", address)),
-    );
+    let answer = run_trusting(&addresses.map(|address| ban("shop", address)));
     assert_eq!(
         (&answer["events"], blocked(&answer)),
         (&json!(6), vec![ATTACKER])
@@ -253,6 +248,8 @@ fn fail2ban_makes_no_rule_for_another_jail_and_names_it() {
         "asterisk",
         "nginx-limit-req",
         "postfix",
+        "postfix-sasl",
+        "dovecot",
         "sshd",
         "nginx-http-auth",
     ] {
@@ -315,24 +312,18 @@ fn fail2ban_offers_the_option_only_with_its_condition_and_for_a_plain_name() {
 }
 
 #[test]
-fn fail2ban_names_no_jail_that_the_policy_acts_on() {
-    for jail in cybermesh_gateway::KNOWN_JAILS {
-        let answer = run("fail2ban", &[ban(jail, ATTACKER)]);
-        assert_eq!(
-            (
-                answer["subjects"].as_array().unwrap().len(),
-                &answer["jails"]
-            ),
-            (1, &json!([])),
-            "{jail}"
-        );
+fn fail2ban_trusts_no_jail_by_its_name() {
+    for jail in ["nginx-login", "postfix-login", "postfix-sasl", "dovecot", "apache-shellshock"] {
+        let mut lines = vec![found(jail, INNOCENT); 20];
+        lines.push(ban(jail, INNOCENT));
+        let answer = check("--fail2ban log --group daily", &[("log", &lines.join("\n"))]);
+        assert_eq!((&answer["events"], &answer["subjects"]), (&json!(21), &json!([])), "{jail}");
     }
 }
 
 #[test]
-fn fail2ban_blocks_the_bans_of_a_trusted_jail_but_counts_no_failure_of_it() {
-    let mut lines = vec![ban("shop", ATTACKER), ban("other", INNOCENT)];
-    lines.extend(vec![found("shop", INNOCENT); 20]);
+fn fail2ban_warns_of_a_trusted_jail_that_is_not_in_the_log() {
+    let lines = [ban("shop", ATTACKER), ban("other", INNOCENT)];
     let answer = check(
         "--fail2ban log --trust-jail shop --trust-jail shpo",
         &[("log", &lines.join("\n"))],
@@ -353,6 +344,8 @@ fn fail2ban_warns_of_a_trusted_jail_that_can_be_misled() {
         ("sshd", "--sshd"),
         ("ssh", "--sshd"),
         ("nginx-http-auth", "ban any address"),
+        ("postfix-sasl", "ban any address"),
+        ("dovecot", "twice"),
         ("named-refused", "UDP"),
         ("recidive", "all jails"),
     ] {
@@ -383,11 +376,8 @@ fn fail2ban_warns_of_a_trusted_jail_that_can_be_misled() {
 #[test]
 fn fail2ban_blocks_a_repeat_offender_for_a_week() {
     let [second, seventh, ninth] = ["03-02", "03-07", "03-09"].map(|day| {
-        let later = ban("dovecot", ATTACKER).replace("03-01", day);
-        let answer = run(
-            "fail2ban",
-            &[ban("dovecot", ATTACKER), ban("recidive", ATTACKER), later],
-        );
+        let later = ban("shop", ATTACKER).replace("03-01", day);
+        let answer = run_trusting(&[ban("shop", ATTACKER), ban("recidive", ATTACKER), later]);
         assert_eq!(blocked(&answer), [ATTACKER]);
         answer["subjects"][0]["times"].clone()
     });

@@ -209,7 +209,7 @@ fn guide_imports_a_list() {
 #[test]
 fn guide_protects_a_web_and_a_mail_server() {
     needs(&[Need::Namespaces, Need::Network, Need::Guides]);
-    // The scenario `fail2ban` runs the page's jails, with real servers.
+    // The tests `fail2ban` and `mail` run the page's jails, with real servers.
     let (page, mut reader) = (
         "docs/guides/web-and-mail.md",
         DocumentReader::on_own_machine(),
@@ -224,8 +224,10 @@ fn guide_protects_a_web_and_a_mail_server() {
     let (policies, result) = text.split_once("\nOPTIONS=").unwrap();
     follow_part(&mut reader, page, policies);
 
-    reader.run("cybermesh gateway --fail2ban /var/log/fail2ban.log --home-network 192.168.0.0/16");
-    reader.run("for attempt in 1 2 3; do found nginx-login; found postfix-sasl; done");
+    // This machine has no journal.
+    let options = result.lines().next().unwrap().replace("--sshd journal", "");
+    reader.run(&format!("cybermesh gateway {options}"));
+    reader.run("for attempt in 1 2 3; do found nginx-login; found postfix-login; done");
     follow_part(&mut reader, page, result);
 }
 

@@ -5,7 +5,7 @@ use cybermesh_fixtures::softhsm;
 use cybermesh_support::{Need, size};
 
 use crate::registry::Tag::{
-    self, Api, Conformance, Console, Deploy, Forward, Go, Kit, Long, Namespaces, Release, Root,
+    self, Api, Conformance, Console, Deploy, Detectors, Forward, Go, Kit, Long, Namespaces, Release, Root,
     Sim, Softhsm, Stores, Timed,
 };
 use crate::registry::{Test, suite};
@@ -19,6 +19,7 @@ pub(crate) fn all() -> Vec<Test> {
         api(),
         console(),
         forward(),
+        mail(),
         deploy(),
     ]
     .into_iter()
@@ -229,6 +230,11 @@ fn forward() -> Vec<Test> {
             ),
         ),
     ]
+}
+
+fn mail() -> Vec<Test> {
+    let script = r#"unshare --pid --fork --mount-proc --net "$PY" tests/e2e/mail.py "$BINARY""#;
+    vec![suite(&[Detectors, Root], "mail", script).needing(&[Need::Python, Need::Mail])]
 }
 
 fn deploy() -> Vec<Test> {

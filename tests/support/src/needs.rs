@@ -55,6 +55,8 @@ pub enum Need {
     Kafka,
     /// Keycloak.
     Keycloak,
+    /// Postfix and Dovecot.
+    Mail,
     /// Debian machines in `systemd-nspawn` containers.
     Machines,
     /// scikit-learn and Confluent's serializers.

@@ -34,9 +34,9 @@ pub(super) struct SourceArgs {
     /// Read the failures and bans in fail2ban.log.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
     fail2ban: Vec<String>,
-    /// Block the bans of this jail on all hosts (repeatable).
+    /// Count the failures and bans of this jail (repeatable).
     ///
-    /// A few safe jails block anyway. Trust a jail only if no client can make it ban another
+    /// All other jails are ignored. Trust a jail only if no client can make it ban another
     /// address; see docs/reference/presets.md.
     #[arg(
         long,

@@ -2,7 +2,7 @@
 //! `docs/guides/web-and-mail.md`.
 //!
 //! The host is the web server, and runs nginx. The inside machine is the mail server, whose log
-//! gets Postfix's lines.
+//! gets Postfix's lines. `tests/e2e/mail.py` runs the real mail servers, which need root.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -26,6 +26,7 @@ use crate::{Plan, TestError};
 const GUIDE: &str = include_str!("../../../../../docs/guides/web-and-mail.md");
 /// The servers, in the order of their jails in the guide.
 const SERVERS: [&str; 2] = ["web-1", "mail-1"];
+const TRUSTING: &str = "--trust-jail nginx-login,postfix-login";
 
 /// The stock settings in `$1`, with the jails `$3` in the directory `$2`. No jail has an action, so
 /// only agents drop packets. `ignoreself` would wait for a resolver.
@@ -240,7 +241,7 @@ async fn start_servers(site: &mut Site<'_>) -> Result<(), TestError> {
             .split_once("```")
             .ok_or_else(|| violation("a block of the guide has no end"))?;
         start_fail2ban(site, name, jails).await?;
-        start_gateway(site, name, &format!("gateway-{name}"), "").await?;
+        start_gateway(site, name, &format!("gateway-{name}"), TRUSTING).await?;
     }
     Ok(())
 }
