@@ -153,7 +153,7 @@ tests:
     interval: 10s
     input_series:
       - {series: 'cybermesh_bridge_dead_letters_total{job="cybermesh-bridge", group="ann", instance="a", code="event.unsigned"}', values: 500x40 560x60}
-      - {series: 'cybermesh_bridge_dead_letters_total{job="cybermesh-bridge", group="ann", instance="b", code="quota.exceeded"}', values: _x40 60x60}
+      - {series: 'cybermesh_bridge_dead_letters_total{job="cybermesh-bridge", group="ann", instance="b", code="authn.deny.unknown_key"}', values: _x40 60x60}
     alert_rule_test:
       - {eval_time: 6m, alertname: DeadLetters, exp_alerts: []}
       - eval_time: 8m

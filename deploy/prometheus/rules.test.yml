@@ -271,9 +271,9 @@ tests:
   - name: only the author whose replays fill the blocks is named
     interval: 1m
     input_series:
-      - {series: 'cybermesh_engine_items_total{node="node-1"}', values: 0+100000x20 2001000+1000x20}
-      - {series: 'cybermesh_engine_replayed_total{node="node-1",author="1"}', values: 0+10000x20 200000x20}
-      - {series: 'cybermesh_engine_replayed_total{node="node-1",author="2"}', values: 0+80000x20 1600900+900x20}
+      - {series: 'cybermesh_engine_ordered_bytes_total{node="node-1"}', values: 0+20000000x20 400200000+200000x20}
+      - {series: 'cybermesh_engine_replayed_bytes_total{node="node-1",author="1"}', values: 0+2000000x20 40000000x20}
+      - {series: 'cybermesh_engine_replayed_bytes_total{node="node-1",author="2"}', values: 0+16000000x20 320180000+180000x20}
     alert_rule_test:
       - {eval_time: 5m, alertname: ValidatorReplays, exp_alerts: []}
       - eval_time: 15m

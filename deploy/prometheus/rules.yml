@@ -13,8 +13,9 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }} does not answer", runbook: docs/operating/runbooks.md#nodedown}
       # Clients that ask several nodes cause repeats too, but never more at one author than there are new items.
+      # Bytes count, because a few large items fill a disk as quickly as many small ones.
       - alert: ValidatorReplays
-        expr: max by (author) (rate(cybermesh_engine_replayed_total[5m])) > 100 > scalar(0.6 * max(rate(cybermesh_engine_items_total[5m])))
+        expr: max by (author) (rate(cybermesh_engine_replayed_bytes_total[5m])) > 20000 > scalar(0.6 * max(rate(cybermesh_engine_ordered_bytes_total[5m])))
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "validator {{ $labels.author }} fills the blocks with items that were decided before", runbook: docs/operating/runbooks.md#validatorreplays}
@@ -298,6 +299,11 @@ groups:
         for: 900s
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }}: the stores have {{ $value | printf `%.0f` }} MiB, which exceeds storage.max_gib", runbook: docs/operating/runbooks.md#storesabovelimit}
+      - alert: RetentionShort
+        expr: ((cybermesh_storage_capacity_seconds > 0) < cybermesh_storage_keep_events_seconds) / 3600
+        for: 900s
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.node }}: at the present rate the disk holds {{ $value | printf `%.0f` }} h of events, less than storage.keep_events", runbook: docs/operating/runbooks.md#retentionshort}
       - alert: AuditLogFailing
         expr: cybermesh_audit_log_failing >= 1
         for: 0s

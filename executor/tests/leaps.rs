@@ -84,9 +84,9 @@ fn recovered_rows_keep_their_remaining_lifetimes_and_all_expire() {
             .iter()
             .all(|pending| pending.rule.expires_ms == present_ms + 2 * HOUR)
     );
-    let meter = site.all::<cybermesh_model::rows::Usage>()[0]
-        .events
-        .unwrap();
+    let usages = site.all::<cybermesh_model::rows::Usage>();
+    let mut of_findings = usages.iter().filter(|usage| !usage.account.is_for_commands);
+    let meter = of_findings.find_map(|usage| usage.events).unwrap();
     assert_eq!(meter.used(present_ms), 5);
 
     // The overlap of the renewed key still lasts an hour.

@@ -14,6 +14,7 @@ mod costs;
 mod coverage;
 mod determinism;
 mod effects;
+mod ended_keys;
 mod enrolment;
 mod entries;
 mod fleet;

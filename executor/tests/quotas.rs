@@ -2,7 +2,7 @@
 
 use cybermesh_effects::system_items::set_groups;
 use cybermesh_model::active_policies::ActivePolicies;
-use cybermesh_model::rows::{Meter, Mode, Space, Usage};
+use cybermesh_model::rows::{Account, Meter, Mode, RuleAction, Usage, keys};
 use cybermesh_proto::Code;
 use cybermesh_proto::message::pb::event::v1::Event;
 
@@ -10,10 +10,23 @@ use crate::site::{EVE, HOUR, MINUTE, SECOND, Site, account, on_failure};
 
 const SEVEN: &str = "quotas: [{per: producer, events: 7/min}]";
 
+/// Returns the rows of the policies' quotas, without those of the default quota.
+fn of_policies(site: &Site) -> Vec<Usage> {
+    let mut rows = site.all::<Usage>();
+    rows.retain(|usage| !usage.account.is_default());
+    rows
+}
+
+/// Returns the bytes that a key has used of the default quota.
+fn default_used(site: &Site, name: &str) -> Option<u64> {
+    let key = keys::usage("acme", &Account::default_of(account(name).kid()));
+    Some(site.chain.row::<Usage>(&key)?.bytes?.recent(site.now).0)
+}
+
 /// Lists the used events of each account, as `POLICY POSITION HOLDER: USED`, ascending.
 fn used(site: &Site) -> Vec<String> {
     let mut lines = Vec::new();
-    for usage in site.all::<Usage>() {
+    for usage in of_policies(site) {
         let holder = ["det", "det-2", "globex"]
             .into_iter()
             .find(|name| Some(account(name).kid()) == usage.account.kid)
@@ -29,7 +42,7 @@ fn used(site: &Site) -> Vec<String> {
 }
 
 fn meter(site: &Site) -> Meter {
-    site.all::<Usage>()[0].events.unwrap()
+    of_policies(site)[0].events.unwrap()
 }
 
 #[test]
@@ -82,7 +95,7 @@ fn applied_finding_pays_its_share_of_the_signatures_and_a_dead_letter_or_evidenc
     let copies = (signed[rejected].encode().len() + signed[evidence].encode().len()) as u64;
     assert!(shares < item.bytes().len() as u64);
     site.block(vec![item]);
-    let [usage]: [Usage; 1] = site.all().try_into().unwrap();
+    let [usage]: [Usage; 1] = of_policies(&site).try_into().unwrap();
     assert_eq!(usage.events, None);
     assert_eq!(usage.bytes.unwrap().used(site.now), shares + copies);
 }
@@ -128,7 +141,7 @@ fn backdated_event_is_charged_at_the_time_of_its_block() {
 }
 
 #[test]
-fn rejected_command_is_charged_to_its_key_apart_from_the_findings() {
+fn command_is_charged_to_its_key_apart_from_the_findings() {
     let mut site = Site::with("quotas: [{per: tenant, events: 7/min}]");
     assert_eq!(site.make("cy", "Deny", "globex", EVE), Code::RuleScope);
     let [
@@ -137,18 +150,44 @@ fn rejected_command_is_charged_to_its_key_apart_from_the_findings() {
             events,
             ..
         },
-    ]: [Usage; 1] = site.all().try_into().unwrap();
+    ]: [Usage; 1] = of_policies(&site).try_into().unwrap();
     assert_eq!(holder.kid, Some(account("cy").kid()));
     assert!(holder.is_for_commands);
     assert_eq!(events.unwrap().used(site.now), 1);
 }
 
 #[test]
-fn command_that_succeeds_uses_no_quota() {
-    let mut site =
-        Site::with("quotas: [{per: producer, events: 1/min}, {per: tenant, events: 1/min}]");
+fn command_that_succeeds_is_charged_but_a_lift_is_not() {
+    let mut site = Site::with(SEVEN);
     assert_eq!(site.make("cy", "Deny", "acme", EVE), Code::EventApplied);
-    assert_eq!(site.chain.rows(Space::Usage), []);
+    assert_eq!(meter(&site).used(site.now), 1);
+    let (before, bytes) = (site.all::<Usage>(), default_used(&site, "cy"));
+    assert!(bytes > Some(100), "{bytes:?}");
+
+    assert_eq!(
+        site.lift("cy", RuleAction::Deny, "acme", EVE),
+        Code::EventApplied
+    );
+    assert_eq!(site.all::<Usage>(), before);
+}
+
+#[test]
+fn default_quota_is_charged_unless_the_quota_of_the_producer_limits_bytes() {
+    for (quota, is_charged) in [
+        ("per: producer, events: 7/min", true),
+        ("per: tenant, bytes: 1GiB/h", true),
+        ("per: producer, bytes: 1TiB/h", false),
+    ] {
+        let mut site = Site::with(&format!("quotas: [{{{quota}}}]"));
+        let item = cybermesh_effects::items::bundle(&account("det"), &[site.event("det", EVE)]);
+        let bytes = item.bundle().unwrap().first().charged_bytes();
+        site.block(vec![item]);
+        assert_eq!(
+            default_used(&site, "det"),
+            is_charged.then_some(bytes),
+            "{quota}"
+        );
+    }
 }
 
 #[test]
@@ -223,7 +262,7 @@ fn shadow_quota_and_a_mere_priority_write_no_row() {
         Mode::Shadow,
     );
     site.fail_logins(EVE, 3);
-    assert_eq!(site.chain.rows(Space::Usage), []);
+    assert_eq!(of_policies(&site), []);
 }
 
 #[test]
@@ -231,7 +270,7 @@ fn debt_of_centuries_still_fits_its_row() {
     let mut site = Site::with("quotas: [{per: producer, bytes: 1B/31d}]");
     site.fail_logins(EVE, 10);
     assert_eq!(
-        site.all::<Usage>()[0].bytes.unwrap().free_at_ns,
+        of_policies(&site)[0].bytes.unwrap().free_at_ns,
         i64::MAX.unsigned_abs()
     );
 }

@@ -238,7 +238,7 @@ impl Site {
             .filter(|due| {
                 !matches!(
                     Space::of(due.key.as_slice()),
-                    Some(Space::Subjects | Space::Keys)
+                    Some(Space::Subjects | Space::Keys | Space::Conduct)
                 )
             })
             .count();

@@ -1,4 +1,4 @@
-//! Enforces the quotas of policies: rates, the most urgent lane, and the weights of tenants.
+//! Enforces the default quota, and the quotas of policies: rates, the most urgent lane, and the weights of tenants.
 //!
 //! The chain counts the decided events. [`Allowances`] attaches this usage to each submitted event,
 //! and the pool adds its own undecided events ([`Undecided`]). The usage must come from the height
@@ -7,8 +7,7 @@
 //! A bundle passes a quota if the first event to which the quota applies fits. The pool then
 //! charges all such events, so a bundle may overdraw a quota once.
 //!
-//! A command costs something only if the chain rejects it, so the pool charges none. It refuses a
-//! key's commands while the rejected ones have used up a quota, except lifts and kill switches.
+//! Commands count like findings, except lifts and kill switches, which no quota refuses.
 //!
 //! Only checked items get here, so a forged event uses no quota. A restart forgets the undecided
 //! events. The chain still counts them, and the producer repays the excess.
@@ -20,6 +19,7 @@ use std::sync::Arc;
 use cybermesh_executor::charged_bytes;
 use cybermesh_model::active_policies::ActivePolicies;
 use cybermesh_model::condition::Facts;
+use cybermesh_model::parameters::Parameters;
 use cybermesh_model::policy::{Priority, Quota, Rate};
 use cybermesh_model::rows::{Account, Key, KeyRow, Meter, Policies, Row, Space, Usage, keys, read};
 use cybermesh_model::subject::Subject;
@@ -31,7 +31,7 @@ use cybermesh_proto::{Code, Height, Refusal};
 use crate::checked::{Charge, ChargedEvent, CheckedItem, Lane, Owner};
 use crate::rules::Size;
 
-/// The cache is emptied at 4,096 tenants. A tenant without quotas takes about 100 bytes.
+/// The cache is emptied at 4,096 tenants. A tenant without quotas takes about 300 bytes.
 const TENANTS_MAX: usize = 4096;
 
 /// The outcomes of events that were ordered, but used no sequence number. The chain does not count
@@ -43,14 +43,19 @@ const UNBILLED_OUTCOMES: [Code; 4] = [
     Code::EventTooManyStreams,
 ];
 
-/// The cached policies that have quotas or a weight. The owner resets the cache when governance has
-/// changed the state.
+/// The cached default quota, and the policies that have quotas or a weight. The owner resets the
+/// cache when governance has changed the state.
 #[derive(Debug, Default)]
 pub(crate) struct Allowances {
-    /// The row of `*`, whose policies all tenants share.
-    shared: Option<Policies>,
-    /// The value is `None` for a tenant without such policies, whose events then need no read.
-    tenants: BTreeMap<Arc<str>, Option<ActivePolicies>>,
+    /// The default quota and the row of `*`, which all tenants share.
+    shared: Option<(Quota, Policies)>,
+    tenants: BTreeMap<Arc<str>, Arc<TenantLimits>>,
+}
+
+#[derive(Debug)]
+struct TenantLimits {
+    default_quota: Quota,
+    policies: ActivePolicies,
 }
 
 impl Allowances {
@@ -69,9 +74,11 @@ impl Allowances {
             let Owner::Key(tenant, kid) = item.info().owner.clone() else {
                 continue;
             };
-            let Some(policies) = self.active_policies(view, &tenant)? else {
-                continue;
-            };
+            let limits = self.limits_of(view, &tenant)?;
+            let TenantLimits {
+                default_quota,
+                policies,
+            } = &*limits;
             let bundle = item.item().bundle().cloned();
             let info = item.info_mut();
             info.weight = policies.weight();
@@ -94,16 +101,11 @@ impl Allowances {
 
                 let is_command = is_reserved(&event.r#type);
                 let subject = Subject::parse(&event.entity_kind, &event.entity_value);
-                let charged = if is_command {
-                    None
-                } else {
-                    // A rejected event costs more bytes, for its dead letter. An invalid subject is
-                    // the only rejection that admission foresees.
-                    let bytes = charged_bytes(signed, subject.is_some());
-                    Some(ChargedEvent {
-                        index: signed.index(),
-                        bytes,
-                    })
+                // A rejected event costs more bytes, for its dead letter. An invalid subject is the
+                // only rejection that admission foresees.
+                let charged = ChargedEvent {
+                    index: signed.index(),
+                    bytes: charged_bytes(signed, subject.is_some()),
                 };
 
                 let producer = key_row.subject.as_str();
@@ -114,7 +116,7 @@ impl Allowances {
                     &terms.groups,
                     terms.standing_bp,
                 );
-                for (account, quota) in policies.quotas(&facts, kid, is_command) {
+                for (account, quota) in policies.quotas(default_quota, &facts, kid, is_command) {
                     if !is_command {
                         // The strictest priority applies to the whole bundle. Otherwise, one event
                         // could carry all others into a lane that their quota forbids.
@@ -127,19 +129,17 @@ impl Allowances {
                         .iter_mut()
                         .find(|charge| charge.usage.account == account)
                     {
-                        Some(charge) => charge.add(charged),
+                        Some(charge) => charge.events.push(charged),
                         None => {
                             let key = keys::usage(&tenant, &account);
                             let stored = read_once::<Usage>(view, &mut usages, key.clone())?;
                             let usage = current_usage(account, quota, stored);
-                            let mut charge = Charge {
+                            info.charges.push(Charge {
                                 key,
                                 usage,
                                 now_ms,
-                                events: Vec::new(),
-                            };
-                            charge.add(charged);
-                            info.charges.push(charge);
+                                events: vec![charged],
+                            });
                         }
                     }
                 }
@@ -148,33 +148,35 @@ impl Allowances {
         Ok(())
     }
 
-    /// Returns the policies that limit or weight a tenant, or `None` if there are none.
-    fn active_policies(
+    fn limits_of(
         &mut self,
         view: &dyn View,
         tenant: &Arc<str>,
-    ) -> Result<Option<&ActivePolicies>, ViewError> {
-        if !self.tenants.contains_key(tenant) {
-            if self.tenants.len() >= TENANTS_MAX {
-                self.tenants.clear();
-            }
-            if self.shared.is_none() {
-                self.shared = Some(read_limiting(view, ALL_TENANTS)?);
-            }
-
-            let rows = [
-                self.shared.clone().unwrap_or_default(),
-                read_limiting(view, tenant)?,
-            ];
-            let has_limits = rows.iter().any(|row| !row.current.is_empty());
-            let policies = if has_limits {
-                Some(ActivePolicies::new(rows))
-            } else {
-                None
-            };
-            self.tenants.insert(Arc::clone(tenant), policies);
+    ) -> Result<Arc<TenantLimits>, ViewError> {
+        if let Some(limits) = self.tenants.get(tenant) {
+            return Ok(Arc::clone(limits));
         }
-        Ok(self.tenants.get(tenant).and_then(Option::as_ref))
+        if self.tenants.len() >= TENANTS_MAX {
+            self.tenants.clear();
+        }
+
+        let (default_quota, of_all) = match &self.shared {
+            Some(shared) => shared.clone(),
+            None => {
+                let parameters: Parameters =
+                    read(view, &keys::single(Space::Parameters))?.unwrap_or_default();
+                let of_all = read_limiting(view, ALL_TENANTS)?;
+                self.shared
+                    .insert((parameters.default_quota(), of_all))
+                    .clone()
+            }
+        };
+        let limits = Arc::new(TenantLimits {
+            default_quota,
+            policies: ActivePolicies::new([of_all, read_limiting(view, tenant)?]),
+        });
+        self.tenants.insert(Arc::clone(tenant), Arc::clone(&limits));
+        Ok(limits)
     }
 }
 
@@ -269,7 +271,7 @@ impl Exceeded<'_> {
             ..
         } = &self.charge.usage.account;
         let holder = match kid {
-            Some(_) if *is_for_commands => "key's rejected commands have",
+            Some(_) if *is_for_commands => "key's commands have",
             Some(_) => "producer has",
             None => "tenant has",
         };
@@ -282,10 +284,13 @@ impl Exceeded<'_> {
         } = *self;
         let amount = rate.amount;
         let seconds = rate.period_ms / 1000;
+        let origin = if self.charge.usage.account.is_default() {
+            "the parameter key_bytes_per_hour".to_owned()
+        } else {
+            format!("policy {} of {}", policy.name, policy.tenant)
+        };
         let note = format!(
-            "the {holder} used up its quota of {amount} {unit} in {seconds} s (policy {} of {}); the event fits in \
-             {wait_ms} ms",
-            policy.name, policy.tenant
+            "the {holder} used up its quota of {amount} {unit} in {seconds} s ({origin}); the event fits in {wait_ms} ms"
         );
         Refusal {
             retry_after_ms: Some(wait_ms),

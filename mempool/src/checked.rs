@@ -119,7 +119,7 @@ pub(crate) struct ItemInfo {
     pub(crate) protocol: u32,
     /// The weight of the tenant in the fair queue.
     pub(crate) weight: u8,
-    /// The quotas of policies that apply to events of the bundle. Only submitted bundles have any.
+    /// The quotas that apply to events of the bundle. Only submitted bundles have any.
     pub(crate) charges: Vec<Charge>,
 }
 
@@ -137,22 +137,14 @@ pub(crate) struct Charge {
     /// The key of the usage in the state.
     pub(crate) key: Key,
     pub(crate) usage: Usage,
-    /// The wall-clock time of the submission.
+    /// The time of the submission.
     pub(crate) now_ms: u64,
-    /// The events that the pool charges. Commands are not among them.
+    /// The events that the pool charges.
     pub(crate) events: Vec<ChargedEvent>,
 }
 
 impl Charge {
-    /// Adds an event. A command is `None`, because the quota can refuse it but charges nothing.
-    pub(crate) fn add(&mut self, event: Option<ChargedEvent>) {
-        if let Some(event) = event {
-            self.events.push(event);
-        }
-    }
-
-    /// Returns the first charged event. If the quota applies only to commands, the result stands
-    /// for the bundle's first event, with no bytes.
+    /// Returns the first charged event.
     pub(crate) fn first_event(&self) -> ChargedEvent {
         self.events.first().copied().unwrap_or_default()
     }
@@ -331,11 +323,9 @@ impl CheckedBatch {
     }
 
     /// Returns whether a node with a low disk still orders the batch, which it does for system
-    /// items. Remedies are the exception: no policy limits them, so they could use up the reserve.
+    /// items, lifts and the kill switch.
     pub(crate) fn may_use_reserve(&self) -> bool {
-        self.info
-            .iter()
-            .all(|info| info.lane == Lane::System && !info.is_remedy())
+        self.info.iter().all(|info| info.lane == Lane::System)
     }
 }
 

@@ -137,6 +137,13 @@ impl IndexEntry {
 }
 
 impl BatchIndex {
+    /// Keeps a node with a low disk from ordering a batch.
+    pub(crate) fn deny_reserve(&mut self, id: &BatchId) {
+        if let Some(entry) = self.batches.get_mut(id) {
+            entry.may_use_reserve = false;
+        }
+    }
+
     /// Inserts a batch or upgrades its header-only entry. Returns evidence if the author has used
     /// the number before.
     pub(crate) fn put(

@@ -2,12 +2,11 @@
 //! executor counts.
 
 use cybermesh_effects::items::{bundle, event, governance, signed, with_payload};
-use cybermesh_effects::system_items::amend;
+use cybermesh_effects::system_items::{amend, parameters};
 use cybermesh_effects::{Account, BEGIN_MS, Setup, TestChain};
 use cybermesh_mempool::{Admission, CheckedBatch, ItemOutcome, Lane};
 use cybermesh_model::condition::{Condition, Node as Test};
 use cybermesh_model::policy::{Per, Policy, PolicyId, Priority, Quota, Rate};
-use cybermesh_model::view::{RawRow, View, ViewError};
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
@@ -187,7 +186,7 @@ fn junk_command(operator: &Account, seq: u64, verb: &str, bytes: usize) -> Item 
 }
 
 #[test]
-fn rejected_commands_use_up_a_quota_but_never_hold_back_a_lift() {
+fn commands_use_up_a_quota_but_never_hold_back_a_lift() {
     let operator = Account::operator("op", "acme");
     let mut cluster = limited(&[&operator], vec![per_minute(Per::Tenant, 3)]);
     let oversized = junk_command(&operator, 1, "DenyList", 2048);
@@ -196,24 +195,73 @@ fn rejected_commands_use_up_a_quota_but_never_hold_back_a_lift() {
         "a command has at most 2 KiB"
     );
 
-    // Commands in flight may all succeed, so they do not count yet.
-    for seq in 1..=5 {
+    for seq in 1..=3 {
         assert_eq!(
             cluster.submit_to(0, junk_command(&operator, seq, "DenyList", 100)),
             Admission::Accepted
         );
     }
-    assert_eq!(cluster.decide(), 5);
+    let undecided = cluster.refusal(junk_command(&operator, 4, "DenyList", 100));
+    assert_eq!(
+        (undecided.code, undecided.retry_after_ms),
+        (Code::QuotaExceeded, Some(20_000))
+    );
+    assert_eq!(cluster.decide(), 3);
+    assert_eq!(
+        cluster.refusal(junk_command(&operator, 4, "DenyList", 100)),
+        undecided
+    );
 
-    let refusal = cluster.refusal(junk_command(&operator, 6, "DenyList", 100));
+    for (seq, verb) in [(4, "Lift"), (5, "Suspend")] {
+        assert_eq!(
+            cluster.submit_to(0, junk_command(&operator, seq, verb, 100)),
+            Admission::Accepted
+        );
+    }
+}
+
+/// Returns how many events of 30 KB a key gets through at once, with a default of 100 KB an hour.
+fn burst_beside_the_default(quotas: Vec<Quota>) -> usize {
+    let account = detector("a", "acme");
+    let mut cluster = limited(&[&account], quotas);
+    cluster.govern(parameters(&[("key_bytes_per_hour", 100_000)]));
+    let mut accepted = 0;
+    for seq in 1..=10 {
+        cluster.submit_to(0, event_of(&account, seq, HIGH, 30_000));
+        accepted += cluster.decide();
+    }
+    accepted
+}
+
+#[test]
+fn default_quota_applies_unless_a_policy_limits_the_bytes_of_the_producer() {
+    let for_tenant = Quota {
+        per: Per::Tenant,
+        ..bytes_per_minute(1_000_000)
+    };
+    assert_eq!(burst_beside_the_default(Vec::new()), 3);
     assert_eq!(
-        (refusal.code, refusal.retry_after_ms),
-        (Code::QuotaExceeded, Some(60_000))
+        burst_beside_the_default(vec![per_minute(Per::Producer, 99)]),
+        3
     );
-    assert_eq!(
-        cluster.submit_to(0, junk_command(&operator, 6, "Lift", 100)),
-        Admission::Accepted
-    );
+    assert_eq!(burst_beside_the_default(vec![for_tenant]), 3);
+    assert_eq!(burst_beside_the_default(vec![bytes_per_minute(200_000)]), 6);
+    assert_eq!(burst_beside_the_default(vec![bytes_per_minute(40_000)]), 1);
+}
+
+#[test]
+fn default_quota_names_its_parameter_and_leaves_other_keys_alone() {
+    let (flooder, other) = (detector("a", "acme"), detector("b", "acme"));
+    let mut cluster = Cluster::new(&[&flooder, &other]);
+    cluster.govern(parameters(&[("key_bytes_per_hour", 100_000)]));
+    for seq in 1..=3 {
+        cluster.submit_to(0, event_of(&flooder, seq, HIGH, 30_000));
+    }
+
+    let note = cluster.refusal(event_of(&flooder, 4, HIGH, 30_000)).note;
+    let start = "the producer has used up its quota of 100000 bytes in 3600 s (the parameter key_bytes_per_hour)";
+    assert!(note.starts_with(start), "{note}");
+    assert_eq!(cluster.accepted(&other, 1..=3), 3);
 }
 
 #[test]
@@ -461,40 +509,6 @@ fn flood_through_four_restarting_nodes_gets_one_quota() {
     assert!(
         (355..=365).contains(&decided),
         "a burst of 60, and one event a second: {decided}"
-    );
-}
-
-#[test]
-fn chain_without_quotas_is_read_only_for_the_first_event() {
-    struct Broken;
-
-    impl View for Broken {
-        fn get(&self, _: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-            Err(ViewError::Fault("a read".into()))
-        }
-
-        fn first(&self, _: &[u8], _: &[u8]) -> Result<Option<RawRow>, ViewError> {
-            Err(ViewError::Fault("a scan".into()))
-        }
-    }
-
-    let account = detector("a", "acme");
-    let mut cluster = Cluster::new(&[&account]);
-    let mut items = [cluster.nodes[0]
-        .registry
-        .check(event_of(&account, 2, HIGH, 0))
-        .unwrap()];
-    assert!(
-        cluster.nodes[0]
-            .pool
-            .limit(&Broken, BEGIN_MS, &mut items)
-            .is_err()
-    );
-    cluster.accepted(&account, 1..=1);
-    cluster.decide();
-    assert_eq!(
-        cluster.nodes[0].pool.limit(&Broken, BEGIN_MS, &mut items),
-        Ok(())
     );
 }
 

@@ -5,7 +5,8 @@ use std::ops::RangeInclusive;
 use cybermesh_effects::Account;
 use cybermesh_effects::items::{bundle, with_payload};
 use cybermesh_mempool::{
-    Admission, Availability, CheckError, CheckedBatch, DiskSpace, Effect, Input, ItemOutcome, Lane,
+    Admission, Availability, BlockSummary, CheckError, CheckedBatch, DiskSpace, Effect, Input,
+    ItemOutcome, Lane,
 };
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::genesis::Role;
@@ -261,31 +262,68 @@ fn surplus_lifts_stay_out_of_the_system_lane_after_a_second_check() {
 }
 
 #[test]
-fn lifts_cannot_use_up_the_reserve_of_a_disk() {
+fn low_disk_admits_128_lifts_of_a_key_until_it_has_had_space_again() {
     let account = operator("acme");
     let mut node = Driver::new();
     node.registry.register(&account, 0);
     node.run(Input::Disk(DiskSpace::Low));
+    let admit = |node: &mut Driver, seq| {
+        let item = commands(&account, seq, &["Rule.Lift.v1"], 10);
+        let lift = node.registry.check(item).unwrap();
+        let outcome = ItemOutcome {
+            id: lift.id(),
+            codes: vec![Code::EventApplied],
+            batch: 0,
+        };
+        let admission = node.admit(lift);
+        let block = node.block(1000 + seq, &[]);
+        node.run(Input::Applied(BlockSummary::new(&block), vec![outcome]));
+        admission
+    };
 
-    let lift = node
-        .registry
-        .check(commands(&account, 1, &["Rule.Lift.v1"], 10))
-        .unwrap();
+    for seq in 1..=128 {
+        assert_eq!(admit(&mut node, seq), Admission::Accepted);
+    }
     assert_eq!(
-        refusal_code(node.admit(lift.clone())),
+        refusal_code(admit(&mut node, 129)),
         Some(Code::NodeDiskFull)
     );
+    node.run(Input::Disk(DiskSpace::Ample));
+    node.run(Input::Disk(DiskSpace::Low));
+    assert_eq!(admit(&mut node, 130), Admission::Accepted);
+}
 
-    // A peer with a free disk gets no vote for them either.
-    let batch = node.registry.batch(1, 1, 1000, vec![lift]);
-    node.push(&batch);
+#[test]
+fn lifts_work_on_a_low_disk_but_cannot_use_up_its_reserve() {
+    let (flooder, colleague) = (operator("acme"), operator("globex"));
+    let mut node = Driver::new();
+    node.registry.register(&flooder, 0);
+    node.registry.register(&colleague, 0);
+    node.run(Input::Disk(DiskSpace::Low));
+
+    let lift = |node: &Driver, account, seq| {
+        let item = commands(account, seq, &["Rule.Lift.v1"], 10);
+        node.registry.check(item).unwrap()
+    };
     let is_vote = |effect: &Effect| matches!(effect, Effect::BatchesAvailable(_));
-    assert!(
-        !node
-            .run(Input::Fetch(node.block(1001, &[&batch]), None))
-            .iter()
-            .any(is_vote)
-    );
+    let gets_a_vote = |node: &mut Driver, height, author, items| {
+        let batch = node.registry.batch(author, height, 1000, items);
+        node.push(&batch);
+        let effects = node.run(Input::Fetch(node.block(height, &[&batch]), None));
+        effects.iter().any(is_vote)
+    };
+    assert_eq!(node.admit(lift(&node, &flooder, 500)), Admission::Accepted);
+
+    // A peer with a free disk admits any number of lifts.
+    let share = (1..=128).map(|seq| lift(&node, &flooder, seq)).collect();
+    assert!(gets_a_vote(&mut node, 1001, 1, share));
+    let of_colleague = vec![lift(&node, &colleague, 1)];
+    assert!(gets_a_vote(&mut node, 1002, 1, of_colleague));
+    let through_another_peer = vec![lift(&node, &flooder, 129)];
+    assert!(gets_a_vote(&mut node, 1003, 2, through_another_peer));
+
+    let excess = vec![lift(&node, &flooder, 130)];
+    assert!(!gets_a_vote(&mut node, 1004, 1, excess));
     assert!(node.run(Input::Disk(DiskSpace::Ample)).iter().any(is_vote));
 }
 

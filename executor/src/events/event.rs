@@ -10,7 +10,7 @@ use cybermesh_model::history::{self, ChangeAuthor};
 use cybermesh_model::rows::{KeyListRow, RuleAction, Space, Stream, Terms, keys};
 use cybermesh_model::view::Result;
 use cybermesh_proto::event::{Demand, SignedEvent};
-use cybermesh_proto::event_type::{is_evidence, is_exempt, is_reserved, is_unnumbered};
+use cybermesh_proto::event_type::{REMEDIES, is_evidence, is_exempt, is_unnumbered};
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::{Class, Code};
 
@@ -155,12 +155,10 @@ pub(crate) fn apply(
     } = sender;
     let EventOutcome { code, denial } = apply_effect(ctx, decoded, producer, policies)?;
 
-    // A command that succeeds is free, so that a quota never slows an operator or a list.
-    let is_free = is_reserved(&signed.event().r#type) && code.is_applied();
-    if !is_free {
-        policy_effect::charge(ctx, policies, producer, decoded, || {
-            charged_bytes(signed, code.is_applied())
-        })?;
+    // Lifts and the kill switch end harm, so no quota may stand in their way.
+    if !REMEDIES.contains(&signed.event().r#type.as_str()) {
+        let size = charged_bytes(signed, code.is_applied());
+        policy_effect::charge(ctx, policies, producer, decoded, size)?;
     }
     if let Some(message) = denial {
         ctx.records.push(PendingRecord::Denial {
@@ -175,7 +173,7 @@ pub(crate) fn apply(
 /// signatures of the whole bundle, so their event pays for that copy instead of its share.
 #[must_use]
 pub fn charged_bytes(signed: &SignedEvent, is_applied: bool) -> u64 {
-    if is_applied && matches!(kind_of(&signed.event().r#type), Some(EventKind::Finding)) {
+    if is_applied && !is_evidence(&signed.event().r#type) {
         signed.charged_bytes()
     } else {
         signed.encode().len() as u64

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cybermesh_model::active_policies::ActivePolicies;
-use cybermesh_model::policy::{Action, Clause};
+use cybermesh_model::policy::{Action, Clause, Quota};
 use cybermesh_model::rows::{Activity, Conduct, Meter, ProducerId, Usage, keys};
 use cybermesh_model::subject::Subject;
 use cybermesh_model::view::Result;
@@ -23,7 +23,7 @@ pub(crate) struct KeyPolicies {
     active: Arc<ActivePolicies>,
     /// The clauses that an event of the key can match.
     candidates: Vec<Candidate>,
-    has_quotas: bool,
+    default_quota: Quota,
     /// The key's track record.
     conduct: SlotIndex,
 }
@@ -65,11 +65,10 @@ impl KeyPolicies {
             }
         }
 
-        let has_quotas = active.all_quotas().next().is_some();
         Ok(Self {
             active,
             candidates,
-            has_quotas,
+            default_quota: ctx.parameters.default_quota(),
             conduct: ctx.state.locate::<Conduct>(&producer.conduct_key)?,
         })
     }
@@ -100,28 +99,30 @@ impl KeyPolicies {
 }
 
 /// Charges an event that has used its sequence number to its quotas. The executor only counts, and
-/// admission enforces the limits. `bytes` is lazy, because it may have to encode the event.
+/// admission enforces the limits.
 pub(crate) fn charge(
     ctx: &mut BlockContext<'_>,
     policies: &KeyPolicies,
     producer: &ProducerEntry,
     DecodedEvent { signed, subject }: DecodedEvent<'_>,
-    bytes: impl Fn() -> u64,
+    size: u64,
 ) -> Result<()> {
-    if !policies.has_quotas {
-        return Ok(());
-    }
-
     let now_ms = ctx.now_ms;
     let facts = producer.facts(signed, subject);
     let is_command = is_reserved(&signed.event().r#type);
-    for (account, quota) in policies.active.quotas(&facts, producer.kid, is_command) {
+    let KeyPolicies {
+        active,
+        default_quota,
+        ..
+    } = policies;
+    for (account, quota) in active.quotas(default_quota, &facts, producer.kid, is_command) {
         if quota.events.is_none() && quota.bytes.is_none() {
             continue;
         }
 
         let key = keys::usage(producer.tenant.as_str(), &account);
-        let stored = ctx.state.get::<Usage>(&key)?;
+        let slot = ctx.state.locate::<Usage>(&key)?;
+        let stored = ctx.state.usage.at(slot);
         let stored_events = stored.and_then(|usage| usage.events);
         let stored_bytes = stored.and_then(|usage| usage.bytes);
 
@@ -130,15 +131,13 @@ pub(crate) fn charge(
             .map(|rate| Meter::of(rate, stored_events).charged(1, now_ms));
         let bytes = quota
             .bytes
-            .map(|rate| Meter::of(rate, stored_bytes).charged(bytes(), now_ms));
-        ctx.state.put(
-            key,
-            Usage {
-                account,
-                events,
-                bytes,
-            },
-        )?;
+            .map(|rate| Meter::of(rate, stored_bytes).charged(size, now_ms));
+        let usage = Usage {
+            account,
+            events,
+            bytes,
+        };
+        ctx.state.usage.set(slot, Some(usage));
     }
     Ok(())
 }

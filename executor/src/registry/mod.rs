@@ -2,6 +2,7 @@
 
 pub mod agent;
 pub mod reachability;
+pub(crate) mod streams;
 
 use cybermesh_model::rows::{
     Conduct, Key, KeyListRow, KeyPart, KeyRow, ProducerId, RuleCounts, Space, Tenant, Terms, keys,
@@ -13,7 +14,7 @@ use cybermesh_proto::event::Demand;
 use cybermesh_proto::genesis::{RegisteredKey, Role};
 use cybermesh_proto::keys::{Algorithm, KeyList, SignatureCheck};
 use cybermesh_proto::wire::{List, Text};
-use cybermesh_proto::{Code, Height, Kid};
+use cybermesh_proto::{Code, Digest, Height, Kid};
 
 use crate::context::state::State;
 use crate::context::{BlockContext, Checked, ensure};
@@ -112,6 +113,12 @@ pub(crate) fn put(state: &mut State<'_>, height: Height, key: RegisteredKey) -> 
 pub(crate) fn end(ctx: &mut BlockContext<'_>, key: Key) -> Result<()> {
     let row = ctx.state.get_required::<KeyRow>(&key)?.clone();
     ctx.move_due(&key, row.overlap_ends_ms, None)?;
+    if row.end.is_none()
+        && let Some(kid) = Digest::from_slice(keys::name_of(&key)).map(Kid)
+    {
+        let tenant = row.tenant.as_str();
+        streams::queue(ctx, ProducerId { tenant, kid })?;
+    }
 
     // A key gets its end only once, so that every state gives the same answer about a past height.
     ctx.state.put(

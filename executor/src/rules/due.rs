@@ -1,5 +1,5 @@
 //! Deletes the rules, pending rules, markers, budgets and offers whose time is over, settles
-//! changed offers, and ends the keys whose overlap is over.
+//! changed offers, ends the keys whose overlap is over, and deletes the streams of ended keys.
 
 use cybermesh_model::history::{ChangeKind, ChangedRule};
 use cybermesh_model::rows::{Budget, Due, Offer, PendingRule, RuleRow, Space, keys};
@@ -10,13 +10,17 @@ use super::{command, pending, rule, shared};
 use crate::context::BlockContext;
 use crate::registry;
 
+/// A stream has thousands of rows, so it counts as 1,024 entries, and a block deletes at most 4.
+const STREAM_COST: usize = 1024;
+
 /// Handles the due entries after `ctx.settled_ms`, oldest first. A block handles a limited number,
 /// and `ctx.settled_ms` tells the next block where to resume.
 pub(crate) fn run(ctx: &mut BlockContext<'_>) -> Result<()> {
     let settled_ms = ctx.settled_ms;
     let mut from = keys::due_from(settled_ms.saturating_add(1));
     let below = keys::due_from(ctx.now_ms.saturating_add(1));
-    for _ in 0..ctx.protocol.expiries_max {
+    let mut left = ctx.protocol.expiries_max;
+    while left > 0 {
         let Some(key) = ctx.state.first::<Due>(&from, &below)? else {
             ctx.settled_ms = settled_ms.max(ctx.now_ms);
             return Ok(());
@@ -28,6 +32,9 @@ pub(crate) fn run(ctx: &mut BlockContext<'_>) -> Result<()> {
         ctx.settled_ms = due.at_ms.saturating_sub(1);
         ctx.state.delete::<Due>(key)?;
         expire(ctx, due.key.as_slice())?;
+
+        let is_stream = Space::of(due.key.as_slice()) == Some(Space::Conduct);
+        left = left.saturating_sub(if is_stream { STREAM_COST } else { 1 });
     }
     Ok(())
 }
@@ -36,6 +43,7 @@ pub(crate) fn run(ctx: &mut BlockContext<'_>) -> Result<()> {
 fn expire(ctx: &mut BlockContext<'_>, key: &[u8]) -> Result<()> {
     match Space::of(key) {
         Some(Space::Keys) => registry::end(ctx, key.to_vec()),
+        Some(Space::Conduct) => registry::streams::delete_one(ctx, key),
         Some(Space::Markers) => command::expire(ctx, key),
         Some(Space::Budgets) => ctx.state.delete::<Budget>(key.to_vec()),
         Some(Space::Offers) => ctx.state.delete::<Offer>(key.to_vec()),

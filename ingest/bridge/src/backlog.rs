@@ -92,7 +92,16 @@ impl<T> Backlog<T> {
 
     /// Opens a record even if others are open at its offset. The offset and the bytes of all stay
     /// open until each has finished.
-    pub(crate) fn open_beside(&mut self, (tp, offset): &RecordPosition, bytes: usize) {
+    pub(crate) fn open_beside(&mut self, position: &RecordPosition, bytes: usize) {
+        if let Some(partition) = self.partitions.get_mut(&position.0) {
+            partition.end = position.1.saturating_add(1);
+        }
+        self.reopen(position, bytes);
+    }
+
+    /// Opens a record that the partition's reader has passed. The offset moves back until the
+    /// record has finished.
+    pub(crate) fn reopen(&mut self, (tp, offset): &RecordPosition, bytes: usize) {
         let Some(partition) = self.partitions.get_mut(tp) else {
             return;
         };
@@ -100,7 +109,6 @@ impl<T> Backlog<T> {
         open.unfinished = open.unfinished.saturating_add(1);
         open.bytes = open.bytes.saturating_add(bytes);
 
-        partition.end = offset.saturating_add(1);
         partition.bytes = partition.bytes.saturating_add(bytes);
         partition.is_full |= partition.bytes >= self.bytes_max;
     }

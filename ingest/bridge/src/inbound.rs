@@ -5,6 +5,7 @@
 //! | all its events have used their numbers | is done |
 //! | a number is older than the marks | is done, counted and logged |
 //! | the cluster is busy, or the producer's share is full | is tried again, while later records go on |
+//! | a quota is used up | stays in Kafka, and is read again with the later records of its key |
 //! | a conflict, a closed number, or any other refusal | is done once its dead letter is stored |
 //!
 //! `ai.policy.v1` also carries the motions of administrators. They go to the nodes one at a time,
@@ -21,11 +22,12 @@ use cybermesh_kafka::source::{Record, dead_letter, shortened};
 use cybermesh_kafka::{Connection, KafkaError, PartitionReader, Sender, TopicPartition};
 use cybermesh_model::chain::SOURCES;
 use cybermesh_proto::event::Bundle;
+use cybermesh_proto::event_type::is_reserved;
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::Failure;
 use cybermesh_service::process::blocking;
 use futures::StreamExt;
-use futures::future::LocalBoxFuture;
+use futures::future::{LocalBoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
 
@@ -34,6 +36,8 @@ use crate::content::{Content, Motion};
 use crate::context::{Bridge, Interruption, pause};
 use crate::member::{Member, MemberEvent, Progress};
 use crate::metrics::Direction;
+use crate::reread::{Found, Rereader};
+use crate::throttled::{KeyTag, Round, RoundEnd, Throttled};
 
 /// The bridge measures its lag, and logs old events, every 2 s. It tries a failed dead letter again
 /// as often.
@@ -67,6 +71,7 @@ pub(crate) async fn run(bridge: &Bridge<'_>) -> Result<Infallible, Interruption>
         }
         work.submit();
         work.submit_motion();
+        work.begin_round();
         work.write_letters();
     }
 }
@@ -80,6 +85,25 @@ struct Job {
 }
 
 impl Job {
+    fn new(tp: TopicPartition, record: Record, bundle: Arc<Bundle>) -> Self {
+        Self {
+            position: (tp, record.offset),
+            record,
+            bundle,
+            backoff: Backoff::default(),
+        }
+    }
+
+    fn key(&self) -> KeyTag {
+        KeyTag::of(self.bundle.seal().producer())
+    }
+
+    /// Commands expire, and no quota refuses a lift, so they get an attempt ahead of their key's backlog.
+    fn has_command(&self) -> bool {
+        let mut events = self.bundle.events().iter();
+        events.any(|signed| is_reserved(&signed.event().r#type))
+    }
+
     /// Each event counts as 1, and so does each KiB.
     fn weight(&self) -> usize {
         self.bundle
@@ -115,6 +139,9 @@ enum Step {
         is_late: bool,
     },
     JobDue(Job),
+    Reread(Box<Rereader>, Round, Result<Found, KafkaError>),
+    /// The answers for a round's records, in their order, and the offset that the search reached.
+    RoundAnswered(Round, Vec<(Job, Delivery<Vec<Number>>)>, u64),
     MotionEnded(RecordPosition, Record, Result<(), Refusal>),
     Written(LetterWriter, Vec<(Letter, Result<(), KafkaError>)>),
     LettersDue(Vec<Letter>),
@@ -133,6 +160,10 @@ struct Assignment<'a> {
     /// The motions that wait for their turn. The backlog bounds their bytes.
     motions: VecDeque<(RecordPosition, Record, Box<Motion>)>,
     is_motion_in_flight: bool,
+    throttled: Throttled,
+    /// The reader is away while it reads.
+    rereader: Option<Box<Rereader>>,
+    is_in_round: bool,
     letters: Vec<Letter>,
     /// The writer is away while it writes.
     writer: Option<LetterWriter>,
@@ -160,6 +191,16 @@ impl<'a> Assignment<'a> {
         });
         let running = FuturesUnordered::new();
 
+        let mut throttled = Throttled::default();
+        for (tp, place) in &progress.borrow().places {
+            throttled.restore((tp.clone(), place.offset), &place.metadata, Instant::now());
+        }
+        let rereader = Some(Box::new(Rereader::new(
+            bridge.settings.connection.clone(),
+            bridge.group(Direction::In),
+            bridge.cluster.chain,
+        )));
+
         let assignment = Self {
             bridge,
             ends,
@@ -167,6 +208,9 @@ impl<'a> Assignment<'a> {
             backlog,
             motions: VecDeque::new(),
             is_motion_in_flight: false,
+            throttled,
+            rereader,
+            is_in_round: false,
             letters: Vec::new(),
             writer,
             old: None,
@@ -186,12 +230,12 @@ impl<'a> Assignment<'a> {
             }
             Ok(Content::Bundle(bundle)) => {
                 if self.backlog.open(&position, record.memory_size()) {
-                    self.queue(Job {
-                        position: position.clone(),
-                        record,
-                        bundle,
-                        backoff: Backoff::default(),
-                    });
+                    let job = Job::new(position.0.clone(), record, bundle);
+                    if self.throttled.passes_over(&position.0, job.key()) && !job.has_command() {
+                        self.leave_in_kafka(job);
+                    } else {
+                        self.queue(job);
+                    }
                 }
             }
             Err(refusal) => {
@@ -234,6 +278,13 @@ impl<'a> Assignment<'a> {
                 self.on_delivery(job, delivery);
             }
             Step::JobDue(job) => self.queue(job),
+            Step::Reread(rereader, round, found) => {
+                self.rereader = Some(rereader);
+                self.on_reread(round, found);
+            }
+            Step::RoundAnswered(round, answers, reached) => {
+                self.on_round_answered(&round, answers, reached)
+            }
             Step::MotionEnded(position, record, result) => {
                 self.is_motion_in_flight = false;
                 match result {
@@ -258,18 +309,133 @@ impl<'a> Assignment<'a> {
         }
     }
 
-    fn on_delivery(&mut self, mut job: Job, delivery: Delivery<Vec<Number>>) {
+    fn on_delivery(&mut self, job: Job, delivery: Delivery<Vec<Number>>) {
         match delivery {
             Delivery::Decided(numbers) => self.on_used(job, &numbers),
+            Delivery::Refused(refusal) if refusal.code == Code::QuotaExceeded => {
+                if !self.throttled.passes_over(&job.position.0, job.key()) {
+                    let (partition, offset) = &job.position;
+                    let key = job.bundle.seal().producer();
+                    tracing::warn!(event = "key_throttled", %key, %partition, offset, cause = %refusal.note);
+                }
+                self.leave_in_kafka(job);
+            }
             Delivery::Refused(refusal) => {
                 self.letters
                     .push(Letter::new(job.position, &job.record, &refusal))
             }
-            Delivery::Busy => self.running.push(Box::pin(async move {
-                job.backoff.wait().await;
-                Ok(Step::JobDue(job))
-            })),
+            Delivery::Busy => self.retry_later(job),
         }
+    }
+
+    fn retry_later(&self, mut job: Job) {
+        self.running.push(Box::pin(async move {
+            job.backoff.wait().await;
+            Ok(Step::JobDue(job))
+        }));
+    }
+
+    /// Hands an open record over to the rounds of its key.
+    fn leave_in_kafka(&mut self, job: Job) {
+        if self.throttled.add(&job.position, job.key(), Instant::now()) {
+            self.finish(&job.position);
+        } else {
+            self.retry_later(job);
+        }
+    }
+
+    /// Begins a round if one is due. The member reports its position every second, which brings
+    /// the loop here.
+    fn begin_round(&mut self) {
+        if self.is_in_round {
+            return;
+        }
+        // A round can add dead letters, which a full partition has no memory for.
+        let may_read = |tp: &TopicPartition| !self.backlog.is_full(tp);
+        if let Some(round) = self.throttled.begin_round(Instant::now(), may_read)
+            && let Some(mut rereader) = self.rereader.take()
+        {
+            self.is_in_round = true;
+            self.running.push(Box::pin(blocking(move || {
+                let found = rereader.read(&round);
+                Step::Reread(rereader, round, found)
+            })));
+        }
+    }
+
+    fn on_reread(&mut self, round: Round, found: Result<Found, KafkaError>) {
+        let found = match found {
+            Ok(found) => found,
+            Err(error) => {
+                tracing::warn!(event = "kafka_read", partition = %round.tp, %error);
+                let end = RoundEnd {
+                    reached: round.from,
+                    done: 0,
+                    wait: Some(INTERVAL),
+                };
+                return self.end_round(&round, end);
+            }
+        };
+        if found.has_lost_records {
+            let note = format!(
+                "{} no longer has offset {}, from which a key over its quota has waited",
+                round.tp, round.from
+            );
+            self.bridge.metrics.reset("expired", &note);
+        }
+
+        let cluster = &self.bridge.cluster;
+        self.running.push(Box::pin(async move {
+            let submissions = found.records.into_iter().map(|(record, bundle)| {
+                let job = Job::new(round.tp.clone(), record, bundle);
+                async move {
+                    let partition = job.position.0.partition;
+                    let delivery = cluster.submit_from_partition(partition, &job.bundle).await;
+                    (job, delivery)
+                }
+            });
+            let answers = join_all(submissions).await;
+            Ok(Step::RoundAnswered(round, answers, found.reached))
+        }));
+    }
+
+    /// Handles the answers up to the first record that must wait. The next round repeats the rest.
+    fn on_round_answered(
+        &mut self,
+        round: &Round,
+        answers: Vec<(Job, Delivery<Vec<Number>>)>,
+        reached: u64,
+    ) {
+        let mut end = RoundEnd {
+            reached,
+            done: 0,
+            wait: None,
+        };
+        for (job, delivery) in answers {
+            end.wait = match &delivery {
+                Delivery::Busy => Some(Duration::ZERO),
+                Delivery::Refused(refusal) if refusal.code == Code::QuotaExceeded => {
+                    Some(Duration::from_millis(refusal.retry_after_ms.unwrap_or(0)))
+                }
+                Delivery::Decided(_) | Delivery::Refused(_) => None,
+            };
+            if end.wait.is_some() {
+                end.reached = job.position.1;
+                break;
+            }
+
+            // If the record needs a dead letter, it holds the partition's offset until that is stored.
+            self.backlog.reopen(&job.position, job.record.memory_size());
+            self.on_delivery(job, delivery);
+            end.done = end.done.saturating_add(1);
+        }
+        self.end_round(round, end);
+    }
+
+    fn end_round(&mut self, round: &Round, end: RoundEnd) {
+        self.is_in_round = false;
+        self.throttled.end_round(round, end, Instant::now());
+        self.publish(&round.tp);
     }
 
     fn on_used(&mut self, job: Job, numbers: &[Number]) {
@@ -390,6 +556,7 @@ impl<'a> Assignment<'a> {
         self.progress.send_modify(|Progress { places, paused }| {
             if let Some((place, offset)) = places.get_mut(tp).zip(self.backlog.offset(tp)) {
                 place.offset = offset;
+                place.metadata = self.throttled.stored(tp);
             }
             if self.backlog.is_full(tp) {
                 paused.insert(tp.clone());
@@ -427,6 +594,10 @@ impl<'a> Assignment<'a> {
             let Some(offset) = self.backlog.offset(tp) else {
                 continue;
             };
+            let offset = self
+                .throttled
+                .oldest(tp)
+                .map_or(offset, |oldest| oldest.min(offset));
             let labels = [&tp.topic, &tp.partition.to_string()];
             metrics
                 .offset

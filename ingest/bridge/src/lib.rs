@@ -8,7 +8,7 @@
 //! # Guarantees
 //!
 //! - An offset passes a record only after its events have provably used their numbers, or its dead
-//!   letter is stored.
+//!   letter is stored. A key over its quota gets an offset of its own.
 //! - Every decided record reaches its topic in order, maybe more than once. A gap stops the writer.
 //! - The bridge uses no topic whose settings can lose records. A problem in one direction does not
 //!   stop the other.
@@ -31,7 +31,9 @@ mod inbound;
 mod member;
 mod metrics;
 mod outbound;
+mod reread;
 mod serve;
+mod throttled;
 mod topics;
 
 pub use context::Settings;

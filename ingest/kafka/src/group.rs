@@ -117,6 +117,16 @@ impl Group {
         Ok(group)
     }
 
+    /// Creates a reader that never joins the group `name`, and reads what [`Self::read_from`] says.
+    pub fn outside(
+        connection: &Connection,
+        name: &str,
+        committed_only: bool,
+    ) -> Result<Self, KafkaError> {
+        let config = connection.consumer(name, committed_only);
+        Ok(Self::of(config.create_with_context(Rebalances::default())?))
+    }
+
     /// Returns the rebalance that happened during the last poll.
     pub fn take_rebalance(&self) -> Option<Rebalance> {
         self.consumer

@@ -4,8 +4,12 @@
 //! The signer sends at once after a change, but at most once in `agent_ack_min_ms`, and otherwise
 //! once in `agent_ack_quiet_ms`. Both periods begin with the receipt, which is later than the block
 //! that the chain counts from.
+//!
+//! Automatic rules change all the time, and each change reaches every agent of a fleet. An agent
+//! therefore acknowledges them at most once in `agent_ack_quiet_ms`.
 
 use cybermesh_model::parameters::Parameters;
+use cybermesh_proto::Height;
 use cybermesh_proto::message::Enforcement;
 
 /// The first repetition of a failed acknowledgement follows after 250 ms, and each further one
@@ -61,6 +65,8 @@ fn within_bounds(parameter: &str, value: u64) -> u64 {
 pub struct Schedule<S = Enforcement> {
     last: Option<Acknowledged<S>>,
     failed: Option<Failures>,
+    /// The time of the last receipt whose statement differed from the one before.
+    changed_at_ms: Option<u64>,
 }
 
 /// The statement of the last receipt.
@@ -101,13 +107,18 @@ impl<S: Statement> Schedule<S> {
 
     /// Notes the receipt of an applied acknowledgement.
     pub fn applied(&mut self, statement: S, now_ms: u64) {
-        *self = Self {
-            last: Some(Acknowledged {
-                at_ms: now_ms,
-                statement,
-            }),
-            failed: None,
-        };
+        if self
+            .last
+            .as_ref()
+            .is_some_and(|last| !last.statement.says_the_same(&statement))
+        {
+            self.changed_at_ms = Some(now_ms);
+        }
+        self.last = Some(Acknowledged {
+            at_ms: now_ms,
+            statement,
+        });
+        self.failed = None;
     }
 
     /// Notes an acknowledgement that was refused or got no receipt.
@@ -117,6 +128,34 @@ impl<S: Statement> Schedule<S> {
             last_at_ms: now_ms,
             count: earlier.saturating_add(1),
         });
+    }
+}
+
+impl Schedule<Enforcement> {
+    /// Works like [`Self::due_ms`], but holds back a change that concerns only automatic rules.
+    /// `manual_height` is the last height at which anything else has changed the agent's rules.
+    pub fn acknowledgement_due_ms(
+        &self,
+        current: &Enforcement,
+        manual_height: Height,
+        periods: Periods,
+    ) -> u64 {
+        let due_ms = self.due_ms(current, periods);
+        let Some((last, changed_at_ms)) = self.last.as_ref().zip(self.changed_at_ms) else {
+            return due_ms;
+        };
+
+        let with_acknowledged_rules = Enforcement {
+            changed_height: last.statement.changed_height,
+            ..current.clone()
+        };
+        let is_automatic = last.statement.changed_height >= manual_height
+            && last.statement.says_the_same(&with_acknowledged_rules);
+        if is_automatic {
+            due_ms.max(changed_at_ms.saturating_add(periods.quiet_ms))
+        } else {
+            due_ms
+        }
     }
 }
 
@@ -146,8 +185,6 @@ impl Statement for Enforcement {
 
 #[cfg(test)]
 mod tests {
-    use cybermesh_proto::Height;
-
     use super::*;
 
     /// Returns a statement, proven at `height`, about rules that last changed at height 5.
@@ -214,6 +251,50 @@ mod tests {
         );
         assert_eq!(schedule.due_ms(&failed, Periods::default()), 61_000);
         assert_eq!(schedule.due_ms(&paused, Periods::default()), 61_000);
+    }
+
+    /// Returns the seconds at which an agent acknowledges while its rules change every 10 s.
+    fn acknowledgements(manual_at_s: u64) -> Vec<u64> {
+        let mut schedule = Schedule::default();
+        let mut sent = Vec::new();
+        for second in (10..=1800).step_by(10) {
+            let current = new_rules_at(second);
+            let manual_height = Height::new(if second >= manual_at_s {
+                manual_at_s
+            } else {
+                0
+            });
+            if schedule.acknowledgement_due_ms(&current, manual_height, Periods::default())
+                <= second * 1000
+            {
+                schedule.applied(current, second * 1000);
+                sent.push(second);
+            }
+        }
+        sent
+    }
+
+    #[test]
+    fn first_automatic_change_is_acknowledged_promptly_and_the_next_after_the_quiet_period() {
+        assert_eq!(acknowledgements(u64::MAX), [10, 70, 670, 1270]);
+    }
+
+    #[test]
+    fn change_by_an_operator_or_a_failure_does_not_wait_for_the_quiet_period() {
+        assert_eq!(acknowledgements(300), [10, 70, 300, 900, 1500]);
+
+        let mut schedule = acknowledged_at_1000();
+        schedule.applied(new_rules_at(6), 61_000);
+        let failed = Enforcement {
+            failed: 1,
+            ..new_rules_at(7)
+        };
+        let due_ms =
+            |current| schedule.acknowledgement_due_ms(&current, Height::ZERO, Periods::default());
+        assert_eq!(
+            (due_ms(failed), due_ms(new_rules_at(7))),
+            (121_000, 661_000)
+        );
     }
 
     #[test]

@@ -309,7 +309,7 @@ impl BatchMachine {
     }
 
     fn on_disk(&mut self, space: DiskSpace) {
-        self.pool.disk = space;
+        self.pool.set_disk(space);
         // The withheld votes may be possible now. If not, the validation withholds them again.
         for block in std::mem::take(&mut self.withheld).into_values() {
             self.validate_block(block, None);

@@ -19,7 +19,7 @@ use cybermesh_proto::{
 use crate::allowance::Allowances;
 use crate::block::{Availability, BlockParams, ItemOutcome, choose, may_order, validate};
 use crate::checked::{BatchKind, CheckedBatch, CheckedItem, Lane};
-use crate::disk::DiskSpace;
+use crate::disk::{DiskSpace, ReserveUse};
 use crate::index::{BatchIndex, IndexEntry, RecentIds, Status};
 use crate::own::{Admission, DroppedItem, OwnItems};
 use crate::quota::{PoolSettings, micros};
@@ -89,6 +89,7 @@ pub struct Pool {
     pub(crate) disk: DiskSpace,
     pub(crate) own: OwnItems,
     allowances: Allowances,
+    reserve_use: ReserveUse,
     index: BatchIndex,
     /// The batches of the blocks that are decided but not applied. Consensus bounds the number of
     /// these blocks.
@@ -120,6 +121,7 @@ impl Pool {
             disk: DiskSpace::Ample,
             own: OwnItems::default(),
             allowances: Allowances::default(),
+            reserve_use: ReserveUse::default(),
             index: BatchIndex::default(),
             decided: BTreeSet::new(),
             finals: RecentIds::new(DECIDED_MAX),
@@ -128,8 +130,9 @@ impl Pool {
         }
     }
 
-    /// Applies the policies to items that are about to be admitted. `view` shows the state after
-    /// the pool's last applied block, and `now_ms` is the wall-clock time.
+    /// Applies the quotas to items that are about to be admitted. `view` shows the state after
+    /// the pool's last applied block. `now_ms` is the later of the wall clock and that block's time:
+    /// the chain charges at block time, so an earlier time would count the difference as debt.
     pub fn limit(
         &mut self,
         view: &dyn View,
@@ -146,14 +149,20 @@ impl Pool {
             return Admission::Known;
         }
 
-        // No policy limits remedies. A flood of them must neither fill the system lane nor use up
+        // No quota limits remedies. A flood of them must neither fill the system lane nor use up
         // the disk's reserve, so the excess travels with the events.
-        if item.info().is_remedy()
-            && (self.disk != DiskSpace::Ample || !self.own.has_room_for_remedy(&item))
-        {
-            item.info_mut().lane = Lane::High;
+        if item.info().is_remedy() {
+            let owner = &item.info().owner;
+            let has_disk = self
+                .me
+                .is_some_and(|me| self.reserve_use.has_room(me, owner));
+            if !has_disk || !self.own.has_room_for_remedy(&item) {
+                item.info_mut().lane = Lane::High;
+            }
         }
 
+        let uses_reserve = item.info().is_remedy() && self.disk != DiskSpace::Ample;
+        let owner = uses_reserve.then(|| item.info().owner.clone());
         let admission = if self.me.is_none() {
             Admission::Refused(not_a_validator())
         } else if let Some(refusal) = self.disk.refusal(item.lane().batch_kind()) {
@@ -162,6 +171,11 @@ impl Pool {
             self.own.admit(now, item, &self.settings)
         };
 
+        // The node's own remedies count here and not in their batch, which would otherwise exceed
+        // the share and take other keys' items down with it.
+        if let (Admission::Accepted, Some(me), Some(owner)) = (&admission, self.me, owner) {
+            self.reserve_use.count(me, owner);
+        }
         if let Admission::Refused(refusal) = &admission {
             let count = self.refused.entry(refusal.code).or_default();
             *count = count.saturating_add(1);
@@ -283,7 +297,26 @@ impl Pool {
         } else {
             Status::Open
         };
-        self.index.put(batch.batch().signed(), Some(batch), status)
+
+        let is_new = !self
+            .index
+            .get(&batch.id())
+            .is_some_and(IndexEntry::is_available);
+        let evidence = self.index.put(batch.batch().signed(), Some(batch), status);
+        let is_counted = is_new && self.disk != DiskSpace::Ample && self.me != Some(header.author);
+        if is_counted && !self.reserve_use.charge(batch) {
+            self.index.deny_reserve(&batch.id());
+        }
+        evidence
+    }
+
+    /// Sets the state of the disk. Once it has space again, each key gets a new share of the
+    /// reserve.
+    pub(crate) fn set_disk(&mut self, space: DiskSpace) {
+        self.disk = space;
+        if space == DiskSpace::Ample {
+            self.reserve_use = ReserveUse::default();
+        }
     }
 
     /// Chooses the batches for a proposal, omitting those that its ancestors have ordered. A leader

@@ -4,11 +4,12 @@
 //! The loop waits only for the outputs. The link, the acknowledgements and the files have their own
 //! tasks.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_client::Cluster;
-use cybermesh_model::rows::RuleAction;
+use cybermesh_model::rows::{FrozenRule, Origin, RuleAction};
 use cybermesh_producer::schedule::Schedule;
 use cybermesh_proto::message::{Enforcement, EnforcementFailure};
 use cybermesh_proto::wire::{List, Text};
@@ -49,6 +50,8 @@ pub(crate) struct Parts {
 /// What the outputs were given last, and their answer.
 struct ActiveRules {
     set: RuleSet,
+    /// The last height at which `set` has changed by more than the routine of automatic rules.
+    manual_height: Height,
     /// The number of `allow` rules and kill switches in `set`.
     exceptions: u32,
     /// The scope and the end in ms of each kill switch in `set`.
@@ -215,8 +218,13 @@ impl Enforcer {
         let kill_switches = switches
             .map(|rule| (rule.scope.as_str().to_owned(), rule.expires_ms))
             .collect();
+        let manual_height = match before {
+            Some(before) if differ_only_automatically(&before.set, &set) => before.manual_height,
+            _ => set.changed_height,
+        };
         self.active = Some(ActiveRules {
             set,
+            manual_height,
             exceptions,
             kill_switches,
             paused_until_ms,
@@ -250,8 +258,12 @@ impl Enforcer {
             return false;
         };
         let periods = self.parts.followed.borrow().periods;
-        self.sending.is_empty()
-            && self.schedule.due_ms(&active.enforcement(), periods) <= self.uptime_ms()
+        let due_ms = self.schedule.acknowledgement_due_ms(
+            &active.enforcement(),
+            active.manual_height,
+            periods,
+        );
+        self.sending.is_empty() && due_ms <= self.uptime_ms()
     }
 
     /// Returns a statement whose rules have reached the files, which follow the other outputs with
@@ -415,6 +427,30 @@ impl ActiveRules {
     }
 }
 
+/// Returns whether automatic rules have only been made, renewed or have expired, and all other
+/// rules are the same. An automatic rule that ends early was lifted, and somebody waits to see that.
+fn differ_only_automatically(before: &RuleSet, after: &RuleSet) -> bool {
+    let is_automatic =
+        |rule: &&Arc<FrozenRule>| matches!(rule.origin, Origin::Policy | Origin::Shared);
+    if Arc::ptr_eq(&before.rules, &after.rules) {
+        return true;
+    }
+
+    let manual_before = before.rules.iter().filter(|rule| !is_automatic(rule));
+    let manual_after = after.rules.iter().filter(|rule| !is_automatic(rule));
+    let blocked: HashSet<_> = after
+        .rules
+        .iter()
+        .filter(is_automatic)
+        .map(|rule| (&rule.subject, &rule.scope))
+        .collect();
+    let mut automatic_before = before.rules.iter().filter(is_automatic);
+    manual_before.eq(manual_after)
+        && automatic_before.all(|rule| {
+            rule.expires_ms <= after.time_ms || blocked.contains(&(&rule.subject, &rule.scope))
+        })
+}
+
 /// Describes a failure in one line.
 pub(crate) fn describe_failure(failure: &EnforcementFailure) -> String {
     let EnforcementFailure {
@@ -432,6 +468,9 @@ pub(crate) fn describe_failure(failure: &EnforcementFailure) -> String {
 
 #[cfg(test)]
 mod tests {
+    use cybermesh_model::subject::Subject;
+    use cybermesh_proto::wire::Blob;
+
     use futures::FutureExt as _;
     use prometheus::Registry;
 
@@ -473,5 +512,47 @@ mod tests {
         let mut enforcer = Enforcer::new(parts, cluster);
         assert!(enforcer.step().now_or_never().is_none() && enforcer.active.is_none());
         assert!(writer.has_changed().unwrap() && *writer.borrow() == set);
+    }
+
+    /// Returns the rules at 1,000 ms, each with its user, its origin and its expiry.
+    fn set(rules: &[(&str, Origin, u64)]) -> RuleSet {
+        let rule = |&(user, origin, expires_ms): &(&str, Origin, u64)| {
+            Arc::new(FrozenRule {
+                subject: Subject::parse("user", user).unwrap(),
+                origin,
+                action: RuleAction::Deny,
+                scope: Text::new("acme").unwrap(),
+                priority: 100,
+                expires_ms,
+                list: None,
+                explanation: Blob::default(),
+            })
+        };
+        RuleSet {
+            time_ms: 1000,
+            rules: rules.iter().map(rule).collect(),
+            ..RuleSet::default()
+        }
+    }
+
+    #[test]
+    fn new_renewed_and_expired_bans_are_automatic_but_a_lift_or_a_request_is_not() {
+        use Origin::{Policy, Requested};
+        let (requested, running) = (("ann", Requested, 9000), ("bob", Policy, 2000));
+        let before = set(&[requested, running, ("cy", Policy, 1000)]);
+        let is_automatic = |after: &[_]| differ_only_automatically(&before, &set(after));
+
+        assert!(is_automatic(&[
+            requested,
+            ("bob", Policy, 5000),
+            ("eve", Policy, 5000)
+        ]));
+        assert!(!is_automatic(&[requested]));
+        assert!(!is_automatic(&[running]));
+        assert!(!is_automatic(&[
+            requested,
+            running,
+            ("eve", Requested, 5000)
+        ]));
     }
 }

@@ -86,8 +86,8 @@ pub fn policies_with<R: Row>(
 
 /// One holder's usage of a quota.
 pub struct QuotaUsage {
-    /// The policy that sets the quota.
-    pub policy: PolicyId,
+    /// The policy that sets the quota, or `None` for the default quota.
+    pub policy: Option<PolicyId>,
     /// The quota.
     pub quota: Quota,
     /// The producer, or `None` for a tenant's quota and for an unused quota.
@@ -99,9 +99,9 @@ pub struct QuotaUsage {
 }
 
 impl QuotaUsage {
-    fn unused(policy: &PolicyId, quota: &Quota) -> Self {
+    fn unused(policy: Option<&PolicyId>, quota: &Quota) -> Self {
         Self {
-            policy: policy.clone(),
+            policy: policy.cloned(),
             quota: quota.clone(),
             owner: None,
             events: None,
@@ -110,36 +110,49 @@ impl QuotaUsage {
     }
 }
 
-/// Reads the usage of a tenant's active quotas. An unused quota gets one entry.
+/// Reads the usage of a tenant's active quotas, and then of the default quota. An unused quota gets
+/// one entry.
 pub fn quota_usage(state: &mut State<'_>, tenant: &str) -> Result<Vec<QuotaUsage>, Error> {
-    let mut usages: Vec<Usage> = state.rows(tenant)?;
-    // The rejected commands of a key count in accounts of their own, which this list leaves out.
-    usages.retain(|usage| !usage.account.is_for_commands);
+    let usages: Vec<Usage> = state.rows(tenant)?;
+    let policies = state.active_policies(tenant)?;
+    let default_quota = state.parameters()?.default_quota();
+    let of_policies = policies.all_quotas();
+    let quotas = of_policies
+        .map(|(policy, position, quota)| (Some(policy), position, quota))
+        .chain([(None, 0, &default_quota)]);
 
     let mut all = Vec::new();
-    for (policy, position, quota) in state.active_policies(tenant)?.all_quotas() {
+    for (policy, position, quota) in quotas {
         let mut holders = Vec::new();
-        for usage in usages
-            .iter()
-            .filter(|usage| usage.account.policy == *policy)
+        for Usage {
+            account,
+            events,
+            bytes,
+        } in &usages
         {
-            let owner = match usage.account.kid {
+            let is_of_policy =
+                policy.map_or(account.is_default(), |policy| account.policy == *policy);
+            // An earlier revision may have had the other kind of quota at this position.
+            let is_same_kind =
+                account.is_for_commands || account.kid.is_some() == (quota.per == Per::Producer);
+            if !is_of_policy || account.quota != position || !is_same_kind {
+                continue;
+            }
+
+            let mut owner = match account.kid {
                 // A node that withholds the names must not hide the usage.
                 Some(kid) => Some(state.owner(kid)?.unwrap_or_else(|| format!("key {kid}"))),
                 None => None,
             };
-
-            // An earlier revision may have had the other kind of quota at this position.
-            let is_same_kind = owner.is_some() == (quota.per == Per::Producer);
-            if usage.account.quota == position && is_same_kind {
-                let unused = QuotaUsage::unused(policy, quota);
-                holders.push(QuotaUsage {
-                    owner,
-                    events: usage.events,
-                    bytes: usage.bytes,
-                    ..unused
-                });
+            if account.is_for_commands {
+                owner = owner.map(|owner| format!("{owner} (commands)"));
             }
+            holders.push(QuotaUsage {
+                owner,
+                events: *events,
+                bytes: *bytes,
+                ..QuotaUsage::unused(policy, quota)
+            });
         }
 
         holders.sort_by_key(|holder| holder.owner.clone());

@@ -113,7 +113,10 @@ fn logs_of_fail2ban_name_no_host_so_each_file_with_its_rotations_is_one() {
         write(&workspace, name, found.repeat(3));
     }
 
-    let apart = trial(&workspace, "--fail2ban a/fail2ban.log b/fail2ban.log --trust-jail shop");
+    let apart = trial(
+        &workspace,
+        "--fail2ban a/fail2ban.log b/fail2ban.log --trust-jail shop",
+    );
     assert_eq!(
         (&apart["hosts"], &apart["pass_each_host_alone"]),
         (&json!(["a/fail2ban.log", "b/fail2ban.log"]), &json!([SLOW]))

@@ -1,6 +1,6 @@
 //! Runs the presets `sshd` and `fail2ban`, whose policies count failed logins.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::cli::gateway_check::check;
 use crate::cli::presets::{ATTACKER, HOME, INNOCENT, NONE, auth_log, blocked, ruled, run, with};
@@ -218,7 +218,15 @@ fn run_trusting(lines: &[String]) -> Value {
 
 #[test]
 fn fail2ban_adds_up_the_failures_of_trusted_jails() {
-    let jails = ["shop", "shop", "postfix-sasl", "recidive", "mail", "mail", "shop"];
+    let jails = [
+        "shop",
+        "shop",
+        "postfix-sasl",
+        "recidive",
+        "mail",
+        "mail",
+        "shop",
+    ];
     let failures = jails.map(|jail| found(jail, ATTACKER));
     assert_eq!(run_trusting(&failures[..6])["subjects"], json!([]));
     assert_eq!(blocked(&run_trusting(&failures)), [ATTACKER]);
@@ -313,11 +321,24 @@ fn fail2ban_offers_the_option_only_with_its_condition_and_for_a_plain_name() {
 
 #[test]
 fn fail2ban_trusts_no_jail_by_its_name() {
-    for jail in ["nginx-login", "postfix-login", "postfix-sasl", "dovecot", "apache-shellshock"] {
+    for jail in [
+        "nginx-login",
+        "postfix-login",
+        "postfix-sasl",
+        "dovecot",
+        "apache-shellshock",
+    ] {
         let mut lines = vec![found(jail, INNOCENT); 20];
         lines.push(ban(jail, INNOCENT));
-        let answer = check("--fail2ban log --group daily", &[("log", &lines.join("\n"))]);
-        assert_eq!((&answer["events"], &answer["subjects"]), (&json!(21), &json!([])), "{jail}");
+        let answer = check(
+            "--fail2ban log --group daily",
+            &[("log", &lines.join("\n"))],
+        );
+        assert_eq!(
+            (&answer["events"], &answer["subjects"]),
+            (&json!(21), &json!([])),
+            "{jail}"
+        );
     }
 }
 

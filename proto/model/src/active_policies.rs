@@ -232,32 +232,39 @@ impl ActivePolicies {
         })
     }
 
-    /// Returns the first matching quota for the producer and the first for the tenant, each with
-    /// its account. The caller leaves out the events of agents and sources.
-    pub fn quotas(
-        &self,
+    /// Returns the first matching quota for the producer and the first for the tenant.
+    pub fn matching_quotas(&self, facts: &Facts<'_>) -> [Option<(&PolicyId, u8, &Quota)>; 2] {
+        [Per::Producer, Per::Tenant].map(|per| {
+            self.all_quotas()
+                .find(|(.., quota)| quota.per == per && quota.condition.holds(facts))
+        })
+    }
+
+    /// Returns the quotas to which an event is charged, each with its account. `default` is among
+    /// them unless the producer's quota limits bytes. The caller leaves out the events of agents
+    /// and sources, lifts and the kill switch.
+    pub fn quotas<'q>(
+        &'q self,
+        default: &'q Quota,
         facts: &Facts<'_>,
         kid: Kid,
         is_command: bool,
-    ) -> impl Iterator<Item = (Account, &Quota)> {
-        let first = |per| {
-            let (policy, position, quota) = self
-                .all_quotas()
-                .find(|(.., quota)| quota.per == per && quota.condition.holds(facts))?;
-            let kid = (per == Per::Producer || is_command).then_some(kid);
-            Some((
-                Account {
+    ) -> impl Iterator<Item = (Account, &'q Quota)> + use<'q> {
+        let matching = self.matching_quotas(facts);
+        let [of_producer, _] = matching;
+        let needs_default = of_producer.is_none_or(|(.., quota)| quota.bytes.is_none());
+
+        let of_policies = matching.into_iter().flatten();
+        of_policies
+            .map(move |(policy, position, quota)| {
+                let account = Account {
                     policy: policy.clone(),
                     quota: position,
-                    kid,
+                    kid: (quota.per == Per::Producer || is_command).then_some(kid),
                     is_for_commands: is_command,
-                },
-                quota,
-            ))
-        };
-        [Per::Producer, Per::Tenant]
-            .map(first)
-            .into_iter()
-            .flatten()
+                };
+                (account, quota)
+            })
+            .chain(needs_default.then(|| (Account::default_of(kid), default)))
     }
 }

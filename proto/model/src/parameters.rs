@@ -3,7 +3,11 @@
 
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
+use crate::condition::Condition;
+use crate::policy::{Per, Quota, Rate};
 use crate::rows::{Stream, row};
+
+const HOUR_MS: u64 = 3_600_000;
 
 macro_rules! parameters {
     ($($(#[$doc:meta])+ $name:ident: $default:literal in $min:literal..=$max:literal,)+) => {
@@ -95,9 +99,27 @@ parameters! {
     /// The number of operators that a rule for `*`, or for a prefix shorter than /16 (IPv6: /48),
     /// needs.
     approvals: 1 in 1..=2,
+    /// The default quota of each key, in bytes an hour. A policy's `bytes` limit for producers
+    /// replaces it.
+    key_bytes_per_hour: 4_294_967_296 in 65_536..=1_125_899_906_842_624,
 }
 
 impl Parameters {
+    /// Returns the quota of a key whose bytes no policy limits.
+    #[must_use]
+    pub fn default_quota(&self) -> Quota {
+        Quota {
+            condition: Condition::default(),
+            per: Per::Producer,
+            events: None,
+            bytes: Some(Rate {
+                amount: self.key_bytes_per_hour,
+                period_ms: HOUR_MS,
+            }),
+            priority: None,
+        }
+    }
+
     /// Returns the quiet period of agents, which is never shorter than the time between two
     /// acknowledgements.
     #[must_use]

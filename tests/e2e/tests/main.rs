@@ -197,6 +197,10 @@ fn operation() -> Vec<Test> {
             clock_skew::run_for_client(&plan)?;
             Ok(Vec::<(&str, String)>::new())
         }),
+        scenario(&[Cluster], "quota-clock", async |plan| {
+            clock_skew::run_with_quota(&plan).await?;
+            Ok(Vec::<(&str, String)>::new())
+        }),
         scenario(&[Cluster], "clock-skew", async |plan| {
             Ok(vec![("the node reported", clock_skew::run(&plan).await?)])
         }),

@@ -5,8 +5,8 @@ use cybermesh_fixtures::softhsm;
 use cybermesh_support::{Need, size};
 
 use crate::registry::Tag::{
-    self, Api, Conformance, Console, Deploy, Detectors, Forward, Go, Kit, Long, Namespaces, Release, Root,
-    Sim, Softhsm, Stores, Timed,
+    self, Api, Conformance, Console, Deploy, Detectors, Forward, Go, Kit, Long, Namespaces,
+    Release, Root, Sim, Softhsm, Stores, Timed,
 };
 use crate::registry::{Test, suite};
 

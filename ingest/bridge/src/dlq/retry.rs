@@ -24,9 +24,7 @@ use super::queues::Queues;
 const ATTEMPT_HEADER: &str = "cybermesh.attempt";
 /// Maximum number of retries of a record, the same limit as for redrives.
 pub const ATTEMPTS_MAX: u32 = 5;
-/// The refusals that can pass by themselves.
-const HEALING: [Code; 2] = [Code::QuotaExceeded, Code::EventWindowFull];
-/// The pause between two looks at such events doubles from 1 s to 4 s.
+/// The pause between two looks at the events of a full window doubles from 1 s to 4 s.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(4);
 /// The outcome of an event that an earlier redrive has applied.
@@ -148,8 +146,7 @@ fn attempts(entry: &DlqEntry) -> u32 {
 
 /// Returns whether a record has used all its retries.
 pub fn is_expired(entry: &DlqEntry) -> bool {
-    // Each retry lets one more burst pass a quota, so a large backlog needs many retries.
-    attempts(entry) >= ATTEMPTS_MAX && entry.code != Code::QuotaExceeded.name()
+    attempts(entry) >= ATTEMPTS_MAX
 }
 
 /// Returns whether a retry waits for its gateway, or has failed and may be repeated.
@@ -221,8 +218,7 @@ impl Retries {
 
             let mut waiting = 0;
             queues.for_each(|entry| {
-                let can_heal =
-                    HEALING.iter().any(|code| code.name() == entry.code) && !entry.needs_redrive();
+                let can_heal = entry.code == Code::EventWindowFull.name() && !entry.needs_redrive();
                 let healing = entry.ids().next().filter(|_| can_heal);
                 if !open.contains(&entry.name)
                     || !(is_first || healing.is_some_and(|id| watched.contains(&id)))
@@ -447,7 +443,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn record_is_retrying_until_its_attempts_expire_unless_a_quota_refused_it() {
+    fn record_is_retrying_until_its_attempts_expire() {
         let status = |attempts: &str, code| {
             let headers = vec![(ATTEMPT_HEADER.into(), Some(attempts.as_bytes().to_vec()))];
             let record = Record {
@@ -466,6 +462,5 @@ mod tests {
         assert_eq!(status("0", Code::EventDatedAhead), [false, false]);
         assert_eq!(status("4", Code::EventDatedAhead), [true, false]);
         assert_eq!(status("5", Code::EventDatedAhead), [false, true]);
-        assert_eq!(status("5", Code::QuotaExceeded), [true, false]);
     }
 }

@@ -90,9 +90,8 @@ impl StreamState {
             &self.terms.groups,
             self.terms.standing_bp,
         );
-        let is_command = false;
-        let quotas = self.policies.quotas(&facts, bare.producer(), is_command);
-        let rates = quotas.filter_map(|(_, quota)| quota.events);
+        let quotas = self.policies.matching_quotas(&facts).into_iter().flatten();
+        let rates = quotas.filter_map(|(.., quota)| quota.events);
         Some(Assessment {
             quota: rates.map(|rate| rate.amount).min().unwrap_or(u64::MAX),
             is_ignored: self.policies.only_ignores(&facts),

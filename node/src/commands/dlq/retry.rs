@@ -48,8 +48,8 @@ pub(super) struct Retry {
         default_value = "transforms.toml"
     )]
     transforms: PathBuf,
-    /// Seconds for which --all keeps retrying, with backoff, the events that a quota, a full share
-    /// of the mempool or their stream's window has refused. The command waits as long for the
+    /// Seconds for which --all keeps retrying, with backoff, the events that their stream's
+    /// window has refused. The command waits as long for the
     /// gateway.
     #[arg(
         long,

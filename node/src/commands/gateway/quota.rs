@@ -32,7 +32,7 @@ pub(super) fn show(state: &mut State<'_>, tenant: Option<&str>) -> Result<Answer
             let priority = quota.priority.map_or("any", Priority::name);
             let terms = [
                 priority.into(),
-                policy.to_string(),
+                policy.map_or("(default)".into(), |policy| policy.to_string()),
                 print_condition(&quota.condition),
             ];
             for limit in limits(&quota, events, bytes, state.now_ms) {
@@ -41,11 +41,7 @@ pub(super) fn show(state: &mut State<'_>, tenant: Option<&str>) -> Result<Answer
         }
     }
 
-    let headline = if lines.is_empty() {
-        "no quota is active"
-    } else {
-        "the usage of the active quotas"
-    };
+    let headline = "the usage of the active quotas";
     let columns = [
         "tenant",
         "producer",

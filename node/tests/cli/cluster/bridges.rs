@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use cybermesh_harness::{Dev, Request, Signal, TWO_KEYS, until};
 use cybermesh_kafka::source::Record;
 use cybermesh_kafka::{Connection, Sender};
+use cybermesh_proto::message::pb::event::v1::Event;
 use rustix::process::{Pid, kill_process};
 
 use super::finding;
@@ -171,4 +172,63 @@ fn bridge_joins_no_group_on_the_embedded_broker_or_without_its_role(dev: &Dev) {
         bridge.stop(Signal::KILL);
         assert!(!bridge.log().contains("bridge_joins"), "{}", bridge.log());
     }
+}
+
+#[test]
+fn backlog_of_five_quotas_is_applied_without_an_operator_and_holds_up_no_other_key() {
+    // Each event takes 5 KiB with its signatures.
+    const BACKLOG: usize = 100;
+    const POLICY: &str = "policy: {name: more, version: 1, tenant: acme, quotas: [{per: producer, bytes: 100KiB/2s}]}";
+
+    let dev = Dev::start();
+    let sender = Sender::new(&Connection {
+        bootstrap: dev.endpoints.brokers.join(","),
+        ..Connection::default()
+    })
+    .unwrap();
+    let write = |key: &str, count| {
+        let mut producer = dev.producer(&format!("producers/{key}.key"));
+        for _ in 0..count {
+            let event = Event {
+                content_type: "text/plain".into(),
+                payload: vec![b'x'; 2400].into(),
+                ..finding("198.51.100.2", 0)
+            };
+            // All records have one Kafka key, and therefore one partition.
+            let record = Record {
+                key: Some(b"shared".to_vec()),
+                value: Some(producer.sign(event).unwrap()),
+                ..Record::default()
+            };
+            sender.send("ai.anomalies.v1", &record, 0).unwrap();
+            until("the broker has it", || {
+                !sender.delivery_reports().is_empty()
+            });
+        }
+    };
+    let applied = |key: &str| {
+        let list = dev.cli(format!("event list --producer {key} --limit 500"));
+        list.json()["events"].as_array().unwrap().len()
+    };
+
+    // With this default, the key is as good as stopped after its first burst.
+    dev.govern("gov set key_bytes_per_hour=100000");
+    write("edge-1", BACKLOG);
+    write("edge-2", 1);
+    until("the other key's event is applied", || {
+        applied("edge-2") == 1
+    });
+    until("the lag shows the waiting records", || {
+        sum(&dev, "cybermesh_bridge_lag_records") > Some(20)
+    });
+    assert!(applied("edge-1") < BACKLOG);
+
+    // The new bridges find the key's offset beside that of the partition.
+    for (pid, _) in bridges(&dev) {
+        kill_process(pid, Signal::KILL).unwrap();
+    }
+    fs::write(dev.path("more.yaml"), POLICY).unwrap();
+    dev.govern("policy add more.yaml");
+    until("the backlog is applied", || applied("edge-1") == BACKLOG);
+    assert_eq!(dev.cli("dlq stats").json()["result"], "0 dead letters");
 }

@@ -181,8 +181,8 @@ fn dead_letters_are_migrated_retried_with_backoff_and_read_from_the_gateway() {
     forged_count_of_attempts_does_not_end_the_retries_unseen(&mut scene);
     refused_bundle_is_retried_whole_and_its_denied_event_alone(&mut scene);
     control_characters_of_a_forged_code_are_replaced(&scene);
-    event_over_its_quota_is_watched_for_a_bounded_time(&mut scene);
-    packaged_unit_retries_a_full_window_but_no_quota_and_no_unknown_key(&mut scene);
+    packaged_unit_retries_a_full_window_but_no_unknown_key(&mut scene);
+    event_of_a_full_window_is_watched_for_a_bounded_time(&mut scene);
     unreadable_line_of_a_log_is_listed_without_an_option_and_purged(&scene);
     records_of_a_topic_and_a_log_take_effect_once_after_their_mapping_is_corrected(&scene);
 }
@@ -470,10 +470,10 @@ fn control_characters_of_a_forged_code_are_replaced(scene: &Scene) {
     }
 }
 
-fn event_over_its_quota_is_watched_for_a_bounded_time(scene: &mut Scene) {
-    let retry = "dlq retry --all --code quota.exceeded --within";
+fn event_of_a_full_window_is_watched_for_a_bounded_time(scene: &mut Scene) {
+    let retry = "dlq retry --all --code event.window_full --within";
     let first = scene.sign("Door.Knock.v1", "203.0.113.203", &json!({}));
-    scene.refuse(TOPIC, &first, Code::QuotaExceeded);
+    scene.refuse(TOPIC, &first, Code::EventWindowFull);
     assert_eq!(
         scene
             .dev
@@ -487,15 +487,16 @@ fn event_over_its_quota_is_watched_for_a_bounded_time(scene: &mut Scene) {
         "event.applied"
     );
 
+    // The quota keeps this one from being decided.
     let second = scene.sign("Door.Knock.v1", "203.0.113.204", &json!({}));
-    scene.refuse(TOPIC, &second, Code::QuotaExceeded);
+    scene.refuse(TOPIC, &second, Code::EventWindowFull);
     assert_snapshot!(scene.dev.cli(format!("{retry} 1")).run().masked(), @"
     records written again: 1
       still open  1: the event has no outcome yet; run the command again, or raise --within
     ");
 }
 
-fn packaged_unit_retries_a_full_window_but_no_quota_and_no_unknown_key(scene: &mut Scene) {
+fn packaged_unit_retries_a_full_window_but_no_unknown_key(scene: &mut Scene) {
     let unit = include_str!("../../../../deploy/cybermesh-dlq.service");
     let last = unit
         .lines()
@@ -510,12 +511,7 @@ fn packaged_unit_retries_a_full_window_but_no_quota_and_no_unknown_key(scene: &m
         retry = retry.replace(&format!("${name}"), value);
     }
 
-    let [event, ..] = [
-        Code::EventWindowFull,
-        Code::QuotaExceeded,
-        Code::AuthnDenyUnknownKey,
-    ]
-    .map(|code| {
+    let [event, ..] = [Code::EventWindowFull, Code::AuthnDenyUnknownKey].map(|code| {
         let event = scene.sign("Door.Close.v1", "203.0.113.209", &json!({}));
         scene.refuse(TOPIC, &event, code);
         id(&event)

@@ -85,9 +85,10 @@ fn new_chain_has_the_default_policy(cluster: &Cluster) {
         ),
         ["0 1"]
     );
+    let quotas = cluster.cli("gateway list --quotas --tenant acme").json();
     assert_eq!(
-        cluster.cli("gateway list --quotas").json()["result"],
-        "no quota is active"
+        table(&quotas["usage"], &["producer", "limit", "policy"]),
+        ["(each) 4GiB/h (default)"]
     );
     // The printed text is a file that means the same policy.
     let text = cluster.cli("policy show defaults").json()["text"].clone();
@@ -182,7 +183,7 @@ fn shadow_counts_and_enabled_policy_blocks(cluster: &Cluster) {
         &cluster.cli("gateway list --quotas --tenant acme").json()["usage"],
         &["producer", "used", "priority"],
     );
-    assert_eq!(unused, ["(each) – low", "(each) 0 any", "(all) 0 any"]);
+    assert_eq!(unused[..3], ["(each) – low", "(each) 0 any", "(all) 0 any"]);
     send(cluster, 3);
     assert_snapshot!(cluster.cli("rule explain 203.0.113.7 --scope acme").run().masked(), @"
     ip 203.0.113.7 is not blocked
@@ -227,7 +228,11 @@ fn quotas_show_the_usage_by_name(cluster: &Cluster) {
         ],
     );
     assert_eq!(lines[1], "acme det-1 events 3 4/30d 75 */limits");
-    assert_eq!(lines[4], "globex (each) events 0 4/30d 0 */limits");
+    assert!(
+        lines[3].starts_with("acme det-1 bytes ") && lines[3].ends_with(" 4GiB/h 0 (default)"),
+        "{lines:?}"
+    );
+    assert_eq!(lines[5], "globex (each) events 0 4/30d 0 */limits");
     assert_contains(&usage[0]["condition"], r#""bulk" in producer.groups"#);
     let sent: u64 = (3..=5)
         .map(|seq| {
@@ -250,7 +255,7 @@ fn quotas_show_the_usage_by_name(cluster: &Cluster) {
             table(&own["usage"], &["tenant"]).len(),
             &own["complete_for"]
         ),
-        (3, &json!("tenant acme"))
+        (4, &json!("tenant acme"))
     );
     assert_denied(
         &cluster.cli("gateway list --quotas --tenant globex --token-file det/client.token"),

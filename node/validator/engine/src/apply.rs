@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use cybermesh_consensus::{Execution, Input, Quarantine};
 use cybermesh_executor::block::{DecodedBatch, Parent, apply};
-use cybermesh_executor::context::applied::Applied;
+use cybermesh_executor::context::applied::{Applied, DecidedItem};
 use cybermesh_keys::Fast;
 use cybermesh_mempool::Input as BatchInput;
 use cybermesh_metrics::clamped;
@@ -260,7 +260,7 @@ impl Applier {
             .metrics
             .state_sync
             .observe(begin.elapsed().as_secs_f64());
-        self.update_metrics(&block, &applied);
+        self.update_metrics(&block, &batches, &applied);
 
         self.shared.handle.recent.add(&block.batches, &batches);
         self.shared
@@ -286,7 +286,7 @@ impl Applier {
         self.prune();
     }
 
-    fn update_metrics(&mut self, block: &Block, applied: &Applied) {
+    fn update_metrics(&mut self, block: &Block, batches: &[Batch], applied: &Applied) {
         // Only events with their first final outcome have search keys.
         let events = applied
             .items
@@ -302,28 +302,35 @@ impl Applier {
         metrics.evicted_early.inc_by(applied.evicted_early);
         metrics.left_out.inc_by(applied.left_out);
         metrics.gaps.inc_by(applied.gaps);
-        self.count_replays(block, applied);
+        self.count_replays(block, batches, applied);
     }
 
     /// Counts the repeated items of a block for the validator that answers for each batch.
-    fn count_replays(&mut self, block: &Block, applied: &Applied) {
+    fn count_replays(&mut self, block: &Block, batches: &[Batch], applied: &Applied) {
         let blamed = self.ordered.blame(&block.batches, block.header.proposer);
         for items in applied
             .items
             .chunk_by(|item, next| item.batch == next.batch)
         {
             let Some(first) = items.first() else { continue };
-            let Some(validator) = blamed.get(first.batch as usize) else {
+            let index = first.batch as usize;
+            let Some((validator, batch)) = blamed.get(index).zip(batches.get(index)) else {
                 continue;
             };
 
             // A count of 0 is added too, so that an author's series begins with its first batch.
             let count = items.iter().filter(|item| is_repeat(item.outcome)).count();
-            self.shared
-                .metrics
+            let (bytes, replayed_bytes) = sizes(batch, items);
+            let (metrics, author) = (&self.shared.metrics, [validator.to_string()]);
+            metrics
                 .replayed
-                .with_label_values(&[&validator.to_string()])
+                .with_label_values(&author)
                 .inc_by(count as u64);
+            metrics.ordered_bytes.inc_by(bytes);
+            metrics
+                .replayed_bytes
+                .with_label_values(&author)
+                .inc_by(replayed_bytes);
         }
     }
 
@@ -332,6 +339,23 @@ impl Applier {
             self.shared.or_halt(self.store.prune(&horizon));
         }
     }
+}
+
+/// Returns the bytes of a batch's items, and those of its repeats. `outcomes` has one entry for
+/// each transaction. The events of a bundle count as equally large.
+fn sizes(batch: &Batch, mut outcomes: &[DecidedItem]) -> (u64, u64) {
+    let (mut all, mut repeated) = (0, 0);
+    for item in batch.items.iter() {
+        let Some((own, later)) = outcomes.split_at_checked(item.transaction_count()) else {
+            break;
+        };
+        outcomes = later;
+
+        let repeats = own.iter().filter(|own| is_repeat(own.outcome)).count();
+        all += item.bytes().len();
+        repeated += item.bytes().len() * repeats / own.len().max(1);
+    }
+    (all as u64, repeated as u64)
 }
 
 /// Returns the part of a result that the consensus core needs.

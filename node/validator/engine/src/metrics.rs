@@ -21,6 +21,9 @@ cybermesh_metrics::metrics! {
         events: IntCounter = "events_total", "Events with a final outcome, without duplicates";
         replayed: IntCounterVec = "replayed_total" by ["author"],
             "Items that were decided before, by the author of their batch, or by the leader that ordered the batch again";
+        ordered_bytes: IntCounter = "ordered_bytes_total", "Bytes of the items that blocks have ordered";
+        replayed_bytes: IntCounterVec = "replayed_bytes_total" by ["author"],
+            "Bytes of the items that were decided before, by the same validator as `replayed_total`";
         evicted: IntCounter = "scores_evicted_total", "Scores deleted because their tenant had too many, or too many bytes of them";
         evicted_early: IntCounter = "scores_evicted_early_total", "Evicted scores that had changed within the last hour";
         left_out: IntCounter = "rules_left_out_total", "Automatic rules for which their scope had no room";

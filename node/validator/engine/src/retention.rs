@@ -55,6 +55,7 @@ cybermesh_metrics::metrics! {
         bytes_max: Gauge = "max_bytes", "Size limit of the stores, or 0 without a limit";
         capacity: Gauge = "capacity_seconds",
             "Time for which the disk holds events at the rate of the last 10 minutes, or 0 before the first measurement";
+        wanted: Gauge = "keep_events_seconds", "The setting `storage.keep_events`, or 0 for `forever`";
         oldest: GaugeVec = "oldest_height" by ["window"], "Oldest kept height, by window";
         kept: GaugeVec = "kept_seconds" by ["window"], "Age of the oldest kept height, by window";
     }
@@ -92,6 +93,9 @@ impl Pruner {
         metrics
             .bytes_max
             .set(retention.bytes_max.unwrap_or(0) as f64);
+        metrics
+            .wanted
+            .set(retention.events.unwrap_or_default().as_secs_f64());
 
         Self {
             shared,

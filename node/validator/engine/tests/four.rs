@@ -235,6 +235,12 @@ fn each_event_of_overlapping_bundles_gets_its_outcome_and_takes_effect_once() {
             metrics.contains("cybermesh_engine_replayed_total{author=\"3\"} 2\n"),
             "{metrics}"
         );
+        let bytes = |name: &str| -> u64 {
+            let line = metrics.lines().find_map(|line| line.strip_prefix(name));
+            line.unwrap().trim().parse().unwrap()
+        };
+        let replayed = bytes("cybermesh_engine_replayed_bytes_total{author=\"3\"}");
+        assert!(replayed > 200 && replayed < bytes("cybermesh_engine_ordered_bytes_total"));
     });
 }
 

@@ -130,6 +130,7 @@ fn fullest_quotas(
     }
 
     let policies = state.active_policies(tenant)?;
+    let default_quota = state.parameters()?.default_quota();
     for Usage {
         account,
         events,
@@ -139,8 +140,10 @@ fn fullest_quotas(
         let found = policies
             .all_quotas()
             .find(|(policy, at, _)| (*policy, *at) == (&account.policy, account.quota));
-        let Some((.., quota)) = found.filter(|_| !account.is_for_commands) else {
-            continue;
+        let quota = match found {
+            Some((.., quota)) => quota,
+            None if account.is_default() => &default_quota,
+            None => continue,
         };
         for (rate, stored, unit) in [
             (quota.events, events, "events"),
@@ -148,6 +151,10 @@ fn fullest_quotas(
         ] {
             let Some(rate) = rate else { continue };
             let percent = Meter::of(rate, stored).recent(state.now_ms).1;
+            // Every key has the default quota, so it is news only once it is in real use.
+            if account.is_default() && percent == 0 {
+                continue;
+            }
             if fullest
                 .get(&account.kid)
                 .is_none_or(|known| percent > known.percent)

@@ -137,15 +137,34 @@ pub struct Activity {
 /// counts commands.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct Account {
-    /// The policy.
+    /// The policy. The default quota has none, and both names are empty.
     pub policy: PolicyId,
     /// The position of the quota.
     pub quota: u8,
     /// The producer's key.
     pub kid: Option<Kid>,
-    /// Whether the account has the key's rejected commands. They count apart, so that no flood of
+    /// Whether the account has the key's commands. They count apart, so that no flood of
     /// findings locks out an operator.
     pub is_for_commands: bool,
+}
+
+impl Account {
+    /// Returns a key's account for the default quota.
+    #[must_use]
+    pub fn default_of(kid: Kid) -> Self {
+        Self {
+            policy: PolicyId::default(),
+            quota: 0,
+            kid: Some(kid),
+            is_for_commands: false,
+        }
+    }
+
+    /// Returns whether the account belongs to the default quota.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        self.policy.name.as_str().is_empty()
+    }
 }
 
 /// The usage of a quota.

@@ -336,7 +336,10 @@ fn stream(fixture: &TestChain, tenant: &str, name: &[u8]) -> Value {
     let kid = Kid(Digest::from_slice(&name[..32]).unwrap());
     let number = u32::from_be_bytes(name[32..].try_into().unwrap());
     let producer = ProducerId { tenant, kid };
-    let row: Stream = fixture.row(&keys::stream(producer, number)).unwrap();
+    // The streams of an ended key are deleted.
+    let row: Stream = fixture
+        .row(&keys::stream(producer, number))
+        .unwrap_or_default();
     let key = |chunk| keys::chunk(producer, number, chunk);
     let mut from = key(0);
     let mut chunks = 0;

@@ -120,7 +120,7 @@ def _subject_row(subject) -> bytes:
 
 def _conduct_rows(state) -> dict:
     rows, rules, streams = {}, state.rules, Counter(kid for kid, _ in state.windows.streams)
-    for kid in streams.keys() | rules.quarantined.keys():
+    for kid in streams.keys() | state.ended.keys() | rules.quarantined.keys():
         tenant, conduct = state.keys[kid].tenant, state.conduct[kid]
         row = [conduct.rules.row(), conduct.refuted.row(), rules.in_quarantine(kid), streams[kid]]
         rows[key_of(CONDUCT, tenant, kid)] = encode([*row, markers_of(state, kid), rules.room(tenant, kid)])

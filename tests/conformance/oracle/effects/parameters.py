@@ -31,6 +31,7 @@ PARAMETERS = {
     "agent_ack_min_ms": (60_000, 100, 3_600_000),
     "agent_ack_quiet_ms": (600_000, 1_000, 86_400_000),
     "approvals": (1, 1, 2),
+    "key_bytes_per_hour": (2**32, 2**16, 2**50),
 }
 
 DEFAULTS = {name: default for name, (default, _, _) in PARAMETERS.items()}

@@ -2,10 +2,20 @@
 
 NS_PER_MS = 1_000_000
 FREE_AT_MAX = (1 << 63) - 1
+HOUR_MS = 3_600_000
+REMEDIES = ("Rule.Lift.v1", "Rule.Suspend.v1")
+
+
+def default_account(tenant: str, kid: bytes) -> tuple:
+    """Returns a key's account for the default quota."""
+    return tenant, ("", ""), 0, kid, False
 
 
 def charge(state, event, facts, size: int, is_command: bool, now: int) -> None:
-    """Charges an event to the first matching quota for its producer, and to the first for its tenant."""
+    """Charges an event to the first matching quota for its producer, to the first for its tenant, and to the default."""
+    if event.type in REMEDIES:
+        return
+    needs_default = True
     quotas = [
         (one, *entry) for one in state.policies.enabled(event.tenant) for entry in enumerate(one.quotas)
     ]
@@ -17,6 +27,16 @@ def charge(state, event, facts, size: int, is_command: bool, now: int) -> None:
         account = event.tenant, policy.id, position, event.producer if is_command else kid, is_command
         events, meter = state.usage.get(account, (None, None))
         state.usage[account] = _charged(events, quota.events, 1, now), _charged(meter, quota.bytes, size, now)
+        if per == "producer" and quota.bytes is not None:
+            needs_default = False
+
+    if needs_default:
+        account = default_account(event.tenant, event.producer)
+        _, meter = state.usage.get(account, (None, None))
+        state.usage[account] = (
+            None,
+            _charged(meter, (state.parameters["key_bytes_per_hour"], HOUR_MS), size, now),
+        )
 
 
 def _charged(meter, rate, amount: int, now: int):

@@ -41,7 +41,9 @@ RULES += ("Rule.DenyList.v1", "Rule.AllowList.v1")
 TLP_GREEN = 2
 ROWS_PER_CHANGE = 2
 EXPIRIES_MAX = 4_096
-SUBJECTS_SPACE = 10
+CONDUCT_SPACE, SUBJECTS_SPACE = 7, 10
+# The streams of an ended key: the wait for the first, the pause between two, and what each costs of EXPIRIES_MAX.
+STREAMS_GRACE_MS, STREAMS_PAUSE_MS, STREAM_COST = 86_400_000, 10_000, 1_024
 APPLIED, LATE = "event.applied", "event.applied_late"
 
 
@@ -93,10 +95,12 @@ class State:
     def __init__(
         self, parameters: dict, protected, keys, principals=(), chain=bytes(32), policies=(), versions=()
     ):
-        self.chain, self.height = chain, 0
+        self.chain, self.height, self.now = chain, 0, 0
         self.parameters = dict(parameters)
         self.keys = {key.kid: key for key in keys}
         self.windows = Windows()
+        # The time at which each ended key loses its next stream, or None after the last.
+        self.ended = {}
         # How often the replay has taken each path that a comparison should cover.
         self.reached = Counter()
         self.rules = Rules(self.keys, self.reached)
@@ -129,7 +133,7 @@ class State:
 
     def begin_block(self, now: int) -> None:
         """Starts a block, deletes the expired rows, and advances the agents' clock."""
-        self.height += 1
+        self.height, self.now = self.height + 1, now
         self.audit, self.evicted = [], 0
         self.before, self.changed = dict(self.subjects), set()
         self.rules.left_out, self.rules.changes, self.denials = set(), [], []
@@ -139,12 +143,14 @@ class State:
     def _expire(self, now: int) -> None:
         rules = {row_key(key): key for key in self.rules.all_keys()}
         queued = {subject_key(key): key for _, key in self.queued}
-        due = self._due(now)
-        for _ in range(EXPIRIES_MAX):
-            if not due:
-                return
+        ended = {self._conduct_key(kid): kid for kid in self.ended}
+        due, left = self._due(now), EXPIRIES_MAX
+        while due and left > 0:
             at_ms, _, key = due.pop(0)
-            if key in queued:
+            left -= STREAM_COST if key in ended else 1
+            if key in ended:
+                self._delete_stream(ended[key], now)
+            elif key in queued:
                 self.queued.remove((at_ms, queued[key]))
                 shared.settle(self, queued[key][0], queued[key][1:], now)
                 # Settling can end or prolong rows that were due.
@@ -153,6 +159,17 @@ class State:
                 self.rules.end(rules[key])
             else:
                 del next(rows for rows in (self.markers, self.budgets, self.offers) if key in rows)[key]
+
+    def _conduct_key(self, kid: bytes) -> bytes:
+        return key_of(CONDUCT_SPACE, self.keys[kid].tenant, kid)
+
+    def _delete_stream(self, kid: bytes, now: int) -> None:
+        lowest, *others = sorted(stream for stream in self.windows.streams if stream[0] == kid)
+        del self.windows.streams[lowest]
+        self.ended[kid] = now + STREAMS_PAUSE_MS if others else None
+        if not others:
+            self.usage.pop(quotas.default_account(self.keys[kid].tenant, kid), None)
+        self.reached["deleted streams"] += 1
 
     def _due(self, now: int) -> list:
         return sorted((at_ms, sha256(key).digest(), key) for at_ms, key in self.expiries() if at_ms <= now)
@@ -184,11 +201,12 @@ class State:
                 self.evicted += not expired
 
     def expiries(self) -> list:
-        """Returns the time and the key of each rule, pending rule, marker, budget, offer and queued receiver."""
+        """Returns the time and the key of each rule, pending rule, marker, budget, offer, ended key and queued receiver."""
         rules = {row_key(key): rule for key, rule in (self.rules.active | self.rules.pending).items()}
         rows = [
             (row.expires_ms, key) for key, row in (rules | self.markers | self.budgets | self.offers).items()
         ]
+        rows += [(at_ms, self._conduct_key(kid)) for kid, at_ms in self.ended.items() if at_ms is not None]
         return rows + [(at_ms, subject_key(key)) for at_ms, key in self.queued]
 
     def due_ms(self):
@@ -209,6 +227,8 @@ class State:
 
     def revoke(self, kid: bytes, stolen: bool) -> None:
         """Ends a key. The revocation of a stolen key starts a review."""
+        if not self.keys[kid].ended and any(owner == kid for owner, _ in self.windows.streams):
+            self.ended[kid] = self.now + STREAMS_GRACE_MS
         self.keys[kid].ended = True
         if stolen:
             self.keys[kid].stolen, self.review_from = True, b""
@@ -248,10 +268,9 @@ class State:
         is_ahead = event.created_at_ms > now + self.parameters["ahead_ms"]
         refused = "event.dated_ahead" if is_ahead else self._effect(event, key, name, facts, now)
         is_command = event.type.split(".")[0] in RESERVED
-        if not is_command or refused not in (None, "verdict.recorded"):
-            repeats_signatures = refused is not None or is_evidence(event.type)
-            size = event.signed_size if repeats_signatures else event.size
-            quotas.charge(self, event, facts, size, is_command, now)
+        repeats_signatures = refused not in (None, "verdict.recorded") or is_evidence(event.type)
+        size = event.signed_size if repeats_signatures else event.size
+        quotas.charge(self, event, facts, size, is_command, now)
         if refused is not None:
             return refused
         return LATE if now - event.created_at_ms > self.parameters["max_age_ms"] else APPLIED

@@ -3,14 +3,19 @@
 //! **Checks**: the node reports the skew and is not ready, while the other nodes keep deciding.
 //! With a correct clock, the node becomes ready again.
 //!
-//! A second scenario gives the wrong clock to an operator instead.
+//! A second scenario gives the wrong clock to an operator instead. A third leaves the chain's time
+//! ahead of all clocks, which must not count against a quota.
+
+use std::time::Duration;
 
 use cybermesh_api::pb;
 use cybermesh_harness::Dev;
+use cybermesh_proto::consensus::ItemKind;
 
 use crate::error::ensure;
 use crate::faulty_machine::{self, FaultyMachines};
-use crate::load::Load;
+use crate::load::{Load, finding};
+use crate::operator::{administer, path};
 use crate::{Plan, TestCluster, TestError};
 
 /// The clock's offset, in seconds.
@@ -84,4 +89,41 @@ pub fn run_for_client(plan: &Plan) -> Result<(), TestError> {
         }
     }
     Ok(())
+}
+
+/// Decides an event while all clocks are four minutes ahead. With the right clocks, the producer
+/// must then get 20 more through its quota of 100 a minute.
+pub async fn run_with_quota(plan: &Plan) -> Result<(), TestError> {
+    const POLICY: &str = "policy: {name: limits, version: 1, tenant: acme, quotas: [{per: producer, events: 100/min}]}";
+
+    let machines = FaultyMachines::new(plan)?;
+    TestCluster::run(&machines.plan, async |cluster| {
+        let file = path(cluster, "limits.yaml");
+        std::fs::write(&file, POLICY)?;
+        administer(cluster, &["policy", "add", &file]).await?;
+        let mut producer = cluster.producers()?.swap_remove(0);
+
+        for (ahead_s, events) in [(240, 1), (0, 20)] {
+            cluster.kill_all()?;
+            for index in 0..cluster.local.endpoints().nodes.len() {
+                faulty_machine::inject(cluster, index, faulty_machine::CLOCK, ahead_s)?;
+            }
+            cluster.start_all()?;
+            cluster.ready().await?;
+
+            // A client waits for a quota, so it gets less time than the chain is ahead.
+            let client = cluster.local.to_cluster();
+            for number in 0..events {
+                let event = producer
+                    .sign(finding(number))
+                    .map_err(std::io::Error::other)?;
+                let sent = client
+                    .submit(ItemKind::Event, event, Duration::from_secs(30))
+                    .await;
+                sent.map_err(|failure| TestError::Violation(failure.to_string()))?;
+            }
+        }
+        Ok(())
+    })
+    .await
 }

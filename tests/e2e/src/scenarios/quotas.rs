@@ -3,9 +3,8 @@
 //! flooded partition.
 //!
 //! **Checks**: in each phase, the blocks contain the flooder's quota within 5 %, beside one first
-//! burst. The other producers lose nothing and get no dead letter. Each record of the flood is
-//! decided or becomes a dead letter, and `dlq retry` gets all dead letters decided once the quota
-//! is gone.
+//! burst. The other producers lose nothing and get no dead letter. No record of the flood becomes
+//! a dead letter either, and all of them are decided once the quota is gone.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -14,7 +13,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use cybermesh_api::{pb, status};
 use cybermesh_client::Client;
 use cybermesh_kafka::Sender;
-use cybermesh_kafka::source::{Record, decode_bundle, parse_dead_letter};
+use cybermesh_kafka::source::{Record, decode_bundle};
 use cybermesh_keys::Signer as _;
 use cybermesh_local::produce::Producer;
 use cybermesh_proto::{Code, ItemId};
@@ -24,7 +23,7 @@ use tokio::time::interval;
 use crate::control::ControlObserver;
 use crate::error::ensure;
 use crate::load::{Sent, finding};
-use crate::operator::{administer, path, run_cli};
+use crate::operator::{administer, path};
 use crate::producers::{KafkaProducers, TOPIC};
 use crate::{Plan, TestCluster, TestError, broker};
 
@@ -96,7 +95,7 @@ async fn scenario(
     ensure(refused > 0, || {
         "no gRPC call was refused with `quota.exceeded` and a wait".into()
     })?;
-    let retried = traffic.settle(cluster, &mut control).await?;
+    let late = traffic.settle(cluster, &mut control).await?;
 
     let last = |producer: &Producer| (producer.keys.key_list().kid().0, producer.seq - 1);
     let sent: Sent = traffic.others.iter().map(last).collect();
@@ -121,7 +120,7 @@ async fn scenario(
     table.push((
         "flood on Kafka",
         format!(
-            "{} events; {retried} decided by `dlq retry`",
+            "{} events; {late} decided after the end of the quota",
             traffic.flood.len()
         ),
     ));
@@ -275,70 +274,36 @@ impl Traffic {
             .id())
     }
 
-    /// Waits until every record is finished, ends the quota, and retries the dead letters. Returns
-    /// the number of events that needed the retry.
+    /// Waits for the records of the other producers, ends the quota, and waits for the flood.
+    /// Returns the number of events that had waited.
     async fn settle(
         &self,
         cluster: &mut TestCluster,
         control: &mut ControlObserver,
     ) -> Result<usize, TestError> {
-        let undecided = |control: &ControlObserver| -> BTreeSet<ItemId> {
-            self.flood
-                .union(&self.modest)
+        let undecided = |ids: &BTreeSet<ItemId>, control: &ControlObserver| {
+            ids.iter()
                 .filter(|id| !control.events.contains_key(id))
-                .copied()
-                .collect()
+                .count()
         };
-        let is_settled =
-            |control: &ControlObserver| undecided(control).is_subset(&over_quota(control));
         control
             .until(
                 cluster,
-                "every record has an outcome or a dead letter",
-                is_settled,
+                "the other producers' records are decided",
+                |control| undecided(&self.modest, control) == 0,
             )
             .await?;
-        ensure(over_quota(control).is_disjoint(&self.modest), || {
-            "another producer got a dead letter".into()
-        })?;
-        let left = undecided(control).len();
+
+        let left = undecided(&self.flood, control);
         administer(cluster, &["policy", "disable", "acme/limits"]).await?;
-        let broker = &cluster
-            .brokers
-            .as_ref()
-            .ok_or_else(broker::missing)?
-            .bootstrap;
-        run_cli(
-            cluster,
-            &[
-                "dlq",
-                "retry",
-                "--all",
-                "--code",
-                "quota.exceeded",
-                "--broker",
-                broker,
-            ],
-        )
-        .await?;
         control
-            .until(cluster, "the dead letters are decided", |control| {
-                undecided(control).is_empty()
+            .until(cluster, "the flood is decided", |control| {
+                undecided(&self.flood, control) == 0
             })
             .await?;
+        ensure(control.dead_letters.is_empty(), || {
+            "a record became a dead letter".into()
+        })?;
         Ok(left)
     }
-}
-
-/// Returns the events that have a dead letter for their quota.
-fn over_quota(control: &ControlObserver) -> BTreeSet<ItemId> {
-    let letters = control
-        .dead_letters
-        .iter()
-        .cloned()
-        .filter_map(parse_dead_letter);
-    let letters = letters.filter(|letter| letter.code == Code::QuotaExceeded.name());
-    letters
-        .filter_map(|letter| Some(decode_bundle(&letter.record).ok()?.id()))
-        .collect()
 }

@@ -13,6 +13,7 @@ use prometheus::proto::MetricFamily;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use super::alerts::{QUOTA_CHECK, RETENTION_CHECK};
 use super::checks::{self, Check, DEBUG_REPORT, Severity, merge};
 use super::sample::Sample;
 use super::tracker::{Current, HistoryRow, Tracker};
@@ -38,6 +39,31 @@ pub struct History {
     rows: Vec<HistoryRow>,
 }
 
+/// The keys that the warnings about the disk and about quotas name.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct BusiestKeys {
+    /// The key that sends the most bytes.
+    pub by_bytes: Option<String>,
+    /// The keys or tenants whose quotas are nearly used up, fullest first.
+    pub by_quota: Option<String>,
+}
+
+impl BusiestKeys {
+    fn name_in(&self, mut check: Check) -> Check {
+        let name = match check.name.as_str() {
+            RETENTION_CHECK => &self.by_bytes,
+            QUOTA_CHECK => &self.by_quota,
+            _ => &None,
+        };
+        if let Some(name) = name
+            && check.state != Severity::Ok
+        {
+            check.seen = format!("{}; the busiest is {name}", check.seen);
+        }
+        check
+    }
+}
+
 /// The newest results of all measurements of one node. Clones share them.
 #[derive(Clone)]
 pub struct Monitor(Arc<Mutex<Measured>>);
@@ -49,6 +75,7 @@ struct Measured {
     sampled: Instant,
     tracker: Tracker,
     home: Vec<Check>,
+    busiest: BusiestKeys,
     /// The certificate of the API that expires first.
     certificate: Option<Loaded>,
 }
@@ -65,6 +92,7 @@ impl Monitor {
             sampled: Instant::now(),
             tracker: Tracker::default(),
             home: Vec::new(),
+            busiest: BusiestKeys::default(),
             certificate: None,
         })))
     }
@@ -81,6 +109,11 @@ impl Monitor {
     /// Replaces the checks of the node's home.
     pub fn on_home_checked(&self, results: Vec<Check>) {
         lock(&self.0).home = results;
+    }
+
+    /// Replaces the keys that the warnings name.
+    pub fn on_keys_measured(&self, busiest: BusiestKeys) {
+        lock(&self.0).busiest = busiest;
     }
 
     /// Makes the readiness depend on the API's certificate that expires first.
@@ -133,7 +166,8 @@ impl Monitor {
         links.sort_by(|a, b| a.name.cmp(&b.name));
         results.extend(links);
         results.extend(measured.home.iter().cloned());
-        results.extend(measured.tracker.checks.iter().cloned());
+        let alerts = measured.tracker.checks.iter().cloned();
+        results.extend(alerts.map(|check| measured.busiest.name_in(check)));
 
         let age = measured.sampled.elapsed();
         let current = if age < STALE_AFTER {
@@ -171,5 +205,26 @@ impl Monitor {
         History {
             rows: lock(&self.0).tracker.history.clone().into(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_warnings_about_retention_and_quotas_name_a_key() {
+        let busiest = BusiestKeys {
+            by_bytes: Some("ann".into()),
+            by_quota: Some("bob".into()),
+        };
+        let warned = |name| busiest.name_in(Check::warning(name, "seen", "", "")).seen;
+        assert_eq!(warned("retention"), "seen; the busiest is ann");
+        assert_eq!(warned("quotas"), "seen; the busiest is bob");
+        assert_eq!(warned("disk"), "seen");
+        assert_eq!(
+            busiest.name_in(Check::passed("quotas", "seen")).seen,
+            "seen"
+        );
     }
 }

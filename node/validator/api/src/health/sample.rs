@@ -38,6 +38,8 @@ pub const REPORTING_SOURCES: &str = "cybermesh_sources_reporting";
 pub const DOUBTED_KEYS: &str = "cybermesh_policy_doubted_keys";
 /// The metric of the fullest quota.
 pub const QUOTA_USED: &str = "cybermesh_quota_usage_max_percent";
+/// The usage from which a quota causes a warning.
+pub const QUOTA_WARNING_PERCENT: u64 = 80;
 
 pub(crate) const MINUTE_MS: u64 = 60_000;
 pub(crate) const HOUR_MS: u64 = 60 * MINUTE_MS;

@@ -55,6 +55,8 @@ pub(crate) struct MempoolTask {
     /// The last value of `Input::Unsettled` that consensus received.
     unsettled: bool,
     finality: Finality,
+    /// The time of the last applied block.
+    block_time: TimeUs,
 }
 
 /// A submitter that waits for the machine's answer to its item.
@@ -69,7 +71,9 @@ impl MempoolTask {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
         let (machine, effects) = BatchMachine::start(recover(&shared));
         let finality = Finality::default();
+        let block_time = shared.state.time_of(machine.applied_height());
         let mut task = Self {
+            block_time: block_time.unwrap_or(TimeUs::ZERO),
             shared,
             machine,
             submitters: Vec::new(),
@@ -165,7 +169,9 @@ impl MempoolTask {
         let rows = state
             .at(self.machine.applied_height())
             .unwrap_or_else(|_| state.current());
-        let limited = self.machine.limit(&rows, clock::now().ms(), &mut items);
+        // The chain charges at block time, which may be ahead of this node's clock.
+        let now = clock::now().max(self.block_time);
+        let limited = self.machine.limit(&rows, now.ms(), &mut items);
         if self
             .shared
             .or_halt(limited.map_err(StateError::from))
@@ -179,6 +185,8 @@ impl MempoolTask {
     }
 
     fn on_applied(&mut self, block: &Block, mut timed: TimedBlock) {
+        self.block_time = timed.proposed;
+
         // The executor takes its batches out of the cache, unless it read a batch from disk just
         // before that batch entered the cache.
         for batch in block.batches.iter() {

@@ -6,12 +6,13 @@ use std::fs::read_to_string;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
-    GROUPS_KEPT, Policies, Row, SCOPES_MAX, STREAMS_MAX, Space, TicketRow, decode, keys, read,
+    GROUPS_KEPT, KeyRow, Policies, Row, SCOPES_MAX, STREAMS_MAX, Space, TicketRow, decode, keys,
+    read,
 };
 use cybermesh_model::view::ViewError;
 use cybermesh_node_api::health::checks::{Check, MEMORY};
 use cybermesh_proto::Digest;
-use cybermesh_proto::genesis::Genesis;
+use cybermesh_proto::genesis::{Genesis, Role};
 use cybermesh_proto::limits::BLOCK_TRANSACTIONS_MAX;
 use cybermesh_state::StateReader;
 use cybermesh_state::store::Version;
@@ -47,7 +48,7 @@ const OTHER_BYTES: u64 = 512 << 20;
 pub(super) struct TreeLimits {
     parameters: Parameters,
     tenants: u64,
-    /// The registered keys, without those of tickets and agents, which have no streams.
+    /// The keys that can begin streams. A key that has ended frees its streams.
     keys: u64,
     /// The agents that all tickets have enrolled or can still enrol.
     agents: u64,
@@ -68,7 +69,11 @@ impl TreeLimits {
             .collect();
         Self {
             tenants: tenants.len() as u64,
-            keys: genesis.registry.len() as u64,
+            keys: genesis
+                .registry
+                .iter()
+                .filter(|key| key.role == Role::Producer)
+                .count() as u64,
             ..Self::default()
         }
     }
@@ -79,14 +84,16 @@ impl TreeLimits {
         let parameters: Parameters = read(&version, &keys::single(Space::Parameters)).ok()??;
         // The list of scopes includes `*`.
         let scopes = version.tree().entry(&keys::single(Space::Tenants))?.rows;
-        let mut keys = version
-            .tree()
-            .entry(&keys::single(Space::Keys))
-            .map_or(0, |entry| entry.rows);
+        // A chain without keys has no such subtree.
+        let has_keys = version.tree().entry(&keys::single(Space::Keys)).is_some();
+        let keys = if has_keys {
+            live_keys(&version).ok()?
+        } else {
+            0
+        };
 
         let mut agents = 0;
         let add = |_: &str, ticket: TicketRow| {
-            keys = keys.saturating_sub(1 + u64::from(ticket.used));
             agents += u64::from(if ticket.withdrawn {
                 ticket.used
             } else {
@@ -177,6 +184,17 @@ impl TreeLimits {
         );
         Check::warning("memory", seen, &remedy, MEMORY)
     }
+}
+
+/// Counts the producers' keys that have not ended. The other roles have no streams.
+fn live_keys(version: &Version) -> Result<u64, ViewError> {
+    let mut count = 0;
+    let subtree = keys::single(Space::Keys);
+    for (key, value) in version.tree().rows_from(&subtree, Digest::ZERO) {
+        let row: KeyRow = decode(&key, &value)?;
+        count += u64::from(row.role == Role::Producer && row.end.is_none());
+    }
+    Ok(count)
 }
 
 /// Returns the memory that a tenant's subjects take beyond its limits.

@@ -4,23 +4,32 @@
 //! All nodes show the same numbers. Only the tenants of [`TenantLabels`] have series, and no label
 //! names a producer.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use cybermesh_answers::DOUBTED_BELOW_BP;
 use cybermesh_executor::tree::TreeView;
 use cybermesh_metrics::clamped;
+use cybermesh_model::parameters::Parameters;
 use cybermesh_model::policy::{Action, PolicyId};
 use cybermesh_model::rows::{
-    Activity, Conduct, KeyRow, Mode, Policies, Revision, Space, Usage, decode, keys, read,
+    Account, Activity, Conduct, KeyRow, Meter, Mode, Policies, Revision, Space, Usage, decode,
+    keys, read,
 };
-use cybermesh_model::view::ViewError;
-use cybermesh_node_api::health::sample::{ACTING_POLICIES, DOUBTED_KEYS, QUOTA_USED};
-use cybermesh_proto::Digest;
+use cybermesh_model::view::{View, ViewError};
+use cybermesh_node_api::health::monitor::BusiestKeys;
+use cybermesh_node_api::health::sample::{
+    ACTING_POLICIES, DOUBTED_KEYS, QUOTA_USED, QUOTA_WARNING_PERCENT,
+};
+use cybermesh_proto::{Digest, Kid};
 use cybermesh_state::store::Version;
 use prometheus::IntGaugeVec;
 
 use super::memory::for_each_row;
 use crate::telemetry::{OTHER, TenantLabels};
+
+/// A warning has room for 3 names.
+const NAMED_MAX: usize = 3;
 
 cybermesh_metrics::metrics! {
     pub(super) struct Gauges("") {
@@ -44,6 +53,7 @@ pub(super) struct Rows {
     usage: Vec<(String, Usage)>,
     /// The conduct of the valid keys that have refuted rules.
     conduct: Vec<Conduct>,
+    parameters: Parameters,
     labels: TenantLabels,
 }
 
@@ -51,6 +61,7 @@ impl Rows {
     pub(super) fn read(version: &Version) -> Result<Self, ViewError> {
         let mut rows = Self {
             labels: TenantLabels::of(version),
+            parameters: read(version, &keys::single(Space::Parameters))?.unwrap_or_default(),
             ..Self::default()
         };
         for_each_row(version, |_, row: Policies| {
@@ -80,6 +91,68 @@ impl Rows {
             }
         }
         Ok(rows)
+    }
+
+    /// Returns each meter with its tenant and its account. A meter counts only while its quota has
+    /// that rate.
+    fn meters(&self) -> Vec<(&str, &Account, Meter)> {
+        let default_quota = self.parameters.default_quota();
+        let mut meters = Vec::new();
+        for (tenant, usage) in &self.usage {
+            let account = &usage.account;
+            let quota = match self.policies.get(&account.policy) {
+                _ if account.is_default() => Some(&default_quota),
+                Some(found) if found.mode == Mode::Enabled => {
+                    found.policy.quotas.get(usize::from(account.quota))
+                }
+                _ => None,
+            };
+            let Some(quota) = quota else { continue };
+
+            for (meter, rate) in [(usage.events, quota.events), (usage.bytes, quota.bytes)] {
+                if let Some(meter) = meter.filter(|meter| Some(meter.rate) == rate) {
+                    meters.push((tenant.as_str(), account, meter));
+                }
+            }
+        }
+        meters
+    }
+
+    /// Names the key that sends the most bytes, and the holders of the fullest quotas.
+    pub(super) fn busiest(&self, view: &dyn View, now_ms: u64) -> BusiestKeys {
+        let name = |tenant: &str, kid: Option<Kid>| {
+            let row = kid.map(|kid| read::<KeyRow>(view, &keys::by_kid(Space::Keys, &kid)));
+            match row {
+                Some(Ok(Some(key))) => format!("the key of {} in {tenant}", key.subject),
+                _ => format!("the tenant {tenant}"),
+            }
+        };
+
+        let of_keys = self.usage.iter().filter_map(|(tenant, usage)| {
+            let meter = usage.bytes?;
+            let per_second =
+                meter.recent(now_ms).0.saturating_mul(1000) / meter.rate.period_ms.max(1);
+            Some((per_second, tenant, usage.account.kid?))
+        });
+        let mut full = self.meters();
+        full.retain(|(.., meter)| meter.recent(now_ms).1 >= QUOTA_WARNING_PERCENT);
+        full.sort_by_key(|(.., meter)| Reverse(meter.recent(now_ms).1));
+        let mut holders = Vec::new();
+        for (tenant, account, _) in full {
+            let holder = name(tenant, account.kid);
+            if holders.len() == NAMED_MAX {
+                break;
+            } else if !holders.contains(&holder) {
+                holders.push(holder);
+            }
+        }
+        BusiestKeys {
+            by_bytes: of_keys
+                .max()
+                .filter(|(per_second, ..)| *per_second > 0)
+                .map(|(_, tenant, kid)| name(tenant, Some(kid))),
+            by_quota: (!holders.is_empty()).then(|| holders.join(", then ")),
+        }
     }
 
     /// Raises a gauge to at least this value, and returns the value. The first label is the tenant.
@@ -145,35 +218,18 @@ impl Gauges {
         self.usage_max.set(self.set_usage(rows, now_ms));
     }
 
-    /// Returns the highest usage. A meter counts only while an enabled policy has its rate.
+    /// Returns the highest usage.
     fn set_usage(&self, rows: &Rows, now_ms: u64) -> i64 {
         let mut highest = 0;
-        for (
-            tenant,
-            Usage {
-                account,
-                events,
-                bytes,
-            },
-        ) in &rows.usage
-        {
-            let enabled = rows
-                .policies
-                .get(&account.policy)
-                .filter(|found| found.mode == Mode::Enabled);
-            let position = usize::from(account.quota);
-            let Some(quota) = enabled.and_then(|found| found.policy.quotas.get(position)) else {
-                continue;
+        for (tenant, account, meter) in rows.meters() {
+            let (_, percent) = meter.recent(now_ms);
+            let policy = if account.is_default() {
+                "(default)".to_owned()
+            } else {
+                account.policy.to_string()
             };
-            for (meter, rate) in [(events, quota.events), (bytes, quota.bytes)] {
-                let Some(meter) = meter.filter(|meter| Some(meter.rate) == rate) else {
-                    continue;
-                };
-                let (_, percent) = meter.recent(now_ms);
-                let policy = account.policy.to_string();
-                let number = (position + 1).to_string();
-                highest = highest.max(rows.raise(&self.usage, [tenant, &policy, &number], percent));
-            }
+            let number = (u16::from(account.quota) + 1).to_string();
+            highest = highest.max(rows.raise(&self.usage, [tenant, &policy, &number], percent));
         }
         highest
     }

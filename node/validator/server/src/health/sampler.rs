@@ -56,6 +56,7 @@ pub(crate) fn check_home(
 /// Registers the metrics of the chain's time, agents, rules, readers, policies and quotas, and
 /// returns the task that updates them.
 pub(crate) fn count_rows(
+    monitor: Monitor,
     state: &StateReader,
     registry: &Registry,
     stopped: watch::Receiver<bool>,
@@ -80,6 +81,7 @@ pub(crate) fn count_rows(
         readers.update(&state.current(), now_ms());
         if let Ok(rows) = Rows::read(&state.current()) {
             policies.set(&rows, now_ms());
+            monitor.on_keys_measured(rows.busiest(&state.current(), now_ms()));
         }
     })
 }

@@ -409,8 +409,15 @@ impl RunningNode {
             .spawn(telemetry::start(engine, registry, self.stop.subscribe()).err_into());
         let engine = engine.handle();
         report_memory(engine.clone(), registry);
-        self.tasks
-            .spawn(sampler::count_rows(&engine.state, registry, self.stop.subscribe()).err_into());
+        self.tasks.spawn(
+            sampler::count_rows(
+                monitor.clone(),
+                &engine.state,
+                registry,
+                self.stop.subscribe(),
+            )
+            .err_into(),
+        );
 
         let handle = engine.clone();
         let NodeName { name, key } = node_name(home);

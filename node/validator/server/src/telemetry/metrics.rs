@@ -17,9 +17,10 @@ use prometheus::Registry;
 use super::block::{Acknowledgement, CertifiedBlock, NewRule};
 use super::labels::{OTHER, TenantLabels};
 
-/// The buckets of both delays, from 50 ms to 5 minutes.
-const DELAY_SECONDS: [f64; 13] = [
-    0.05, 0.1, 0.2, 0.3, 0.5, 1.0, 2.0, 3.0, 5.0, 10.0, 30.0, 60.0, 300.0,
+/// The buckets of both delays, from 50 ms to 15 minutes. Agents acknowledge automatic rules up to
+/// 10 minutes after they enforce them.
+const DELAY_SECONDS: [f64; 15] = [
+    0.05, 0.1, 0.2, 0.3, 0.5, 1.0, 2.0, 3.0, 5.0, 10.0, 30.0, 60.0, 300.0, 600.0, 900.0,
 ];
 /// The node remembers the rules of 16,384 pairs of scope and height, in about 3 MiB. An agent that
 /// is further behind is measured by a newer rule.

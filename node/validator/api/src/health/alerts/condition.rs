@@ -8,6 +8,8 @@ use crate::health::sample::{
 pub(super) const RECORD_SYNC: &str = "cybermesh_engine_record_sync_seconds";
 pub(super) const DISK_RESERVE: &str = "cybermesh_disk_reserve_bytes";
 pub(super) const STORED_MAX: &str = "cybermesh_storage_max_bytes";
+pub(super) const CAPACITY: &str = "cybermesh_storage_capacity_seconds";
+pub(super) const KEEP_EVENTS: &str = "cybermesh_storage_keep_events_seconds";
 pub(super) const MIB: f64 = 1024.0 * 1024.0;
 /// The prediction of the free space looks 3 days ahead.
 pub(super) const AHEAD_DAYS: u64 = 3;
@@ -34,6 +36,8 @@ pub(super) enum Condition {
     FillsSoon,
     /// The stores exceed their size limit.
     AboveSizeLimit,
+    /// At the present rate, the disk holds events for less than `storage.keep_events`.
+    RetentionShort,
     /// The node keeps events for less than half of its longest time.
     EventsHalved,
 }
@@ -77,6 +81,10 @@ impl Condition {
                 let bytes = now.value(STORED)?;
                 let limit = now.value(STORED_MAX)?;
                 Some((limit > 0.0 && bytes > limit, bytes / MIB))
+            }
+            Self::RetentionShort => {
+                let capacity = now.value(CAPACITY).filter(|seconds| *seconds > 0.0)?;
+                Some((capacity < now.value(KEEP_EVENTS)?, capacity / 3600.0))
             }
             Self::EventsHalved => {
                 let kept = now.value(EVENTS_KEPT)?;

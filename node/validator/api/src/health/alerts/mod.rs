@@ -12,8 +12,8 @@ use self::condition::Condition;
 use super::checks::{Check, Concern, DEBUG_REPORT, FREE_SPACE, SETTINGS, STATUS, Severity};
 use super::sample::{
     CHAIN_AHEAD, DOUBTED_KEYS, ENDING_READERS, FAILING_AGENTS, GLOBAL_KILL_SWITCHES, HELD_BACK,
-    KILL_SWITCHES, OLDEST_WAITING, QUOTA_USED, SILENT_AGENTS, SILENT_SOURCES, SOURCES_BEHIND,
-    Samples,
+    KILL_SWITCHES, OLDEST_WAITING, QUOTA_USED, QUOTA_WARNING_PERCENT, SILENT_AGENTS,
+    SILENT_SOURCES, SOURCES_BEHIND, Samples,
 };
 
 struct Alert {
@@ -29,6 +29,10 @@ struct Alert {
     remedy: &'static str,
     command: &'static str,
 }
+
+/// The checks whose warnings name a key. No metric does, so the monitor adds the name.
+pub(crate) const RETENTION_CHECK: &str = "retention";
+pub(crate) const QUOTA_CHECK: &str = "quotas";
 
 /// The cluster cannot block while one of these alerts fires on more than f nodes.
 const STOP_BLOCKING: [&str; 7] = [
@@ -201,6 +205,20 @@ const ALERTS: &[Alert] = &[
         command: SETTINGS,
     },
     Alert {
+        name: "RetentionShort",
+        check: RETENTION_CHECK,
+        // The rate is that of 10 minutes, so a short burst ends before the alert fires.
+        condition: Condition::RetentionShort,
+        for_s: 900,
+        severity: Severity::Warning,
+        seen: [
+            "the disk holds {} h of events",
+            "at the present rate the disk holds {} h of events, less than storage.keep_events",
+        ],
+        remedy: "lower the busiest key's quota, enlarge the disk, or lower storage.keep_events",
+        command: "cybermesh gateway list --quotas",
+    },
+    Alert {
         name: "AuditLogFailing",
         check: "audit log",
         condition: Condition::AtLeast("cybermesh_audit_log_failing", 1.0),
@@ -329,8 +347,8 @@ const ALERTS: &[Alert] = &[
     },
     Alert {
         name: "QuotaNearlyUsed",
-        check: "quotas",
-        condition: Condition::AtLeast(QUOTA_USED, 80.0),
+        check: QUOTA_CHECK,
+        condition: Condition::AtLeast(QUOTA_USED, QUOTA_WARNING_PERCENT as f64),
         for_s: 60,
         severity: Severity::Warning,
         seen: [

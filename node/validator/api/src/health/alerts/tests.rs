@@ -1,6 +1,8 @@
 //! Writes the alerts into `rules.yml`, and lets them fire and clear.
 
-use super::condition::{AHEAD_DAYS, DISK_RESERVE, MIB, RECORD_SYNC, STORED_MAX};
+use super::condition::{
+    AHEAD_DAYS, CAPACITY, DISK_RESERVE, KEEP_EVENTS, MIB, RECORD_SYNC, STORED_MAX,
+};
 use super::*;
 use crate::health::checks::merge;
 use crate::health::sample::{
@@ -47,6 +49,7 @@ fn expression(condition: Condition) -> (String, bool) {
             )
         }
         Condition::AboveSizeLimit => format!("({STORED} > ({STORED_MAX} > 0)) / {MIB}"),
+        Condition::RetentionShort => format!("(({CAPACITY} > 0) < {KEEP_EVENTS}) / 3600"),
         Condition::EventsHalved => {
             let peak = format!("cybermesh:events_kept_seconds:max{}d", PEAK_MS / DAY_MS);
             format!("(max by (node) ({EVENTS_KEPT}) < {peak} / 2) / 3600")
@@ -340,4 +343,24 @@ fn quota_warns_after_a_minute_at_80_percent() {
         changes("quotas", 300, used),
         [(160, Severity::Warning), (200, Severity::Ok)]
     );
+}
+
+#[test]
+fn disk_that_holds_less_than_keep_events_warns_after_a_quarter_of_an_hour() {
+    let states = |keep_events_s| {
+        changes("retention", 4000, |second| {
+            let capacity_s = match second {
+                // Nothing is measured yet, and then a burst comes.
+                0..1000 => 0,
+                1200..1800 | 2000..3500 => 3600,
+                _ => 40 * 86_400,
+            };
+            values(&[(CAPACITY, capacity_s), (KEEP_EVENTS, keep_events_s)])
+        })
+    };
+    assert_eq!(
+        states(30 * 86_400),
+        [(2900, Severity::Warning), (3500, Severity::Ok)]
+    );
+    assert_eq!(states(0), [], "a full-history node has no window");
 }

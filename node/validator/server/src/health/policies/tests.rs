@@ -1,8 +1,8 @@
 //! Reads the metrics of hand-made rows.
 
+use cybermesh_effects::{Account as Holder, Setup, TestChain};
 use cybermesh_model::condition::Condition;
 use cybermesh_model::policy::{Clause, Per, Policy, Quota, Rate};
-use cybermesh_model::rows::{Account, Meter};
 use cybermesh_proto::wire::Text;
 use prometheus::Registry;
 
@@ -63,6 +63,7 @@ fn rows(mode: Mode, rate: Rate) -> Rows {
     };
     Rows {
         conduct: Vec::new(),
+        parameters: Parameters::default(),
         usage: vec![usage(90), usage(10)],
         activity: vec![("acme".into(), activity)],
         policies: [(policy.id.clone(), Policies::default().next(policy, mode))].into(),
@@ -98,6 +99,37 @@ fn usage_is_that_of_the_busiest_producer_and_falls_with_time() {
             0
         ),
         (0, 0)
+    );
+}
+
+#[test]
+fn warnings_name_the_key_with_the_most_bytes_and_those_with_full_quotas() {
+    let (large, throttled) = (
+        Holder::producer("large", "acme"),
+        Holder::producer("throttled", "acme"),
+    );
+    let chain = TestChain::new(&Setup {
+        accounts: vec![large.clone(), throttled.clone()],
+        ..Setup::default()
+    });
+
+    let mut rows = rows(Mode::Enabled, RATE);
+    rows.usage[0].1.account.kid = Some(throttled.kid());
+    let rate = rows.parameters.default_quota().bytes.unwrap();
+    for (kid, bytes) in [(large.kid(), 3500 << 20), (throttled.kid(), 1 << 20)] {
+        let usage = Usage {
+            account: Account::default_of(kid),
+            events: None,
+            bytes: Some(Meter::of(rate, None).charged(bytes, 0)),
+        };
+        rows.usage.push(("acme".into(), usage));
+    }
+
+    let busiest = rows.busiest(&chain.store, 0);
+    assert_eq!(busiest.by_bytes.unwrap(), "the key of large in acme");
+    assert_eq!(
+        busiest.by_quota.unwrap(),
+        "the key of throttled in acme, then the key of large in acme"
     );
 }
 
