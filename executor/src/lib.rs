@@ -67,7 +67,6 @@
 //! | [`registry`] | keys and tenants, [agents](registry::agent), and their [silence](registry::reachability) |
 //! | [`context`] | a block's input and write buffer, its [records](context::outbound) and its [result](context::applied) |
 //! | [`tree`] | the rows in their Merkle tree, its proofs, and a [store in memory](tree::memory) |
-//! | [`parallel`] | the threads that encode and hash |
 //!
 //! The crate `cybermesh-model` has the rows, and the functions that clients share with the
 //! executor.

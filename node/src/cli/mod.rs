@@ -152,6 +152,7 @@ pub(crate) fn run() -> ExitCode {
     let is_text = matches!(format, Format::Table | Format::Csv);
     OWES_NOTE.store(is_text || io::stderr().is_terminal(), Ordering::Relaxed);
 
+    crate::terminal::answer::print_warnings_as(format);
     let result = match arguments.group {
         None => write_manual(&arguments.manual),
         Some(_) if arguments.manual != ManualArgs::default() => Err(Failure::usage(

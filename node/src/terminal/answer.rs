@@ -383,6 +383,17 @@ pub static OWES_NOTE: AtomicBool = AtomicBool::new(true);
 /// Whether standard error is a log of JSON lines.
 pub static IS_LOG: AtomicBool = AtomicBool::new(false);
 
+/// Whether errors are printed as JSON. Warnings then are too, so that each line can be parsed.
+static IS_JSON: AtomicBool = AtomicBool::new(false);
+
+/// Makes warnings match the format of errors.
+pub fn print_warnings_as(format: Format) {
+    IS_JSON.store(
+        matches!(format, Format::Json | Format::Jsonl),
+        Ordering::Relaxed,
+    );
+}
+
 /// The age of the state that the command has read, or 0 unless that state is old.
 static STATE_AGE_MS: AtomicU64 = AtomicU64::new(0);
 
@@ -402,7 +413,12 @@ pub fn print_notice(notice: &Notice) {
         STATE_AGE_MS.store(*age_ms, Ordering::Relaxed);
     }
     if lock(&PRINTED).insert(notice.topic()) {
-        progress::suspend(|| eprintln!("warning: {}", printable(&notice.to_string())));
+        let line = if IS_JSON.load(Ordering::Relaxed) {
+            json!({ "warning": notice.to_string() }).to_string()
+        } else {
+            format!("warning: {}", printable(&notice.to_string()))
+        };
+        progress::suspend(|| eprintln!("{line}"));
     }
 }
 

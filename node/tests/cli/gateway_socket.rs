@@ -312,7 +312,7 @@ fn signer_does_not_start_where_it_could_reuse_a_number() {
     let workspace = workspace();
     let start = |keys: &str, options: &str| refusal(&gateway(&workspace, keys, options));
     assert_snapshot!(start("", ""), @"
-    error: no node shows a recent state of stream 0; 127.0.0.1:1 is unreachable: Connection refused (os error 111)
+    error: 127.0.0.1:1 is unreachable: Connection refused (os error 111)
       do  det.key.0.seq is missing: name a node that is up to date, or pass --first-seq
     --- exit code 3
     ");

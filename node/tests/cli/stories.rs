@@ -17,6 +17,11 @@ use serde_json::Value;
 use crate::api::test_node::{Node, serve_grpc};
 use crate::cli::queries::directory;
 
+/// The blocks of these tests are dated long ago, which each answer says.
+const OLD_CHAIN: &[(&str, &str)] = &[
+    (r" \(as of \[AGE\] ago\)", ""),
+    (r"--- stderr\nwarning: the newest proven state .*\n", ""),
+];
 const EVE: &str = "203.0.113.7";
 const BEGIN_MS: u64 = GENESIS_TIME_US / 1000;
 
@@ -115,7 +120,7 @@ async fn history_and_explanation_name_the_people_behind_a_block_and_its_end() {
     node.decide(vec![node.event(1)]);
     let lift = alice.lift();
     node.decide(vec![lift.clone()]);
-    assert_snapshot!(explain.ok().masked(), @"
+    assert_snapshot!(explain.ok().masked_with(OLD_CHAIN), @"
     ip 203.0.113.7 is not blocked
       because  no operator and no policy blocks the subject now; a rule or pending rule was lifted at [TIME]
       score  0 %
@@ -126,13 +131,13 @@ async fn history_and_explanation_name_the_people_behind_a_block_and_its_end() {
       proven  height [N], [TIME] ([AGE] ago)
       complete for  every tenant
     ");
-    assert_snapshot!(cli(&directory, "rule explain 203.0.113.8").ok().masked(), @"
+    assert_snapshot!(cli(&directory, "rule explain 203.0.113.8").ok().masked_with(OLD_CHAIN), @"
     ip 203.0.113.8 is not blocked
       because  no operator and no policy blocks the subject now
       proven  height [N], [TIME] ([AGE] ago)
       complete for  every tenant
     ");
-    assert_snapshot!(explain.clone().args(["--scope", "*"]).ok().masked(), @"
+    assert_snapshot!(explain.clone().args(["--scope", "*"]).ok().masked_with(OLD_CHAIN), @"
     ip 203.0.113.7 is not blocked
       because  only an operator makes a rule for all tenants
       proven  height [N], [TIME] ([AGE] ago)
@@ -140,7 +145,7 @@ async fn history_and_explanation_name_the_people_behind_a_block_and_its_end() {
     ");
 
     node.decide(vec![alice.deny(60_000), bob.deny(1000)]);
-    assert_snapshot!(explain.ok().masked(), @"
+    assert_snapshot!(explain.ok().masked_with(OLD_CHAIN), @"
     ip 203.0.113.7 is blocked
       rule  deny ip 203.0.113.7, for tenant acme
       made by  bob
@@ -157,7 +162,7 @@ async fn history_and_explanation_name_the_people_behind_a_block_and_its_end() {
       event  title  detector  severity  decided at
       [ID]  Rule.Deny.v1  key bob  high  [TIME]
     ");
-    assert_snapshot!(cli(&directory, "rule list").ok().masked(), @"
+    assert_snapshot!(cli(&directory, "rule list").ok().masked_with(OLD_CHAIN), @"
     1 active rule
       proven  height [N], [TIME] ([AGE] ago)
       complete for  every tenant
@@ -166,7 +171,7 @@ async fn history_and_explanation_name_the_people_behind_a_block_and_its_end() {
       ip 203.0.113.7  deny  tenant acme  0  bob  [TIME]  scans
     ");
     node.decide(Vec::new());
-    assert_snapshot!(explain.ok().masked(), @"
+    assert_snapshot!(explain.ok().masked_with(OLD_CHAIN), @"
     ip 203.0.113.7 is not blocked
       because  no operator and no policy blocks the subject now; a rule or pending rule was lifted at [TIME]
       score  0 %
@@ -187,7 +192,7 @@ fn history_tells_each_change_as_far_as_the_node_has_it(
     lift: &Item,
 ) {
     let history = cli(directory, format!("rule history {EVE}")).ok();
-    assert_snapshot!(history.masked(), @"
+    assert_snapshot!(history.masked_with(OLD_CHAIN), @"
     5 changes of rules about ip 203.0.113.7, newest first
       proven  nothing; `rule explain` proves what is active now
       completeness  reported by node-1 and not verified, up to height [N], [TIME]
@@ -207,7 +212,7 @@ fn history_tells_each_change_as_far_as_the_node_has_it(
     let first = cli(directory, "rule history --limit 2").json();
     let rest =
         cli(directory, "rule history --from").arg(first["next_page_token"].as_str().unwrap());
-    assert_snapshot!(rest.ok().masked(), @"
+    assert_snapshot!(rest.ok().masked_with(OLD_CHAIN), @"
     3 changes of rules, newest first
       proven  nothing; `rule explain` proves what is active now
       completeness  reported by node-1 and not verified, up to height [N], [TIME]
@@ -223,7 +228,7 @@ fn history_tells_each_change_as_far_as_the_node_has_it(
     );
 
     node.prune(5, 5);
-    assert_snapshot!(all.ok().masked(), @"
+    assert_snapshot!(all.ok().masked_with(OLD_CHAIN), @"
     3 changes of rules, newest first
       proven  nothing; `rule explain` proves what is active now
       completeness  reported by node-1 and not verified, up to height [N], [TIME]

@@ -152,12 +152,13 @@ impl From<ClientError> for Failure {
                 exit: Exit::of(refusal.code),
                 what: format!("{node} refused the request"),
                 // A node doesn't even show its genesis to an unknown key, so the client can't tell.
-                remedy: (refusal.code == Code::AuthnDenyApiKey).then(|| {
-                    format!(
-                        "{} Or this directory belongs to another cluster.",
-                        refusal.code.remedy()
-                    )
-                }),
+                remedy: (refusal.code == Code::AuthnDenyApiKey && refusal.note.contains("unknown"))
+                    .then(|| {
+                        format!(
+                            "{} Or this directory belongs to another cluster.",
+                            refusal.code.remedy()
+                        )
+                    }),
                 because: Some(refusal),
             },
             ClientError::InvalidReply { node, refusal } => Self::failed_check(

@@ -76,7 +76,7 @@ class Cluster {
     await this.ask('event', 'sign', json, '--key', `producers/${producer}.key`, '--out', signed);
     // The command prints a rejection like any other outcome, but fails.
     const sent = await this.ask('event', 'send', signed, '--receipt', receipt).catch((error) =>
-      JSON.parse(error.stdout || error.stderr),
+      JSON.parse(error.stdout || error.stderr.trim().split('\n').pop()),
     );
     assert.equal(sent.outcome, outcome, JSON.stringify(sent));
     const { id } = await this.ask('event', 'show', '--offline', signed);

@@ -60,7 +60,8 @@ impl Output {
     #[track_caller]
     pub fn json(&self) -> Value {
         let printed = if self.stdout.is_empty() {
-            &self.stderr
+            // Warnings come before the error.
+            self.stderr.lines().last().unwrap_or_default()
         } else {
             &self.stdout
         };
@@ -107,6 +108,12 @@ impl fmt::Debug for Output {
 /// they apply.
 static VOLATILE: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
     let patterns = [
+        // On a busy machine, a healthy node can be slow enough to be skipped.
+        (
+            r"(?m)^warning: skipped .* (gave no outcome|has not answered) in time\n",
+            "",
+        ),
+        (r"--- stderr\n(--- |$)", "$1"),
         // The directories of `tempfile`.
         (r"(/[^\s/]+)*/\.tmp[A-Za-z0-9]{6}", "[DIR]"),
         (

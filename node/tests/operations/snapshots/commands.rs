@@ -44,6 +44,10 @@ pub async fn save(workspace: &Workspace, node: &Node) -> Value {
         again["error"].as_str().unwrap().contains("exists"),
         "{again}"
     );
+    // The blocks are dated long ago, and the warning about that is JSON too.
+    let printed = save.clone().as_json().run().stderr;
+    let warning: Value = serde_json::from_str(printed.lines().next().unwrap()).unwrap();
+    assert!(warning["warning"].is_string(), "{printed}");
     saved
 }
 

@@ -305,15 +305,23 @@ pub fn marker(producer: ProducerId<'_>, stream: u32, target: &Digest) -> Key {
 /// Returns the key of an account's usage.
 #[must_use]
 pub fn usage(tenant: &str, account: &Account) -> Key {
-    let mut key = of_policy(Space::Usage, tenant, &account.policy);
-    key.extend([0, account.quota]);
-    if let Some(kid) = &account.kid {
-        key.extend_from_slice(kid.0.as_bytes());
-    }
-    if account.is_for_commands {
-        key.push(1);
-    }
-    key
+    let PolicyId {
+        tenant: owner,
+        name,
+    } = &account.policy;
+    let kid = account.kid.as_ref();
+    scoped(
+        Space::Usage,
+        tenant,
+        &[
+            owner.as_str().as_bytes(),
+            b"/",
+            name.as_str().as_bytes(),
+            &[0, account.quota],
+            kid.map_or(&[], |kid| kid.0.as_bytes()),
+            if account.is_for_commands { &[1] } else { &[] },
+        ],
+    )
 }
 
 fn of_policy(space: Space, tenant: &str, policy: &PolicyId) -> Key {

@@ -76,7 +76,7 @@ pub fn run(site: &Site, script: &[Row]) -> Vec<String> {
         }
 
         // A command whose answer is about the nodes names the faulty one there.
-        let warnings = output.stderr.matches("warning: skipped node-1: ").count();
+        let warnings = output.stderr.matches("skipped node-1: ").count();
         let must_warn = site.fault != Fault::None && row.faulty.is_none() && output.code == Some(0);
         if warnings > 1 || (must_warn && warnings == 0 && !is_exempt(&line, site.fault)) {
             mistakes.push(format!(

@@ -114,10 +114,8 @@ async fn false_positives_pass_again(site: &mut Site<'_>) -> Result<(), TestError
     ];
     site.report("suricata", 1, detection("Ids.Alert.v1", scanner, 4, &alert))
         .await?;
-    for address in [customer, scanner] {
-        site.await_coverage(address, "enforcing").await?;
-    }
-    expect(site, false, &[customer, scanner])?;
+    // The agent acknowledges automatic rules only once in the quiet period.
+    await_all(site, false, &[customer, scanner]).await?;
 
     let rules = site.rules().await?;
     let rule = rules
