@@ -129,7 +129,7 @@ build_trial_verifier() {
 build_release() {
     local name
     bash deploy/release/compile.sh || return
-    for name in cybermesh cybermesh-agent; do
+    for name in cybermesh cybermesh-agent cybermesh-gateway; do
         stage_binary "$CARGO_TARGET_DIR/dist/release/$name" "$CARGO_TARGET_DIR/staged" || return
     done
 }

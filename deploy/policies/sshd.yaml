@@ -67,6 +67,18 @@ policy:
       event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: ssh, detector: sshd}}
       groups: [sshd]
       expect: block
+    - name: one host blocks only for itself
+      repeat: 50
+      event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: ssh}}
+      hosts: [web-1]
+      groups: [sshd]
+      expect: block_on_host
+    - name: two hosts block for the tenant
+      repeat: 10
+      event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: ssh}}
+      hosts: [web-1, web-2]
+      groups: [sshd]
+      expect: block
     - name: the 5th connection without a login blocks
       repeat: 5
       event: {type: Login.Fail.v1, entity_kind: ip, entity_value: 203.0.113.7, labels: {service: ssh, failure: connection}}

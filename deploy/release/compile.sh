@@ -8,6 +8,8 @@ cd "$(dirname "$0")/../.."
 . scripts/rocksdb.sh
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/target}
 [ $# != 0 ] || set -- cybermesh cybermesh-agent
+# The agent's package includes the gateway of a host.
+[[ " $* " != *' cybermesh-agent '* ]] || set -- "$@" cybermesh-gateway
 options=(--locked "${@/#/--package=}")
 mkdir -p "$CARGO_TARGET_DIR/dist/lib"
 build=$(cd "$CARGO_TARGET_DIR/dist" && pwd -P)

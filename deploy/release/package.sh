@@ -42,7 +42,7 @@ write_package() ( # write_package <binary> <root>
     [ "$1" != cybermesh ] || install -D -m 644 "$sources/lintian-overrides" "usr/share/lintian/overrides/$1"
     # dpkg-shlibdeps runs only beside a file debian/control, and warns about a library without a version.
     mkdir -p etc/cybermesh DEBIAN ../debian && touch ../debian/control
-    libraries=$(cd .. && find "$2/usr" \( -path "*/bin/$1" -o -name '*.so' \) -exec dpkg-shlibdeps -O --warnings=0 {} +)
+    libraries=$(cd .. && find "$2/usr" \( -path "*/bin/$1" -o -path '*/bin/cybermesh-gateway' -o -name '*.so' \) -exec dpkg-shlibdeps -O --warnings=0 {} +)
     {
         printf '%s\n' "Package: $1" "Version: $version" "Architecture: $architecture" "Maintainer: $maintainer" 'Section: net' \
             'Priority: optional' "Installed-Size: $(find usr -type f -printf '%s\n' | awk '{ kib += int($1 / 1024) + 1 } END { print kib }')"
@@ -68,7 +68,9 @@ for name in "$@"; do
             python3 deploy/release/book.py "$root/usr/share/doc/cybermesh" >/dev/null
             install deploy/cybermesh-backup "$root/usr/bin/" ;;
         # The pages of `cybermesh agent` have the same names, so these have another section.
-        cybermesh-agent) collect "$name" "$root/usr" man8 cybermesh-agent.service ;;
+        cybermesh-agent)
+            collect "$name" "$root/usr" man8 cybermesh-{agent,gateway}.service
+            stage_binary "$bin_dir/cybermesh-gateway" "$root/usr" ;;
         *) echo "package.sh: a release has no binary $name, only cybermesh and cybermesh-agent" >&2; exit 2 ;;
     esac
     write_archive "$name" "$root/usr"

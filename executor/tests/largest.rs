@@ -155,6 +155,7 @@ structs! {
     rows::SourceCount { rows }
     rows::SourceRow { watch, kid, signed_ms, at_ms, unread_age_ms, is_behind; counts: (max(), max(), max(), max()) }
     rows::AgentRow { peer, ticket, enrolled_ms, deadline_ms, queued_ms, last, steps; reachability: Reachability::Stale }
+    rows::BlockingHosts { hosts, first }
     rows::Cause {
         policy, revision, clause, count, is_distinct, span_ms, offence, score, is_migrated, cited, keys, payer, partners
     }
@@ -163,6 +164,8 @@ structs! {
     rows::Due { at_ms, key }
     rows::EpochRow { root, set, protocol }
     rows::Heads { seqs }
+    rows::HostRow { path, kid }
+    rows::HostRules { path, rules }
     rows::KeyPart { since }
     rows::KeyRow { tenant, subject, terms, end, overlap_ends_ms, stolen; role: Role::Producer }
     rows::LogRow { size, peaks, last }
@@ -184,17 +187,17 @@ structs! {
     rows::RightsRevision { changes, roles }
     rows::RoleRow { revision, inherits; permissions: Permissions::of(&Permission::ALL) }
     rows::Room { rules, pending }
-    rows::RuleCounts { automatic, requested, scopes, denied, allowed, shared, shared_pending }
+    rows::RuleCounts { automatic, requested, scopes, denied, allowed, shared, shared_pending, host_rules, hosts }
     rows::RuleRow {
         subject, scope, priority, made_ms, expires_ms, reason, rests_on, by, height, cause, list, is_shareable;
         origin: rows::Origin::Policy; action: rows::RuleAction::Deny
     }
-    rows::ScopeRow { scope, rules }
+    rows::ScopeRow { scope, rules, host_rules }
     rows::SeenTransaction { height }
     rows::Stream { low, top, chunks, full, passed_ms, unreported, groups, marked_from, newest }
     rows::Tenant { name }
     rows::Terms { from, types, standing_bp, groups; demand: Demand::AllKeys; reach: Reach::AllTenants }
-    rows::TicketRow { kid, scope, count, used, expires_ms, peers, withdrawn }
+    rows::TicketRow { kid, scope, count, used, expires_ms, peers, withdrawn, groups }
     rows::Usage { account, events, bytes }
     rows::Used { all, ipv6 }
     rows::ValidatorQuarantine { ed25519, name, begin, end, offense }
@@ -228,7 +231,7 @@ fn period(number: u8) -> Period {
     }
 }
 
-/// Each clause of a tenant and of `*` has two counters, which keep twice its `count`. Four clauses
+/// Each clause of a tenant and of `*` has two counters, which keep up to three times its `count`. Four clauses
 /// use up the sum of 400, so the row is a little larger than a real one.
 fn counters() -> Vec<Counter> {
     let counts = (0..CLAUSES_MAX).map(|clause| {
@@ -242,7 +245,7 @@ fn counters() -> Vec<Counter> {
         id: max(),
         offences: max(),
         until_ms: max(),
-        counts: vec![max(); 2 * count],
+        counts: vec![max(); 3 * count],
     });
     counters.cycle().take(4 * CLAUSES_MAX).collect()
 }
@@ -279,12 +282,15 @@ fn largest_value_of_every_row_type_is_written_and_read() {
             Space::AgentClock => round_trip::<rows::AgentClock>(space),
             Space::AgentDue => round_trip::<rows::AgentDue>(space),
             Space::Agents => round_trip::<rows::AgentRow>(space),
+            Space::BlockingHosts => round_trip::<rows::BlockingHosts>(space),
             Space::Budgets => round_trip::<rows::Budget>(space),
             Space::Chunks => round_trip::<rows::Chunk>(space),
             Space::Conduct => round_trip::<rows::Conduct>(space),
             Space::Due => round_trip::<rows::Due>(space),
             Space::Epochs => round_trip::<rows::EpochRow>(space),
             Space::Heads => round_trip::<rows::Heads>(space),
+            Space::HostRules => round_trip::<rows::HostRules>(space),
+            Space::Hosts => round_trip::<rows::HostRow>(space),
             Space::KeyLists => round_trip::<rows::KeyListRow>(space),
             Space::KeyParts => round_trip::<rows::KeyPart>(space),
             Space::Keys => round_trip::<rows::KeyRow>(space),

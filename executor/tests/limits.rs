@@ -8,8 +8,8 @@ use cybermesh_executor::context::applied::Applied;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::protected::site_of;
 use cybermesh_model::rows::{
-    Conduct, Origin, PendingRule, Pool, Room, Row, RuleAction, RuleCounts, RuleRow, ScopeRow,
-    Space, Used, decode, keys,
+    AgentRow, Conduct, HostRow, Origin, PendingRule, Pool, Room, Row, RuleAction, RuleCounts,
+    RuleRow, ScopeRow, Space, Used, decode, keys,
 };
 use cybermesh_proto::Code;
 use cybermesh_proto::audit::AuditEntry;
@@ -280,20 +280,36 @@ fn counts_of_tenants_and_keys_match_the_rules_after_every_block_of_a_hostile_sce
         for _ in 0..100 {
             let items = scenario.block(&chain, 60);
             chain.block(scenario.now_ms, items);
-            let rules: Vec<RuleRow> = all_rows(&chain);
-            let pending: Vec<RuleRow> = all_rows::<PendingRule>(&chain)
+            let (mut on_hosts, rules): (Vec<_>, Vec<_>) = all_rows(&chain)
+                .into_iter()
+                .partition(RuleRow::is_host_rule);
+            let (pending_on_hosts, pending): (Vec<_>, Vec<_>) = all_rows::<PendingRule>(&chain)
                 .into_iter()
                 .map(|row| row.rule)
-                .collect();
+                .partition(RuleRow::is_host_rule);
+            on_hosts.extend(pending_on_hosts);
 
-            let listed_paths: BTreeMap<_, _> = all_rows::<ScopeRow>(&chain)
-                .into_iter()
-                .map(|row| (row.scope.to_string(), row.rules))
-                .collect();
-            assert_eq!(listed_paths, rules_by_path(&rules), "seed {seed}");
+            assert_eq!(
+                listed(&chain, |row| row.rules),
+                rules_by_path(&rules),
+                "seed {seed}"
+            );
+            assert_eq!(
+                listed(&chain, |row| row.host_rules),
+                rules_by_path(&on_hosts),
+                "seed {seed}"
+            );
 
             for (key, value) in chain.rows(Space::RuleCounts) {
-                let expected = count_anew(scope_of(&key).unwrap(), &rules, &pending);
+                let tenant = scope_of(&key).unwrap();
+                let of_tenant = on_hosts
+                    .iter()
+                    .filter(|rule| tenant_of(rule.scope.as_str()) == tenant);
+                let expected = RuleCounts {
+                    host_rules: of_tenant.count() as u64,
+                    hosts: count_hosts(&chain, tenant),
+                    ..count_anew(tenant, &rules, &pending)
+                };
                 assert_eq!(decode(&key, &value), Ok(expected), "seed {seed}");
             }
 
@@ -320,6 +336,25 @@ fn all_rows<R: Row>(chain: &TestChain) -> Vec<R> {
         .iter()
         .map(|(key, value)| decode(key, value).unwrap())
         .collect()
+}
+
+/// Returns one count of each listed path, unless it is 0.
+fn listed(chain: &TestChain, count: fn(&ScopeRow) -> u64) -> BTreeMap<String, u64> {
+    let rows = all_rows::<ScopeRow>(chain);
+    assert!(rows.iter().all(|row| row.rules + row.host_rules > 0));
+    rows.iter()
+        .filter(|row| count(row) > 0)
+        .map(|row| (row.scope.to_string(), count(row)))
+        .collect()
+}
+
+/// Counts the agents of a tenant that have a host key.
+fn count_hosts(chain: &TestChain, tenant: &str) -> u64 {
+    all_rows::<AgentRow>(chain)
+        .iter()
+        .filter(|agent| tenant_of(agent.peer.path.as_str()) == tenant)
+        .filter(|agent| chain.row::<HostRow>(&agent.host_row_key()).is_some())
+        .count() as u64
 }
 
 /// Counts the rules of each path. A rule for a whole tenant has no path.
@@ -366,6 +401,7 @@ fn count_anew(tenant: &str, rules: &[RuleRow], pending: &[RuleRow]) -> RuleCount
                 .iter()
                 .filter(|rule| has_origin(rule, Origin::Shared)),
         ),
+        ..RuleCounts::default()
     }
 }
 

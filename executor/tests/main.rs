@@ -21,6 +21,7 @@ mod fleet;
 mod gaps;
 mod governance;
 mod history;
+mod hosts;
 mod largest;
 mod leaps;
 mod limits;

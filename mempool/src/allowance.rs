@@ -1,4 +1,5 @@
-//! Enforces the default quota, and the quotas of policies: rates, the most urgent lane, and the weights of tenants.
+//! Enforces the default quota and the quotas of policies: rates, the most urgent lane, and the
+//! weights of tenants.
 //!
 //! The chain counts the decided events. [`Allowances`] attaches this usage to each submitted event,
 //! and the pool adds its own undecided events ([`Undecided`]). The usage must come from the height
@@ -19,7 +20,7 @@ use std::sync::Arc;
 use cybermesh_executor::charged_bytes;
 use cybermesh_model::active_policies::ActivePolicies;
 use cybermesh_model::condition::Facts;
-use cybermesh_model::parameters::Parameters;
+use cybermesh_model::parameters::{HOST_RATE, Parameters};
 use cybermesh_model::policy::{Priority, Quota, Rate};
 use cybermesh_model::rows::{Account, Key, KeyRow, Meter, Policies, Row, Space, Usage, keys, read};
 use cybermesh_model::subject::Subject;
@@ -31,7 +32,7 @@ use cybermesh_proto::{Code, Height, Refusal};
 use crate::checked::{Charge, ChargedEvent, CheckedItem, Lane, Owner};
 use crate::rules::Size;
 
-/// The cache is emptied at 4,096 tenants. A tenant without quotas takes about 300 bytes.
+/// The cache is emptied at 4,096 tenants. A tenant without quotas takes about 400 bytes.
 const TENANTS_MAX: usize = 4096;
 
 /// The outcomes of events that were ordered, but used no sequence number. The chain does not count
@@ -47,14 +48,14 @@ const UNBILLED_OUTCOMES: [Code; 4] = [
 /// cache when governance has changed the state.
 #[derive(Debug, Default)]
 pub(crate) struct Allowances {
-    /// The default quota and the row of `*`, which all tenants share.
-    shared: Option<(Quota, Policies)>,
+    /// The parameters and the row of `*`, which all tenants share.
+    shared: Option<(Parameters, Policies)>,
     tenants: BTreeMap<Arc<str>, Arc<TenantLimits>>,
 }
 
 #[derive(Debug)]
 struct TenantLimits {
-    default_quota: Quota,
+    parameters: Parameters,
     policies: ActivePolicies,
 }
 
@@ -76,7 +77,7 @@ impl Allowances {
             };
             let limits = self.limits_of(view, &tenant)?;
             let TenantLimits {
-                default_quota,
+                parameters,
                 policies,
             } = &*limits;
             let bundle = item.item().bundle().cloned();
@@ -92,6 +93,7 @@ impl Allowances {
                 continue;
             };
 
+            let default_quota = &parameters.default_quota(key_row.role);
             for signed in bundle.events() {
                 // No quota refuses the events of agents and sources, a lift or the kill switch.
                 let event = signed.event();
@@ -116,7 +118,9 @@ impl Allowances {
                     &terms.groups,
                     terms.standing_bp,
                 );
-                for (account, quota) in policies.quotas(default_quota, &facts, kid, is_command) {
+                for (account, quota) in
+                    policies.quotas(default_quota, &facts, (kid, key_row.role), is_command)
+                {
                     if !is_command {
                         // The strictest priority applies to the whole bundle. Otherwise, one event
                         // could carry all others into a lane that their quota forbids.
@@ -160,19 +164,17 @@ impl Allowances {
             self.tenants.clear();
         }
 
-        let (default_quota, of_all) = match &self.shared {
+        let (parameters, of_all) = match &self.shared {
             Some(shared) => shared.clone(),
             None => {
                 let parameters: Parameters =
                     read(view, &keys::single(Space::Parameters))?.unwrap_or_default();
                 let of_all = read_limiting(view, ALL_TENANTS)?;
-                self.shared
-                    .insert((parameters.default_quota(), of_all))
-                    .clone()
+                self.shared.insert((parameters, of_all)).clone()
             }
         };
         let limits = Arc::new(TenantLimits {
-            default_quota,
+            parameters,
             policies: ActivePolicies::new([of_all, read_limiting(view, tenant)?]),
         });
         self.tenants.insert(Arc::clone(tenant), Arc::clone(&limits));
@@ -284,7 +286,9 @@ impl Exceeded<'_> {
         } = *self;
         let amount = rate.amount;
         let seconds = rate.period_ms / 1000;
-        let origin = if self.charge.usage.account.is_default() {
+        let origin = if rate == HOST_RATE && self.charge.usage.account.is_default() {
+            "the limit of every host key".to_owned()
+        } else if self.charge.usage.account.is_default() {
             "the parameter key_bytes_per_hour".to_owned()
         } else {
             format!("policy {} of {}", policy.name, policy.tenant)

@@ -22,7 +22,7 @@ from support import ROOT, TIMEOUT_S, Process, assert_equal, assert_in, listens, 
 
 GUIDE = (ROOT / "docs/guides/web-and-mail.md").read_text()
 JAILS = next(block for block in re.findall(r"```ini\n(.*?)```", GUIDE, re.S) if "mail.log" in block)
-TRUSTED = re.search(r"^OPTIONS=.*--trust-jail (\S*postfix\S*)", GUIDE, re.M)[1]
+TRUSTED = ",".join(loads(re.search(r"^trust_jails = (.*)", GUIDE, re.M)[1]))
 # The stock jails run beside those of the guide, to show that the attacks work.
 STOCK_JAILS = "".join(
     f"[{name}]\nenabled = true\nlogpath = /var/log/mail.log\n" for name in ("postfix-sasl", "dovecot")

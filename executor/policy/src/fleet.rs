@@ -5,13 +5,16 @@
 //! joint rehearsal does not see it, because a host that drops the packets logs nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use cybermesh_model::chain::Chain;
 use cybermesh_model::policy::Policy;
 use cybermesh_model::protected::Protected;
 use cybermesh_model::rows::KeyRow;
 use cybermesh_model::subject::Subject;
+use cybermesh_proto::genesis::Role;
 use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::wire::Text;
 
 use crate::rehearsal::{ROWS_MAX, Rehearsal};
 use crate::whatif::WhatIfError;
@@ -55,10 +58,23 @@ pub struct Fleet<'a> {
 }
 
 impl<'a> Fleet<'a> {
-    /// Prepares rehearsals in which one key sends all events.
+    /// Prepares rehearsals in which one key sends all events. If it is a host key, each host gets
+    /// one like it.
     pub fn new(chain: &'a Chain, policies: Vec<Policy>, key: KeyRow) -> Result<Self, WhatIfError> {
+        let keys = if key.role == Role::Host {
+            let of_host = |number: usize| {
+                let subject = Text::new(&number.to_string())?;
+                Some(KeyRow {
+                    subject,
+                    ..key.clone()
+                })
+            };
+            (0..HOSTS_MAX).filter_map(of_host).collect()
+        } else {
+            vec![key.clone()]
+        };
         Ok(Self {
-            together: Rehearsal::new(chain, policies.clone(), vec![key.clone()])?,
+            together: Rehearsal::new(chain, policies.clone(), keys)?,
             attackers: BTreeMap::new(),
             hosts: BTreeMap::new(),
             alone: Some(Vec::new()),
@@ -96,9 +112,14 @@ impl<'a> Fleet<'a> {
             return Err(WhatIfError::TooLarge(ROWS_MAX));
         }
         let host = self.number_of(host)?;
+        let key = match self.key.role {
+            // The hosts beyond the limit share the last key.
+            Role::Host => host.unwrap_or(HOSTS_MAX - 1),
+            _ => 0,
+        };
 
         let is_ban = event.r#type == BAN;
-        let is_dropped = !is_ban && self.is_dropped(&subject, event.created_at_ms);
+        let is_dropped = !is_ban && self.is_dropped(&subject, key, event.created_at_ms);
         let attacker = self.attackers.entry(subject.clone()).or_default();
         if let Some(host) = host {
             attacker.hosts.insert(host);
@@ -111,7 +132,7 @@ impl<'a> Fleet<'a> {
         }
 
         // Encoding an event costs as much as applying it, so both rehearsals share that work.
-        let signed = self.together.sign(event)?;
+        let signed = self.together.sign(event, key)?;
 
         // Once one host has stopped the subject, its further events cannot change that answer.
         if !attacker.is_stopped_alone
@@ -133,6 +154,7 @@ impl<'a> Fleet<'a> {
         // A host that drops the packets logs nothing, so the policies would not see this event.
         if !is_dropped {
             self.together.apply(&signed)?;
+            attacker.is_stopped_alone |= self.together.host_blocks_of(&subject).is_some();
         }
         Ok(())
     }
@@ -149,7 +171,10 @@ impl<'a> Fleet<'a> {
         }
 
         self.hosts.insert(host.to_owned(), number);
-        if let Some(alone) = &mut self.alone {
+        // With host keys, the joint rehearsal has each host's own rules.
+        if let Some(alone) = &mut self.alone
+            && self.key.role != Role::Host
+        {
             alone.push(Rehearsal::new(
                 self.chain,
                 self.policies.clone(),
@@ -159,14 +184,21 @@ impl<'a> Fleet<'a> {
         Ok(Some(number))
     }
 
-    /// Returns whether an agent drops the subject's packets at this time. Only addresses send
-    /// packets.
-    fn is_dropped(&self, subject: &Subject, time_ms: u64) -> bool {
-        let Some(blocks) = self.together.blocks_of(subject) else {
-            return false;
+    /// Returns whether the agent of the host with this key drops the subject's packets at this
+    /// time. Only addresses send packets.
+    fn is_dropped(&self, subject: &Subject, key: usize, time_ms: u64) -> bool {
+        let of_tenant = self
+            .together
+            .blocks_of(subject)
+            .and_then(|blocks| blocks.periods_ms.values().next());
+        let of_host = self.together.host_blocks_of(subject).and_then(|blocks| {
+            blocks
+                .periods_ms
+                .get(&Text::new(&format!("{}/{key}", self.key.tenant))?)
+        });
+        let is_enforced = |period_ms: &Range<u64>| {
+            (period_ms.start.saturating_add(ENFORCEMENT_MS)..period_ms.end).contains(&time_ms)
         };
-        let enforced_ms =
-            blocks.period_ms.start.saturating_add(ENFORCEMENT_MS)..blocks.period_ms.end;
-        subject.net().is_some() && enforced_ms.contains(&time_ms)
+        subject.net().is_some() && of_tenant.into_iter().chain(of_host).any(is_enforced)
     }
 }

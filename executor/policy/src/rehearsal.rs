@@ -21,6 +21,7 @@ use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::control::v1::RuleCause;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::message::signature_list;
+use cybermesh_proto::scope::Scope;
 use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Height, Kid, Refusal};
 use prost::Message as _;
@@ -29,6 +30,9 @@ use crate::whatif::{WhatIfError, compaction_period};
 
 /// The state has at most 2 million rows, which suffice for about a million subjects.
 pub(crate) const ROWS_MAX: usize = 2_000_000;
+
+/// The name of the ruling that blocks a subject on single hosts.
+pub const BLOCK_ON_HOST: &str = "block_on_host";
 
 /// The rules or pending rules of one action for one subject.
 #[derive(Clone, Debug, Default)]
@@ -41,8 +45,8 @@ pub struct Ruling {
     pub title: String,
     /// The reason of the first rule, which names the clause.
     pub reason: String,
-    /// The newest unbroken period of these rules, in ms.
-    pub period_ms: Range<u64>,
+    /// The newest unbroken period of these rules in each scope, in ms.
+    pub periods_ms: BTreeMap<Scope, Range<u64>>,
 }
 
 /// A state in memory, with the rulings so far.
@@ -58,7 +62,6 @@ pub struct Rehearsal<'a> {
     pub(crate) replay: Replay<'a>,
     /// The number of rows at the last compaction.
     pub(crate) rows: usize,
-    /// The keys, beginning with that of the next event.
     kids: Vec<Kid>,
     /// The sequence number of the last signed event.
     last_seq: u64,
@@ -110,18 +113,17 @@ impl<'a> Rehearsal<'a> {
 
     /// Applies an event in a block of its own, and returns its outcome. The clock never goes back.
     pub fn event(&mut self, event: Event) -> Result<Code, WhatIfError> {
-        let signed = self.sign(event)?;
+        // The keys take turns.
+        let turn = usize::try_from(self.last_seq).unwrap_or_default() % self.kids.len();
+        let signed = self.sign(event, turn)?;
         self.apply(&signed)
     }
 
-    /// Gives an event the next number and the next key. Every rehearsal with the same keys can
-    /// apply the result.
-    pub(crate) fn sign(&mut self, event: Event) -> Result<SignedEvent, Refusal> {
+    /// Gives an event the next number, and the key with this index. Every rehearsal with the same
+    /// keys can apply the result.
+    pub(crate) fn sign(&mut self, event: Event, key: usize) -> Result<SignedEvent, Refusal> {
         self.last_seq += 1;
-        let signed = blank_signed(event, self.kids[0], self.last_seq)?;
-        // The keys take turns.
-        self.kids.rotate_left(1);
-        Ok(signed)
+        blank_signed(event, self.kids[key], self.last_seq)
     }
 
     /// Applies a signed event like [`Self::event`].
@@ -161,17 +163,18 @@ impl<'a> Rehearsal<'a> {
     /// Notes a rule or pending rule that the event with this time and title has made or prolonged.
     fn note(&mut self, ChangedRule { kind, rule, .. }: ChangedRule, event_ms: u64, title: &str) {
         let action = match kind {
-            ChangeKind::Proposed => Action::Propose,
+            ChangeKind::Proposed => Action::Propose.name(),
+            ChangeKind::Made | ChangeKind::Renewed if rule.is_host_rule() => BLOCK_ON_HOST,
             ChangeKind::Made | ChangeKind::Renewed if rule.action == RuleAction::Deny => {
-                Action::Block
+                Action::Block.name()
             }
-            ChangeKind::Made | ChangeKind::Renewed => Action::Quarantine,
+            ChangeKind::Made | ChangeKind::Renewed => Action::Quarantine.name(),
             _ => return,
         };
 
         let ruling = self
             .rulings
-            .entry((action.name(), rule.subject))
+            .entry((action, rule.subject))
             .or_insert_with(|| {
                 // The reason leaves out the revision, because a chain would number it differently.
                 let cause = rule.cause.as_ref().map(RuleCause::from);
@@ -187,13 +190,21 @@ impl<'a> Rehearsal<'a> {
         ruling.times += 1;
 
         // A rule that begins after the previous ones have ended starts a new period.
-        if ruling.period_ms.end < self.now_ms {
-            ruling.period_ms.start = self.now_ms;
+        let period_ms = ruling.periods_ms.entry(rule.scope).or_default();
+        if period_ms.end < self.now_ms {
+            period_ms.start = self.now_ms;
         }
-        ruling.period_ms.end = ruling.period_ms.end.max(rule.expires_ms);
+        period_ms.end = period_ms.end.max(rule.expires_ms);
     }
 
-    /// Returns the blocks of a subject.
+    /// Returns the blocks of a subject on single hosts. The owner of a host key is the last segment
+    /// of its scope.
+    #[must_use]
+    pub fn host_blocks_of(&self, subject: &Subject) -> Option<&Ruling> {
+        self.rulings.get(&(BLOCK_ON_HOST, subject.clone()))
+    }
+
+    /// Returns the blocks of a subject for the whole tenant.
     #[must_use]
     pub fn blocks_of(&self, subject: &Subject) -> Option<&Ruling> {
         self.rulings.get(&(Action::Block.name(), subject.clone()))

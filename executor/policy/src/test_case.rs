@@ -9,6 +9,7 @@ use cybermesh_model::policy::{Action, Clause, DAY_MS, Policy};
 use cybermesh_model::rows::{KeyRow, Terms};
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::genesis::Role;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::event::v1::{Encryption, Event, Label, Tlp};
 use cybermesh_proto::reader::{ENCAPSULATION_BYTES, SCHEME};
@@ -16,7 +17,7 @@ use cybermesh_proto::wire::{List, Text};
 use cybermesh_proto::{Code, Digest, Kid};
 
 use crate::file::{name, time};
-use crate::rehearsal::{Rehearsal, blank_signed, producer_key};
+use crate::rehearsal::{BLOCK_ON_HOST, Rehearsal, blank_signed, producer_key};
 use crate::yaml::{FileError, Result, Yaml};
 
 /// The tests of a file send at most 100,000 events, which takes seconds.
@@ -24,10 +25,11 @@ pub(crate) const EVENTS_MAX: u64 = 100_000;
 /// The time of a test's first event: 1 January 2026.
 const START_MS: u64 = 1_767_225_600_000;
 /// The outcomes. A test has the first one that any of its events causes.
-const OUTCOMES: [&str; 7] = [
+const OUTCOMES: [&str; 8] = [
     "reject",
     "quarantine",
     "block",
+    BLOCK_ON_HOST,
     "propose",
     "ignore",
     "count",
@@ -88,7 +90,7 @@ impl Display for TestResult {
 
 impl TestCase {
     pub(crate) fn read(yaml: &Yaml<'_>, policy: &Policy) -> Result<Self> {
-        yaml.allow("name repeat every event producer groups standing expect")?;
+        yaml.allow("name repeat every event producer hosts groups standing expect")?;
         let fields = yaml.required("event")?;
 
         // No event has the tenant `*`, so the tests of such a policy use the tenant `test`.
@@ -228,7 +230,7 @@ fn outcome(word: &Yaml<'_>) -> Result<&'static str> {
     word.choice("outcome", &OUTCOMES, |outcome| outcome)
 }
 
-/// Reads the keys of a test: one for each `producer`, all with the same groups and standing.
+/// Reads the keys of a test: one for each `producer` or for each of the `hosts`, all with the same groups and standing.
 fn keys(test: &Yaml<'_>, tenant: &Text<64>) -> Result<Vec<KeyRow>> {
     // Conditions need the groups of a key in ascending order.
     let mut groups = test.each("groups", name)?;
@@ -237,12 +239,26 @@ fn keys(test: &Yaml<'_>, tenant: &Text<64>) -> Result<Vec<KeyRow>> {
     let standing_bp = test.number_or("standing", FULL_STANDING_BP)?;
 
     let mut owners = test.one_or_each("producer", name)?;
+    let hosts = test.one_or_each("hosts", name)?;
+    let role = match (owners.is_empty(), hosts.is_empty()) {
+        (_, true) => Role::Producer,
+        (true, false) => Role::Host,
+        (false, false) => {
+            return Err(test.error(
+                "a test has either `producer` or `hosts`, because their counts never add up",
+            ));
+        }
+    };
+    owners.extend(hosts);
     if owners.is_empty() {
         owners.push(Text::of_bytes(b"test"));
     }
     Ok(owners
         .into_iter()
-        .map(|owner| producer_key(tenant.clone(), owner, groups.clone(), standing_bp))
+        .map(|owner| KeyRow {
+            role,
+            ..producer_key(tenant.clone(), owner, groups.clone(), standing_bp)
+        })
         .collect())
 }
 

@@ -125,6 +125,9 @@ impl Continuation {
             | Space::SourceCounts
             | Space::AgentDue
             | Space::Activity
+            | Space::Hosts
+            | Space::HostRules
+            | Space::BlockingHosts
             | Space::Review
             | Space::Readers => value,
 

@@ -21,8 +21,8 @@ use cybermesh_model::condition::Facts;
 use cybermesh_model::history::ChangedRule;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
-    Administrators, Budget, Conduct, Due, EpochRow, Groups, Key, KeyRow, Policies, ProducerId,
-    RecentRoots, RuleAction, Space, Terms, keys,
+    Administrators, Budget, Conduct, Due, EpochRow, Groups, HostRow, Key, KeyRow, Policies,
+    ProducerId, RecentRoots, RuleAction, Space, Terms, keys,
 };
 use cybermesh_model::subject::Subject;
 use cybermesh_model::view::{Result, View, ViewError};
@@ -30,9 +30,10 @@ use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::consensus::Header;
 use cybermesh_proto::event::{Demand, SignedEvent};
-use cybermesh_proto::genesis::Reach;
+use cybermesh_proto::genesis::{Reach, Role};
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::pb::event::v1::Tlp;
+use cybermesh_proto::scope::Scope;
 use cybermesh_proto::wire::{Blob, Text};
 use cybermesh_proto::{Code, Epoch, Height, ItemId, Kid, Protocol, TimeUs};
 use secret::{Purpose, Secret};
@@ -112,6 +113,9 @@ pub(crate) struct ProducerEntry {
     pub(crate) owner: Text<64>,
     pub(crate) conduct_key: Key,
     pub(crate) groups: Groups,
+    pub(crate) role: Role,
+    /// The path of a host key's agent.
+    pub(crate) host: Option<Scope>,
 }
 
 impl ProducerEntry {
@@ -137,7 +141,18 @@ impl ProducerEntry {
             owner,
             conduct_key,
             groups: terms.groups.clone(),
+            role: row.role,
+            host: None,
         }
+    }
+
+    /// Reads the host of a host key.
+    pub(crate) fn with_host(mut self, ctx: &mut BlockContext<'_>) -> Result<Self> {
+        if self.role == Role::Host {
+            let key = keys::host(self.tenant.as_str(), self.owner.as_str());
+            self.host = Some(ctx.state.get_required::<HostRow>(&key)?.path.clone());
+        }
+        Ok(self)
     }
 
     /// Returns the inputs of conditions for an event of this key, still without score and conduct.

@@ -1,6 +1,8 @@
 //! Counts an event for the clauses that match it, and asks for a rule when a counter fires. See
 //! "Counting" in `docs/spec/effects.md`.
 
+mod hosts;
+
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
@@ -12,8 +14,9 @@ use cybermesh_model::rows::{Cause, Held, Origin, RuleAction, RuleRow, keys};
 use cybermesh_model::score::{Entry, HALVINGS_MAX, SubjectRow};
 use cybermesh_model::view::{Result, ViewError};
 use cybermesh_proto::event_type::PROPOSAL;
+use cybermesh_proto::genesis::Role;
 use cybermesh_proto::hash::sha256;
-use cybermesh_proto::wire::{Blob, List};
+use cybermesh_proto::wire::{Blob, List, Text};
 use cybermesh_proto::{ItemId, Kid};
 
 use crate::context::state::SlotIndex;
@@ -53,8 +56,12 @@ pub(crate) struct Counting<'e> {
     pub(crate) input: &'e EventContext<'e>,
     pub(crate) facts: &'e Facts<'e>,
     pub(crate) active: &'e ActivePolicies,
-    /// The subject's row.
+    /// The scope of the rules: the tenant, or the path of a host.
+    pub(crate) scope: &'e str,
+    /// The subject's row that has the counters: the tenant's, the host's or the fleet's.
     pub(crate) slot: SlotIndex,
+    /// The subject's row in the tenant.
+    pub(crate) tenant_slot: SlotIndex,
     /// The keys whose events the new rules cite, as far as these rules count in the conduct.
     pub(crate) cited: BTreeSet<Kid>,
 }
@@ -74,27 +81,23 @@ struct CitedEvents {
 }
 
 impl Counting<'_> {
-    /// Adds the event to the counter of a clause, and asks for a rule if the counter fires.
-    pub(crate) fn count(&mut self, ctx: &mut BlockContext<'_>, matched: &Match<'_>) -> Result<()> {
+    /// Adds the event to the counter of a clause, and asks for a rule if the counter fires. Returns
+    /// the offence, unless it is late or a limit holds its rule back.
+    pub(crate) fn count(
+        &mut self,
+        ctx: &mut BlockContext<'_>,
+        matched: &Match<'_>,
+    ) -> Result<Option<Offence>> {
         let Some((trigger, count)) = self.count_for(matched) else {
-            return Ok(());
+            return Ok(None);
         };
         let policy = matched.running.policy();
-        let is_doubted = policy
-            .propose_if
-            .as_ref()
-            .is_some_and(|condition| condition.holds(self.facts));
-        let held = self.pending_reason(matched, is_doubted);
-
-        // The events for which `propose_if` holds have a counter of their own.
-        let id = matched.running.counter_id(matched.position, is_doubted);
-        let mut counter = ctx
-            .state
-            .subjects
-            .at(self.slot)
-            .unwrap_or(&SubjectRow::default())
-            .counter(id);
-        drop_stolen_counts(ctx, &mut counter)?;
+        let (mut counter, held) = self.counter(ctx, matched)?;
+        if self.is_on_host() {
+            // A lift for the tenant doesn't visit the hosts that have only counts.
+            let from_ms = subject::counts_from_ms(ctx, self.tenant_slot);
+            counter.counts.retain(|kept| kept.at_ms >= from_ms);
+        }
 
         // A counter skips events until its last offence ends. If that offence has lost its rule
         // early, the counter must count again.
@@ -118,11 +121,12 @@ impl Counting<'_> {
             })?;
         }
 
+        let mut granted = None;
         match offence {
             None => {}
             Some(offence) if is_late => counter.skip(&offence),
             Some(offence) => match self.ask_for_rule(ctx, matched, trigger, &offence, held)? {
-                RuleAnswer::Granted => counter.close(&offence),
+                RuleAnswer::Granted => counter.close(granted.insert(offence)),
                 // The other keys keep their counts, so a key without budget cannot shield an
                 // attacker.
                 RuleAnswer::HeldByLimit => {
@@ -139,9 +143,34 @@ impl Counting<'_> {
             .unwrap_or(&SubjectRow::default())
             .has_counter(&counter);
         if !is_unchanged {
-            self.store(ctx, trigger, counter);
+            self.store(ctx, trigger.within_ms, counter);
         }
-        Ok(())
+        Ok(granted)
+    }
+
+    fn is_on_host(&self) -> bool {
+        self.scope != self.input.producer.tenant.as_str()
+    }
+
+    /// Returns the clause's counter for this event, and why its rule would be pending.
+    fn counter(
+        &self,
+        ctx: &mut BlockContext<'_>,
+        matched: &Match<'_>,
+    ) -> Result<(Counter, Option<Held>)> {
+        let doubt = matched.running.policy().propose_if.as_ref();
+        let is_doubted = doubt.is_some_and(|condition| condition.holds(self.facts));
+
+        // The events for which `propose_if` holds have a counter of their own.
+        let id = matched.running.counter_id(matched.position, is_doubted);
+        let mut counter = ctx
+            .state
+            .subjects
+            .at(self.slot)
+            .unwrap_or(&SubjectRow::default())
+            .counter(id);
+        drop_stolen_counts(ctx, &mut counter)?;
+        Ok((counter, self.pending_reason(matched, is_doubted)))
     }
 
     /// Returns why the clause's rule would be pending, or `None` if the clause wants it active.
@@ -218,10 +247,7 @@ impl Counting<'_> {
             Some(Held::Shadow) => Ok(true),
             // An approval turns the pending rule into a requested one, so that origin counts too.
             Some(_) => {
-                let EventContext {
-                    subject, producer, ..
-                } = self.input;
-                let rules = pending::with_rules(ctx, subject, producer.tenant.as_str(), action)?;
+                let rules = pending::with_rules(ctx, self.input.subject, self.scope, action)?;
                 Ok(rules
                     .iter()
                     .any(|standing| standing.rule.origin != Origin::Shared))
@@ -243,12 +269,9 @@ impl Counting<'_> {
             return Ok(true);
         }
 
-        let EventContext {
-            subject, producer, ..
-        } = self.input;
         let key = keys::rule(
-            subject,
-            producer.tenant.as_str(),
+            self.input.subject,
+            self.scope,
             Origin::Policy,
             action.into(),
         );
@@ -259,8 +282,8 @@ impl Counting<'_> {
         Ok(exists)
     }
 
-    /// Writes a counter into the subject's row.
-    fn store(&self, ctx: &mut BlockContext<'_>, trigger: &Trigger, counter: Counter) {
+    /// Writes a counter into the subject's row. Its counts matter for `window_ms`.
+    fn store(&self, ctx: &mut BlockContext<'_>, window_ms: u64, counter: Counter) {
         // A row expires 14 half-lives after `ages_from_ms`. However fast scores fade, it must
         // outlive the counter's window and the memory of its offences.
         let remembered_ms = if counter.offences > 0 {
@@ -268,12 +291,18 @@ impl Counting<'_> {
         } else {
             0
         };
-        let needed_ms = remembered_ms.max(ctx.now_ms.saturating_add(trigger.within_ms));
+        let needed_ms = remembered_ms.max(ctx.now_ms.saturating_add(window_ms));
         let row_lifetime_ms = ctx.parameters.half_life_ms.saturating_mul(HALVINGS_MAX);
-        let ages_from_ms = needed_ms.saturating_sub(row_lifetime_ms);
+        let mut ages_from_ms = needed_ms.saturating_sub(row_lifetime_ms);
+
+        // A row doesn't age while its rule stands. A host has so few rows, however, that these
+        // could fill it, and every new row would be the first to go.
+        if !self.is_on_host() {
+            ages_from_ms = ages_from_ms.max(counter.until_ms);
+        }
 
         subject::change(ctx, self.slot, |row| {
-            row.ages_from_ms = row.ages_from_ms.max(ages_from_ms).max(counter.until_ms);
+            row.ages_from_ms = row.ages_from_ms.max(ages_from_ms);
             row.is_restricted |= self.input.is_restricted();
 
             // The old version of this counter goes, and so do the counters of inactive revisions.
@@ -315,6 +344,8 @@ impl Counting<'_> {
             .first()
             .map_or(offence.main_key, |entry| entry.kid);
         let budget_holders = match strongest.get(1) {
+            // Others can make a host key pay for a rule of the tenant, but not out of this budget.
+            _ if self.is_on_host() => vec![sha256(&[self.scope.as_bytes()])],
             Some(second) => vec![payer.0, second.kid.0],
             None => vec![payer.0],
         };
@@ -325,7 +356,7 @@ impl Counting<'_> {
             subject: input.subject.clone(),
             origin: Origin::Policy,
             action: matched.rule_action(),
-            scope: input.producer.tenant.clone().widen(),
+            scope: Text::new(self.scope).ok_or(ViewError::Bound("a rule's scope"))?,
             priority: ctx.automatic_priority()?,
             made_ms: ctx.now_ms,
             expires_ms: offence.until_ms,
@@ -335,7 +366,7 @@ impl Counting<'_> {
             height: ctx.height,
             cause: Some(cause),
             list: None,
-            is_shareable: subject::is_shareable(ctx, self.slot, input),
+            is_shareable: !self.is_on_host() && subject::is_shareable(ctx, self.tenant_slot, input),
         };
 
         // Only a rule that is meant to be active needs a budget.
@@ -349,7 +380,8 @@ impl Counting<'_> {
             StoreResult::Dropped => return Ok(RuleAnswer::HeldByLimit),
         };
 
-        if stored_as.is_none_or(Held::affects_conduct) {
+        // One host can complete the offence of another, and must not ruin that host's conduct.
+        if input.producer.host.is_none() && stored_as.is_none_or(Held::affects_conduct) {
             self.cited.extend(cited.signers);
         }
         Ok(if stored_as.is_some_and(Held::is_limit) {
@@ -376,7 +408,8 @@ impl Counting<'_> {
             .iter()
             .filter(|kid| !cited.signers.contains(kid))
             .collect();
-        let keys = cited.signers.iter().chain(other_keys).copied().collect();
+        // Only a fleet counter can have more keys than a cause.
+        let keys = List::truncated(cited.signers.iter().chain(other_keys).copied());
 
         Ok(Cause {
             policy: matched.running.policy().id.clone(),
@@ -390,7 +423,7 @@ impl Counting<'_> {
             is_migrated: self.input.signed.migrated().is_some(),
             cited: u8::try_from(cited.events.len())
                 .map_err(|_| ViewError::Bound("a rule's events"))?,
-            keys: List::new(keys).ok_or(ViewError::Bound("a rule's keys"))?,
+            keys,
             payer: Some(payer),
             partners: List::default(),
         })
@@ -416,13 +449,15 @@ impl CitedEvents {
     }
 }
 
-/// Removes the counts of keys that were revoked as stolen.
+/// Removes the counts of keys that were revoked as stolen, and of host keys that have ended. A
+/// machine that enrols again must not second its own counts.
 fn drop_stolen_counts(ctx: &mut BlockContext<'_>, counter: &mut Counter) -> Result<()> {
     let mut stolen = BTreeSet::new();
     // Consecutive counts of one key share one lookup.
     for run in counter.counts.chunk_by(|count, next| count.kid == next.kid) {
         if let Some(Count { kid, .. }) = run.first()
-            && registry::row(ctx, kid)?.stolen
+            && let key = registry::row(ctx, kid)?
+            && (key.stolen || (key.role == Role::Host && key.end.is_some()))
         {
             stolen.insert(*kid);
         }

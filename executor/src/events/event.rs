@@ -51,7 +51,6 @@ impl From<Code> for EventOutcome {
 /// The facts about a key that hold for all events of a bundle. No event changes them.
 pub(crate) struct Sender {
     pub(crate) producer: ProducerEntry,
-    role: Role,
     terms: Terms,
     has_required_signatures: bool,
     /// Whether the events name the key's tenant and this network.
@@ -77,10 +76,8 @@ impl Sender {
             return Ok(None);
         };
 
-        let role = row.role;
-        let producer = ProducerEntry::new(kid, row, &terms);
+        let producer = ProducerEntry::new(kid, row, &terms).with_host(ctx)?;
         Ok(Some(Self {
-            role,
             terms,
             has_required_signatures: producer.demand != Demand::AllKeys
                 || has_all_signatures(ctx, signed)?,
@@ -95,7 +92,8 @@ impl Sender {
     }
 
     fn claim(&self, ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> Result<SeqClaim> {
-        window::claim(ctx, self.producer.id(), self.stream, signed)
+        let limits = ctx.parameters.stream_limits(self.producer.role);
+        window::claim(ctx, self.producer.id(), limits, self.stream, signed)
     }
 }
 
@@ -110,11 +108,12 @@ pub(crate) fn authorize<'s>(
         return Err(Code::AuthnDenyRevoked);
     };
 
-    if sender.role != Role::of_event(event_type) {
+    let role = sender.producer.role;
+    if role.signs_as() != Role::of_event(event_type) {
         Err(Code::AuthnDenyRevoked)
     } else if !sender.has_required_signatures {
         Err(Code::AuthnDenyDemandRaised)
-    } else if !sender.terms.allows(event_type) {
+    } else if !sender.terms.allows(event_type) || role.forbids(event_type) {
         Err(Code::AuthzDenyType)
     } else if !sender.is_own_tenant_and_network {
         Err(Code::AuthzDenyTenant)

@@ -5,7 +5,7 @@
 //! that rereading a topic from its start does not flood the dead letters. See
 //! `docs/spec/effects.md`, section 3.
 
-use cybermesh_model::rows::{GROUPS_KEPT, Key, Marks, ProducerId, Stream, USERS_MAX, keys};
+use cybermesh_model::rows::{Key, Marks, ProducerId, Stream, USERS_MAX, keys};
 use cybermesh_model::view::{Result, ViewError};
 use cybermesh_proto::ItemId;
 use cybermesh_proto::wire::List;
@@ -17,6 +17,7 @@ pub(crate) struct StreamMarks<'s> {
     pub(crate) producer: ProducerId<'s>,
     pub(crate) stream_number: u32,
     pub(crate) stream: &'s mut Stream,
+    pub(crate) groups_max: u64,
 }
 
 impl StreamMarks<'_> {
@@ -116,7 +117,7 @@ impl StreamMarks<'_> {
 
     /// Counts a new group. Beyond the limit, the lowest group is deleted, which may be the new one.
     fn count_group(&mut self, ctx: &mut BlockContext<'_>) -> Result<()> {
-        if self.stream.groups < GROUPS_KEPT {
+        if self.stream.groups < self.groups_max {
             self.stream.groups = self.stream.groups.saturating_add(1);
             return Ok(());
         }

@@ -68,7 +68,7 @@ impl KeyPolicies {
         Ok(Self {
             active,
             candidates,
-            default_quota: ctx.parameters.default_quota(),
+            default_quota: ctx.parameters.default_quota(producer.role),
             conduct: ctx.state.locate::<Conduct>(&producer.conduct_key)?,
         })
     }
@@ -115,7 +115,12 @@ pub(crate) fn charge(
         default_quota,
         ..
     } = policies;
-    for (account, quota) in active.quotas(default_quota, &facts, producer.kid, is_command) {
+    for (account, quota) in active.quotas(
+        default_quota,
+        &facts,
+        (producer.kid, producer.role),
+        is_command,
+    ) {
         if quota.events.is_none() && quota.bytes.is_none() {
             continue;
         }
@@ -174,9 +179,12 @@ pub(crate) fn judge(
     let event_type = input.signed.event().r#type.as_str();
     let is_heard = !is_quarantined && can_be_heard(ctx, slot, input);
 
-    // A proposal only asks for an approval, so it adds to no score.
+    // A proposal only asks for an approval, so it adds to no score. Nor does the finding of a host
+    // key, because one host would then move the score for all.
     let is_proposal = event_type == PROPOSAL;
-    let is_ignored = is_proposal || filters.iter().any(|matched| matched.does(Action::Ignore));
+    let is_ignored = is_proposal
+        || producer.host.is_some()
+        || filters.iter().any(|matched| matched.does(Action::Ignore));
     if is_heard && !is_ignored && !is_evidence(event_type) {
         subject::add(ctx, slot, input, owners_entry.as_ref(), facts.conduct_bp);
     }
@@ -209,11 +217,18 @@ pub(crate) fn judge(
         input,
         facts: &facts,
         active,
+        scope: tenant,
         slot,
+        tenant_slot: slot,
         cited: BTreeSet::new(),
     };
-    for matched in &others {
-        counting.count(ctx, matched)?;
+    match &producer.host {
+        Some(host) => counting.count_for_host(ctx, host, &others)?,
+        None => {
+            for matched in &others {
+                counting.count(ctx, matched)?;
+            }
+        }
     }
 
     // Each cited key gets one rule in its conduct, however many rules the event has made.
@@ -229,11 +244,7 @@ pub(crate) fn judge(
 /// Returns whether an event may add to a score or a counter, provided its key is not in quarantine.
 fn can_be_heard(ctx: &BlockContext<'_>, slot: SlotIndex, input: &EventContext<'_>) -> bool {
     // After a lift or a verdict, the row ignores older events, which would bring the block back.
-    let predates_lift = ctx
-        .state
-        .subjects
-        .at(slot)
-        .is_some_and(|row| input.at_ms < row.counts_from_ms);
+    let predates_lift = input.at_ms < subject::counts_from_ms(ctx, slot);
     let is_erasure = input.signed.event().r#type == PERSON_ERASE;
     let has_standing = input.producer.standing_bp > 0;
     let is_about_own_key = input.subject.producer() == Some(input.producer.kid);

@@ -8,10 +8,11 @@ use cybermesh_model::chain::{Chain, Topic};
 use cybermesh_model::history::ChangedRule;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::policy::PolicyId;
-use cybermesh_model::rows::{Activity, KeyRow, Policies, Space, keys};
-use cybermesh_model::view::{EmptyView, Result};
+use cybermesh_model::rows::{Activity, HostRow, KeyRow, Policies, Space, keys};
+use cybermesh_model::view::{EmptyView, Result, ViewError};
 use cybermesh_proto::audit::AuditEntry;
 use cybermesh_proto::event::SignedEvent;
+use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::SignatureCheck;
 use cybermesh_proto::message::pb::control::v1 as pb;
 use cybermesh_proto::wire::Text;
@@ -70,6 +71,13 @@ impl<'a> Replay<'a> {
 
         for (kid, row) in registered {
             registry::add_tenant(&mut state, &row.tenant)?;
+            // The registry hides paths, so the owner stands for the host.
+            if row.role == Role::Host {
+                let (tenant, owner) = (row.tenant.as_str(), row.subject.as_str());
+                let path =
+                    Text::new(&format!("{tenant}/{owner}")).ok_or(ViewError::Bound("a path"))?;
+                state.put(keys::host(tenant, owner), HostRow { path, kid })?;
+            }
             // The past events of a stolen key counted when they were decided, so they count here
             // too.
             state.put(
@@ -123,7 +131,7 @@ impl<'a> Replay<'a> {
             return Ok((Code::AuthnDenyRevoked, None));
         };
         let terms_from = terms.from;
-        let producer = ProducerEntry::new(kid, row, terms);
+        let producer = ProducerEntry::new(kid, row, terms).with_host(&mut self.ctx)?;
         let key = match self.last_key.take() {
             Some(last) if last.kid == kid && last.terms_from == terms_from => last,
             _ => LastKey {

@@ -6,7 +6,7 @@
 //! `chunks_max` bitmaps are not full. The audit log records old holes and closed numbers. See
 //! `docs/spec/effects.md`, section 3.
 
-use cybermesh_model::rows::{CHUNK_SEQS, Chunk, Conduct, ProducerId, STREAMS_MAX, Stream, keys};
+use cybermesh_model::rows::{CHUNK_SEQS, Chunk, Conduct, ProducerId, Stream, StreamLimits, keys};
 use cybermesh_model::view::Result;
 use cybermesh_proto::Count;
 use cybermesh_proto::audit::{AuditEntry, SeqRange};
@@ -40,6 +40,7 @@ struct Window<'r, 'a> {
     producer: ProducerId<'r>,
     stream_number: u32,
     stream: Stream,
+    limits: StreamLimits,
 }
 
 /// The next bitmap above some chunk.
@@ -57,6 +58,7 @@ struct NextBitmap {
 pub(crate) fn claim(
     ctx: &mut BlockContext<'_>,
     producer: ProducerId<'_>,
+    limits: StreamLimits,
     slot: SlotIndex,
     event: &BareEvent,
 ) -> Result<SeqClaim> {
@@ -65,7 +67,7 @@ pub(crate) fn claim(
     let stream = match ctx.state.streams.take(slot) {
         Some(stream) => stream,
         None => {
-            if !begin_stream(ctx, producer)? {
+            if !begin_stream(ctx, producer, limits)? {
                 return Ok(SeqClaim::TooManyStreams);
             }
             Stream::default()
@@ -78,6 +80,7 @@ pub(crate) fn claim(
         producer,
         stream_number,
         stream,
+        limits,
     };
     let mut claim = window.claim(seq)?;
     let has_holes = window.stream.chunks > 0;
@@ -91,6 +94,7 @@ pub(crate) fn claim(
         producer,
         stream_number,
         stream: &mut stream,
+        groups_max: limits.groups,
     };
     if claim == SeqClaim::Granted {
         marks.record(ctx, previous_top, seq, event.id())?;
@@ -106,10 +110,14 @@ pub(crate) fn claim(
 }
 
 /// Counts a new stream of a producer. Returns `false` if the producer already has all its streams.
-fn begin_stream(ctx: &mut BlockContext<'_>, producer: ProducerId<'_>) -> Result<bool> {
+fn begin_stream(
+    ctx: &mut BlockContext<'_>,
+    producer: ProducerId<'_>,
+    limits: StreamLimits,
+) -> Result<bool> {
     let key = keys::conduct(producer);
     let mut conduct: Conduct = ctx.state.get_or_default(&key)?;
-    if conduct.streams >= STREAMS_MAX {
+    if conduct.streams >= limits.streams {
         return Ok(false);
     }
     conduct.streams = conduct.streams.saturating_add(1);
@@ -151,7 +159,7 @@ impl Window<'_, '_> {
                 if self
                     .ctx
                     .parameters
-                    .window_wait_ms(&self.stream, self.ctx.now_ms)
+                    .window_wait_ms(&self.stream, self.limits, self.ctx.now_ms)
                     .is_some()
                 {
                     return Ok(SeqClaim::WindowFull);
@@ -159,7 +167,7 @@ impl Window<'_, '_> {
                 // A window that is too large only because of full bitmaps refuses nothing. It grows
                 // until its oldest holes have been open for `gap_ms`.
                 let is_old = self.ctx.now_ms >= self.ctx.parameters.closable_ms(&self.stream);
-                if is_old && self.stream.chunks > self.ctx.parameters.chunks_max {
+                if is_old && self.stream.chunks > self.limits.chunks {
                     self.close_oldest(number)?;
                 }
                 self.open(number)?

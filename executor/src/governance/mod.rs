@@ -11,7 +11,7 @@ mod reader;
 
 use cybermesh_model::policy::Policy;
 use cybermesh_model::rows::{
-    Conduct, KeyListRow, KeyRow, ProducerId, SeenTransaction, Space, Terms, keys,
+    Conduct, HostRow, KeyListRow, KeyRow, ProducerId, SeenTransaction, Space, Terms, keys,
 };
 use cybermesh_model::view::{Result, ViewError};
 use cybermesh_proto::audit::{AuditEntry, GovernanceChange};
@@ -27,6 +27,7 @@ use cybermesh_proto::{Code, Digest, Kid};
 use crate::context::{BlockContext, Checked, ensure};
 use crate::registry;
 use crate::registry::agent;
+use crate::registry::texts;
 use crate::rules::policy_change;
 use crate::tree::Tree;
 
@@ -116,7 +117,13 @@ fn apply_action(ctx: &mut BlockContext<'_>, signed: &SignedGovernance, action: &
         Action::SetRights(rights) => access::set_rights(ctx, rights),
         Action::RevokePrincipal(principal) => access::revoke_principal(ctx, &principal.name),
         Action::IssueTicket(ticket) => agent::issue_ticket(ctx, ticket),
-        Action::WithdrawTicket(ticket) => agent::withdraw_ticket(ctx, ticket),
+        Action::WithdrawTicket(ticket) => {
+            let has_stolen_keys = agent::withdraw_ticket(ctx, ticket)?;
+            if has_stolen_keys {
+                policy_change::start_review(ctx)?;
+            }
+            Ok(())
+        }
         Action::RemoveAgent(request) => agent::remove_agent(ctx, request),
         Action::SetPolicy(change) => {
             policy_change::set(ctx, change, signed.id(), &signed.transaction().reason)
@@ -193,8 +200,9 @@ fn renew(ctx: &mut BlockContext<'_>, key: &pb::RenewKey) -> Checked {
     let key_list =
         decode_canonical::<KeyList>(&key.key_list).map_err(|_| Code::GovernanceKeyUnknown)?;
     let (kid, old) = live_key(ctx, &key.kid)?;
-    // The rows of tickets and agents name their keys, so a successor could do nothing.
-    ensure(old.role != Role::Agent, Code::GovernanceKeyUnknown)?;
+    // The rows of tickets, agents and hosts name their keys, so a successor could do nothing.
+    let is_enrolled = matches!(old.role, Role::Agent | Role::Host);
+    ensure(!is_enrolled, Code::GovernanceKeyUnknown)?;
     let terms = old
         .terms
         .last()
@@ -261,6 +269,15 @@ fn revoke_stolen(ctx: &mut BlockContext<'_>, kid: &[u8]) -> Checked {
         .get::<KeyRow>(&key)?
         .cloned()
         .ok_or(Code::GovernanceKeyUnknown)?;
+    // A host key derives from its agent's key, so the thief has both.
+    if row.role == Role::Agent
+        && let Some(agent) = Digest::from_slice(kid).map(Kid)
+    {
+        let host = keys::host(row.tenant.as_str(), HostRow::owner(&agent).as_str());
+        if let Some(host_key) = ctx.state.get::<HostRow>(&host)?.map(|host| host.kid) {
+            revoke_stolen(ctx, host_key.0.as_bytes())?;
+        }
+    }
     ctx.state.put(
         key.clone(),
         KeyRow {
@@ -351,14 +368,6 @@ fn live_key(ctx: &mut BlockContext<'_>, kid: &[u8]) -> Checked<(Kid, KeyRow)> {
         kid,
         registry::live(ctx, &kid)?.ok_or(Code::GovernanceKeyUnknown)?,
     ))
-}
-
-fn texts<const BYTES: usize, const MAX: usize>(texts: &[String]) -> Option<List<Text<BYTES>, MAX>> {
-    texts
-        .iter()
-        .map(|text| Text::new(text))
-        .collect::<Option<Vec<_>>>()
-        .and_then(List::new)
 }
 
 const fn demand(ed25519_only: bool) -> Demand {

@@ -6,8 +6,8 @@
 
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
-    Acknowledgement, AgentRow, Key, KeyRow, PeerRow, SOURCES_MAX, STEPS_MAX, SourceCount,
-    SourceRow, Space, TicketRow, Watch, keys,
+    Acknowledgement, AgentRow, HOST_SOURCES_MAX, Key, KeyRow, PeerRow, SOURCES_MAX, STEPS_MAX,
+    SourceCount, SourceRow, Space, TicketRow, Watch, keys,
 };
 use cybermesh_model::view::{Result, View, ViewError};
 use cybermesh_proto::audit::Reachability;
@@ -23,7 +23,7 @@ use cybermesh_proto::scope::{Scope, binds, prefixes, source_path, tenant_of};
 use cybermesh_proto::wire::{Fixed, List, Text, decode_canonical};
 use cybermesh_proto::{ChainId, Code, Digest, Height, Kid};
 
-use super::reachability;
+use super::{host, reachability};
 use crate::context::state::State;
 use crate::context::{BlockContext, Checked, Stop, ensure};
 use crate::registry;
@@ -45,7 +45,7 @@ pub struct Moment {
 
 /// An event that may be applied, with the row that it changes.
 enum Accepted {
-    Enrol(TicketRow, Scope, Enrolment),
+    Enrol(Box<TicketRow>, Scope, Enrolment),
     Acknowledge(Box<AgentRow>, Enforcement),
     Report {
         key: Key,
@@ -87,7 +87,7 @@ pub(crate) fn apply(ctx: &mut BlockContext<'_>, signed: &SignedEvent) -> Checked
         now_ms: ctx.now_ms,
     };
     match check(&mut ctx.state, ctx.signatures, moment, signed)? {
-        Accepted::Enrol(ticket, path, enrolment) => enrol(ctx, ticket, path, enrolment)?,
+        Accepted::Enrol(ticket, path, enrolment) => enrol(ctx, *ticket, path, enrolment)?,
         Accepted::Acknowledge(agent, enforcement) => acknowledge(ctx, *agent, signed, enforcement)?,
         Accepted::Report {
             key,
@@ -186,6 +186,15 @@ fn check_enrolment(
         Code::AgentKey,
     )?;
     ensure(registry::is_valid(&candidate, signatures), Code::AgentKey)?;
+    if let Some(key_list) = &enrolment.host_key_list {
+        let parts = registry::parts_of(key_list);
+        let of_agent = registry::parts_of(&enrolment.key_list);
+        let is_used = registry::any_in_use(state, &parts)?
+            || parts.iter().any(|part| of_agent.contains(part));
+        let candidate = host::candidate(&ticket, &enrolment.key_list.kid(), key_list.clone())?;
+        ensure(!ticket.groups.is_empty() && !is_used, Code::AgentKey)?;
+        ensure(registry::is_valid(&candidate, signatures), Code::AgentKey)?;
+    }
     // The agent signs too, so that the holder of a ticket cannot reserve a key that is not its own.
     ensure(
         enrolment
@@ -193,7 +202,7 @@ fn check_enrolment(
             .is_ok(),
         Code::AgentKey,
     )?;
-    Ok(Accepted::Enrol(ticket, path, enrolment))
+    Ok(Accepted::Enrol(Box::new(ticket), path, enrolment))
 }
 
 /// Returns whether an agent has this path, or one above or below it. An agent reads the rules of
@@ -265,10 +274,12 @@ fn check_time(
 fn check_report(state: &mut State<'_>, moment: Moment, signed: &SignedEvent) -> Checked<Accepted> {
     let event = signed.event();
     let kid = signed.producer();
-    let owner = state
-        .get_required::<KeyRow>(&keys::by_kid(Space::Keys, &kid))?
-        .subject
-        .to_string();
+    let signer = state.get_required::<KeyRow>(&keys::by_kid(Space::Keys, &kid))?;
+    let owner = signer.subject.to_string();
+    let sources_max = match signer.role {
+        Role::Host => HOST_SOURCES_MAX.into(),
+        _ => SOURCES_MAX,
+    };
     let path = source_path(&event.tenant, &owner, &event.entity_value).ok_or(Code::AgentRequest)?;
     let report = source_report(event, moment.chain).map_err(|_| Code::AgentRequest)?;
 
@@ -306,7 +317,7 @@ fn check_report(state: &mut State<'_>, moment: Moment, signed: &SignedEvent) -> 
     let count_key = keys::source_count(&event.tenant, &owner);
     if is_new_source {
         let count: SourceCount = state.get_or_default(&count_key)?;
-        ensure(usize::from(count.rows) < SOURCES_MAX, Code::SourceTooMany)?;
+        ensure(usize::from(count.rows) < sources_max, Code::SourceTooMany)?;
     }
 
     let source = Box::new(SourceRow {
@@ -361,6 +372,7 @@ fn enrol(
     let Enrolment {
         key_list,
         attributes,
+        host_key_list,
         ..
     } = enrolment;
     let public_key = key_list
@@ -378,6 +390,10 @@ fn enrol(
         ctx.height,
         candidate(&peer.path, "agent", AGENT_ENFORCED, key_list)?,
     )?;
+    if let Some(key_list) = host_key_list {
+        let key = host::candidate(&ticket, &peer.kid, key_list)?;
+        host::register(ctx, peer.path.clone(), key)?;
+    }
     ctx.state
         .put(keys::peer(&ticket.kid, peer.path.as_str()), peer.clone())?;
 
@@ -460,6 +476,7 @@ pub(crate) fn issue_ticket(ctx: &mut BlockContext<'_>, ticket: &pb::IssueTicket)
     )?;
 
     let kid = key_list.kid();
+    let groups = registry::texts(&ticket.groups).ok_or(Code::GovernanceKeyUnsound)?;
     registry::register(ctx, candidate(&scope, "ticket", AGENT_ENROL, key_list)?)?;
     let pb::IssueTicket {
         count,
@@ -475,13 +492,18 @@ pub(crate) fn issue_ticket(ctx: &mut BlockContext<'_>, ticket: &pb::IssueTicket)
         expires_ms,
         peers,
         withdrawn: false,
+        groups,
     };
     ctx.state.put(row.key(), row)?;
     Ok(())
 }
 
 /// Withdraws a ticket. Its key stays in the registry, so that a host gets `ticket.withdrawn`.
-pub(crate) fn withdraw_ticket(ctx: &mut BlockContext<'_>, request: &pb::WithdrawTicket) -> Checked {
+/// Returns whether host keys now count as stolen.
+pub(crate) fn withdraw_ticket(
+    ctx: &mut BlockContext<'_>,
+    request: &pb::WithdrawTicket,
+) -> Checked<bool> {
     let kid = Kid(Digest::from_slice(&request.kid).unwrap_or(Digest::ZERO));
     let tenant = ctx
         .state
@@ -503,7 +525,9 @@ pub(crate) fn withdraw_ticket(ctx: &mut BlockContext<'_>, request: &pb::Withdraw
         },
     )?;
 
+    let mut has_host_keys = false;
     if request.with_agents {
+        // Whoever had the ticket may have had any of its host keys, so their rules must end.
         let peers = keys::whole(keys::peers(tenant.as_str(), &kid));
         for key in ctx.state.keys_in::<PeerRow>(peers, usize::MAX)? {
             let path = ctx.state.get_required::<PeerRow>(&key)?.path.clone();
@@ -511,10 +535,11 @@ pub(crate) fn withdraw_ticket(ctx: &mut BlockContext<'_>, request: &pb::Withdraw
                 .state
                 .get_required::<AgentRow>(&keys::agent(path.as_str()))?
                 .clone();
+            has_host_keys |= host::end(ctx, &agent, true)?;
             remove(ctx, &agent)?;
         }
     }
-    Ok(())
+    Ok(has_host_keys)
 }
 
 /// Removes an agent. The request names the key, so that a delayed transaction cannot remove a
@@ -526,6 +551,7 @@ pub(crate) fn remove_agent(ctx: &mut BlockContext<'_>, request: &pb::RemoveAgent
         .cloned()
     {
         Some(agent) if agent.peer.kid.0.as_bytes() == request.kid.as_slice() => {
+            host::end(ctx, &agent, false)?;
             remove(ctx, &agent)?
         }
         _ => return Err(Code::GovernanceKeyUnknown.into()),

@@ -1,6 +1,7 @@
 //! The key registry. A public key that has been used in any role can never be registered again.
 
 pub mod agent;
+pub(crate) mod host;
 pub mod reachability;
 pub(crate) mod streams;
 
@@ -241,4 +242,15 @@ pub(crate) fn reserve_parts(state: &mut State<'_>, since: Height, parts: &[Vec<u
         state.put(part.clone(), KeyPart { since })?;
     }
     Ok(())
+}
+
+/// Converts the names in a transaction, unless they are too long or too many.
+pub(crate) fn texts<const BYTES: usize, const MAX: usize>(
+    texts: &[String],
+) -> Option<List<Text<BYTES>, MAX>> {
+    texts
+        .iter()
+        .map(|text| Text::new(text))
+        .collect::<Option<Vec<_>>>()
+        .and_then(List::new)
 }

@@ -9,6 +9,7 @@ use cybermesh_model::protected::{is_wider, site_of};
 use cybermesh_model::rows::{Activity, Held, Origin, PendingRule, RuleRow, keys};
 use cybermesh_model::view::{Result, ViewError};
 use cybermesh_proto::Digest;
+use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::wire::Text;
 
 use super::{pending, room, rule};
@@ -71,6 +72,7 @@ pub(crate) fn admit(
         return store(ctx, policy, row, Some(Held::TooWide));
     }
 
+    let tenant = tenant_of(row.scope.as_str());
     let site = site_of(&row.subject);
     let family = if site.is_some() {
         "ipv6"
@@ -83,17 +85,14 @@ pub(crate) fn admit(
     // An IPv6 rule needs two budgets: that of its /48, and that of its family.
     let mut to_charge = Vec::new();
     if let Some(site) = site {
-        let site_budget =
-            keys::budget(row.scope.as_str(), &policy.id, holders, site.value.as_str());
+        let site_budget = keys::budget(tenant, &policy.id, holders, site.value.as_str());
         // One /48 must leave most of the budget for other attackers.
         let site_rules_max = SITE_RULES_MAX.min(policy.max_blocks / 4).max(1);
         if ctx.spent(&site_budget)? >= site_rules_max.into() {
             // The pending rule names the whole /48, unless the tenant spares it. A shared rule
             // keeps its subject, because the withdrawal of an offer would not find it under
             // another.
-            if row.origin == Origin::Policy
-                && !ctx.active_policies(row.scope.as_str())?.spares(&site)
-            {
+            if row.origin == Origin::Policy && !ctx.active_policies(tenant)?.spares(&site) {
                 row.subject = site;
             }
             return store(ctx, policy, row, Some(Held::Crowded));
@@ -101,7 +100,7 @@ pub(crate) fn admit(
         to_charge.push(site_budget);
     }
 
-    let family_budget = keys::budget(row.scope.as_str(), &policy.id, holders, family);
+    let family_budget = keys::budget(tenant, &policy.id, holders, family);
     let result = if ctx.spent(&family_budget)? < policy.max_blocks.into() {
         to_charge.push(family_budget);
         store(ctx, policy, row, None)?
@@ -159,7 +158,8 @@ pub(crate) fn store(
         None => room::fits(ctx, &row, standing.as_ref(), None)?,
     };
     if !has_room {
-        let tenant = Text::new(row.scope.as_str()).ok_or(ViewError::Bound("a tenant"))?;
+        let tenant =
+            Text::new(tenant_of(row.scope.as_str())).ok_or(ViewError::Bound("a tenant"))?;
         ctx.left_out.insert((tenant, row.subject));
         return Ok(StoreResult::Dropped);
     }
@@ -180,13 +180,18 @@ pub(crate) fn store(
         rule::put(ctx, &row)?;
     }
 
-    record(ctx, row.scope.as_str(), &policy.id, |activity| match held {
-        Some(Held::TooWide) => activity.too_wide = activity.too_wide.saturating_add(1),
-        Some(Held::TooMany | Held::Crowded) => {
-            activity.too_many = activity.too_many.saturating_add(1)
-        }
-        None if standing.is_none() => activity.blocks = activity.blocks.saturating_add(1),
-        _ => {}
-    })?;
+    record(
+        ctx,
+        tenant_of(row.scope.as_str()),
+        &policy.id,
+        |activity| match held {
+            Some(Held::TooWide) => activity.too_wide = activity.too_wide.saturating_add(1),
+            Some(Held::TooMany | Held::Crowded) => {
+                activity.too_many = activity.too_many.saturating_add(1)
+            }
+            None if standing.is_none() => activity.blocks = activity.blocks.saturating_add(1),
+            _ => {}
+        },
+    )?;
     Ok(StoreResult::Stored(held))
 }

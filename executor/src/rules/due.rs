@@ -1,5 +1,6 @@
 //! Deletes the rules, pending rules, markers, budgets and offers whose time is over, settles
-//! changed offers, ends the keys whose overlap is over, and deletes the streams of ended keys.
+//! changed offers, ends the keys whose overlap is over, and deletes the streams of ended keys and the
+//! subject rows of removed hosts.
 
 use cybermesh_model::history::{ChangeKind, ChangedRule};
 use cybermesh_model::rows::{Budget, Due, Offer, PendingRule, RuleRow, Space, keys};
@@ -12,6 +13,8 @@ use crate::registry;
 
 /// A stream has thousands of rows, so it counts as 1,024 entries, and a block deletes at most 4.
 const STREAM_COST: usize = 1024;
+/// A host has up to 2,048 subject rows, so it counts as 256 entries, and a block empties at most 16.
+const HOST_COST: usize = 256;
 
 /// Handles the due entries after `ctx.settled_ms`, oldest first. A block handles a limited number,
 /// and `ctx.settled_ms` tells the next block where to resume.
@@ -33,8 +36,11 @@ pub(crate) fn run(ctx: &mut BlockContext<'_>) -> Result<()> {
         ctx.state.delete::<Due>(key)?;
         expire(ctx, due.key.as_slice())?;
 
-        let is_stream = Space::of(due.key.as_slice()) == Some(Space::Conduct);
-        left = left.saturating_sub(if is_stream { STREAM_COST } else { 1 });
+        left = left.saturating_sub(match Space::of(due.key.as_slice()) {
+            Some(Space::Conduct) => STREAM_COST,
+            Some(Space::Hosts) => HOST_COST,
+            _ => 1,
+        });
     }
     Ok(())
 }
@@ -44,6 +50,7 @@ fn expire(ctx: &mut BlockContext<'_>, key: &[u8]) -> Result<()> {
     match Space::of(key) {
         Some(Space::Keys) => registry::end(ctx, key.to_vec()),
         Some(Space::Conduct) => registry::streams::delete_one(ctx, key),
+        Some(Space::Hosts) => registry::host::delete_subjects(ctx, key),
         Some(Space::Markers) => command::expire(ctx, key),
         Some(Space::Budgets) => ctx.state.delete::<Budget>(key.to_vec()),
         Some(Space::Offers) => ctx.state.delete::<Offer>(key.to_vec()),

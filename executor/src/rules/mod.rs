@@ -3,6 +3,8 @@
 pub(crate) mod budget;
 mod command;
 pub(crate) mod due;
+mod host_list;
+mod hosts;
 pub(crate) mod offer;
 pub(crate) mod pending;
 pub(crate) mod policy_change;

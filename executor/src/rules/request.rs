@@ -1,6 +1,8 @@
 //! Applies operators' requests to make, approve and lift rules, and to change lists. See
 //! `docs/spec/effects.md`, section 7.
 
+use std::collections::BTreeSet;
+
 use cybermesh_model::history::{self, ChangeAuthor, ChangeKind, ChangedRule};
 use cybermesh_model::protected::is_wider;
 use cybermesh_model::rows::{Held, ListName, Origin, PendingRule, RuleAction, RuleRow, keys};
@@ -16,7 +18,7 @@ use cybermesh_proto::scope::{Scope, is_tenant, tenant_of};
 use cybermesh_proto::wire::{Blob, List};
 
 use super::pending::Standing;
-use super::{command, offer, pending, policy_change, room, rule, subject};
+use super::{command, hosts, offer, pending, policy_change, room, rule, subject};
 use crate::context::{BlockContext, Checked, EventContext, ItemResult, ensure};
 use crate::registry;
 
@@ -327,9 +329,18 @@ fn request_lift(ctx: &mut BlockContext<'_>, target: RuleRow, liftable: Liftable)
 }
 
 /// Lifts the rules and pending rules of every origin but lists, and withdraws the offer of a deny.
+/// The host rules below the scope end too.
 fn lift(ctx: &mut BlockContext<'_>, target: &RuleRow, liftable: Liftable) -> ItemResult {
     let scope = target.scope.as_str();
     let mut rules = pending::with_rules(ctx, &target.subject, scope, target.action)?;
+    if target.action.blocks() {
+        rules.extend(hosts::rules_below(
+            ctx,
+            scope,
+            &target.subject,
+            &[target.action],
+        )?);
+    }
     if liftable == Liftable::AutomaticOnly {
         rules.retain(|standing| standing.rule.origin.is_automatic());
     }
@@ -346,23 +357,19 @@ fn lift(ctx: &mut BlockContext<'_>, target: &RuleRow, liftable: Liftable) -> Ite
         });
     }
 
+    let mut lifted = BTreeSet::new();
     for mut standing in rules {
+        lifted.insert(standing.rule.scope.clone());
         // The record of a lifted rule gives the operator's reason for the lift.
         standing.rule.reason = target.reason.clone();
         standing.end(ctx, RuleEnding::Lifted)?;
     }
 
-    // The subject starts afresh, so that neither its old events nor those that are still on their
-    // way bring the block back.
-    if target.action.blocks() && is_tenant(scope) {
-        let slot = subject::locate(ctx, scope, &target.subject)?;
-        let now_ms = ctx.now_ms;
-        subject::change(ctx, slot, |row| {
-            row.entries.clear();
-            row.counters.clear();
-            row.is_restricted = false;
-            row.counts_from_ms = now_ms;
-        });
+    if target.action.blocks() {
+        if is_tenant(scope) {
+            subject::reset(ctx, scope, &target.subject)?;
+        }
+        hosts::reset(ctx, scope, &lifted, &target.subject)?;
     }
     Ok(Code::EventApplied)
 }

@@ -5,20 +5,23 @@
 
 use cybermesh_model::protected::site_of;
 use cybermesh_model::rows::{
-    Conduct, Held, Origin, Pool, ProducerId, Room, RuleAction, RuleCounts, RuleRow, SCOPES_MAX,
-    ScopeRow, Space, Used, keys,
+    Conduct, HOST_RULES_MAX, HOST_RULES_RESERVED, Held, Origin, Pool, ProducerId, Room, RuleAction,
+    RuleCounts, RuleRow, SCOPES_MAX, ScopeRow, Space, Used, keys,
 };
-use cybermesh_model::view::{Result, ViewError};
+use cybermesh_model::view::Result;
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::wire::Text;
 
+use super::host_list::{self, add};
 use crate::context::BlockContext;
 use crate::registry::agent;
 
 /// Returns whether two rules under one key take the same room and budget.
 pub(crate) fn is_same(before: &RuleRow, row: &RuleRow) -> bool {
-    before.payer() == row.payer()
-        && (row.origin != Origin::Shared || before.partners() == row.partners())
+    // The room and the budgets of a host belong to its path, whatever its key.
+    row.is_host_rule()
+        || before.payer() == row.payer()
+            && (row.origin != Origin::Shared || before.partners() == row.partners())
 }
 
 /// Returns whether `rules_max` leaves room for a rule that replaces `before`.
@@ -40,8 +43,11 @@ pub(crate) fn fits(
         .state
         .get_or_default(&keys::subtree(Space::RuleCounts, tenant))?;
 
-    // Lists, partners, operators and policies each have their own room, so none can crowd out
-    // another.
+    // Hosts, lists, partners, operators and policies each have their own room, so none can crowd
+    // out another.
+    if row.is_host_rule() {
+        return fits_host(ctx, &counts, row, held);
+    }
     if let Some(pool) = pool(&mut counts, row, held) {
         return Ok(fits_pool(pool, row, rules_max));
     }
@@ -69,6 +75,34 @@ pub(crate) fn fits(
         return Ok(false);
     }
     Ok(is_below(limit, of_tenant.all, of_key.all))
+}
+
+/// Returns whether a new host rule has room, both in the tenant and on its host.
+fn fits_host(
+    ctx: &mut BlockContext<'_>,
+    counts: &RuleCounts,
+    row: &RuleRow,
+    held: Option<Held>,
+) -> Result<bool> {
+    // Neither pending rules nor IPv6, whose addresses are free, can take all of a limit.
+    let visible = |limit: u64| match held {
+        Some(_) => limit.div_ceil(2),
+        None if site_of(&row.subject).is_some() => most_of(limit),
+        None => limit,
+    };
+    let rules_max = ctx.parameters.rules_max;
+    let path = ctx
+        .state
+        .get::<ScopeRow>(&keys::scope(row.scope.as_str()))?;
+    let on_host = path.map_or(0, |path| path.host_rules);
+    let is_reserved = held.is_none() && on_host < HOST_RULES_RESERVED;
+    Ok((is_reserved || counts.host_rules < visible(rules_max))
+        && on_host < visible(HOST_RULES_MAX.min(most_of(rules_max))))
+}
+
+/// Returns the part of a limit that leaves a quarter to the others.
+const fn most_of(limit: u64) -> u64 {
+    limit.saturating_sub(limit / 4)
 }
 
 /// Returns whether a list's entry or a shared rule has room in its pool.
@@ -105,7 +139,7 @@ const fn pool<'c>(
 /// Returns whether both the tenant and the key have room. One key leaves a quarter of each limit to
 /// the others.
 const fn is_below(limit: u64, of_tenant: u64, of_key: u64) -> bool {
-    of_tenant < limit && of_key < limit.saturating_sub(limit / 4)
+    of_tenant < limit && of_key < most_of(limit)
 }
 
 /// Returns the counts of the pending or of the active rules, which have separate room.
@@ -135,7 +169,8 @@ pub(crate) fn path_fits(ctx: &mut BlockContext<'_>, row: &RuleRow) -> Result<boo
     }
 
     // The tenant itself is no path, and a path that already has rules needs no further room.
-    if scope == tenant_of(scope) || ctx.state.has::<ScopeRow>(&keys::scope(scope))? {
+    let path = ctx.state.get::<ScopeRow>(&keys::scope(scope))?;
+    if scope == tenant_of(scope) || path.is_some_and(|path| path.rules > 0) {
         return Ok(true);
     }
 
@@ -162,7 +197,10 @@ fn count(ctx: &mut BlockContext<'_>, row: &RuleRow, held: Option<Held>, change: 
         .get_required::<RuleCounts>(&keys::subtree(Space::RuleCounts, tenant))?
         .clone();
 
-    if let Some(kid) = row.payer() {
+    if row.is_host_rule() {
+        counts.host_rules = add(counts.host_rules, change)?;
+        host_list::count(ctx, row, held, change)?;
+    } else if let Some(kid) = row.payer() {
         // A policy's rule counts both for the tenant and for its payer.
         let key = keys::conduct(ProducerId { tenant, kid });
         let mut conduct: Conduct = ctx.state.get_or_default(&key)?;
@@ -189,28 +227,33 @@ fn count(ctx: &mut BlockContext<'_>, row: &RuleRow, held: Option<Held>, change: 
         counts.requested = add(counts.requested, change)?;
     }
 
-    // Only an active rule takes a path. A path has a row from its first rule until its last one
-    // ends.
-    if scope != tenant && held.is_none() {
+    // A path has a row from its first rule until its last one ends. Only an active rule that is no
+    // host rule takes one of the tenant's paths.
+    if scope != tenant && (held.is_none() || row.is_host_rule()) {
         let key = keys::scope(scope);
-        let rules_before = ctx
+        let mut path = ctx
             .state
             .get::<ScopeRow>(&key)?
-            .map_or(0, |path| path.rules);
-        let rules = add(rules_before, change)?;
-        if rules_before == 0 || rules == 0 {
-            counts.scopes = add(counts.scopes, change)?;
+            .cloned()
+            .unwrap_or(ScopeRow {
+                scope: row.scope.clone(),
+                rules: 0,
+                host_rules: 0,
+            });
+        if row.is_host_rule() {
+            path.host_rules = add(path.host_rules, change)?;
+        } else {
+            let rules = add(path.rules, change)?;
+            if path.rules == 0 || rules == 0 {
+                counts.scopes = add(counts.scopes, change)?;
+            }
+            path.rules = rules;
         }
-        if rules == 0 {
+
+        if path.rules == 0 && path.host_rules == 0 {
             ctx.state.delete::<ScopeRow>(key)?;
         } else {
-            ctx.state.put(
-                key,
-                ScopeRow {
-                    scope: row.scope.clone(),
-                    rules,
-                },
-            )?;
+            ctx.state.put(key, path)?;
         }
     }
     ctx.state
@@ -226,10 +269,4 @@ fn count_member(pool: &mut Pool, name: Text<64>, change: i64) -> Result<()> {
         pool.members.insert(position, (name, rules));
     }
     Ok(())
-}
-
-fn add(count: u64, change: i64) -> Result<u64> {
-    count
-        .checked_add_signed(change)
-        .ok_or(ViewError::Bound("a count of rules"))
 }

@@ -19,11 +19,11 @@ use crate::tree::Tree;
 /// Loads a subject's row.
 pub(crate) fn locate(
     ctx: &mut BlockContext<'_>,
-    tenant: &str,
+    scope: &str,
     subject: &Subject,
 ) -> Result<SlotIndex> {
     ctx.state
-        .locate::<SubjectRow>(&keys::inline_score(tenant, subject))
+        .locate::<SubjectRow>(&keys::inline_score(scope, subject))
 }
 
 /// Loads the subjects of all bundled events of a block together, which costs far fewer cache misses
@@ -105,6 +105,26 @@ pub(crate) fn locate_for_event(
 /// Returns the entries of a loaded row.
 pub(crate) fn entries<'c>(ctx: &'c BlockContext<'_>, slot: SlotIndex) -> &'c [Entry] {
     ctx.state.subjects.at(slot).map_or(&[], |row| &row.entries)
+}
+
+/// Returns the time before which a loaded row ignores events.
+pub(crate) fn counts_from_ms(ctx: &BlockContext<'_>, slot: SlotIndex) -> u64 {
+    let row = ctx.state.subjects.at(slot);
+    row.map_or(0, |row| row.counts_from_ms)
+}
+
+/// Lets a subject start afresh, so that neither its old events nor those that are still on their
+/// way bring a lifted block back.
+pub(crate) fn reset(ctx: &mut BlockContext<'_>, scope: &str, subject: &Subject) -> Result<()> {
+    let slot = locate(ctx, scope, subject)?;
+    let now_ms = ctx.now_ms;
+    change(ctx, slot, |row| {
+        row.entries.clear();
+        row.counters.clear();
+        row.is_restricted = false;
+        row.counts_from_ms = now_ms;
+    });
+    Ok(())
 }
 
 /// Returns whether a rule that this event causes may be offered to partners.

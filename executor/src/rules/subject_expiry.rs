@@ -1,5 +1,5 @@
 //! Deletes expired scores, and the oldest scores of a tenant that has too many, or too many bytes
-//! of them.
+//! of them. The rows of each host, and the fleet rows, have limits of their own.
 //!
 //! For each score that a block changes, the block looks at two of the oldest scores of the same
 //! tenant, so deletion outruns creation. The findings of one tenant never delete a score of
@@ -7,8 +7,9 @@
 //! scores, so a block reads only the rows that it deletes. See `docs/spec/effects.md`, section 4.
 
 use cybermesh_model::parameters::Parameters;
-use cybermesh_model::rows::{Space, keys};
+use cybermesh_model::rows::{HOST_SUBJECT_BYTES_MAX, HOST_SUBJECTS_MAX, Space, keys};
 use cybermesh_model::score::HALVINGS_MAX;
+use cybermesh_proto::scope::is_agent_path;
 use cybermesh_proto::state_proof::scope_of;
 
 use crate::context::BlockContext;
@@ -31,51 +32,70 @@ pub(crate) struct Evicted {
     pub(crate) early: u64,
 }
 
-/// The number of a tenant's scores that the block has changed.
+/// The number of a scope's rows that the block has changed.
 struct ChangedScores {
-    tenant: String,
+    scope: String,
     count: usize,
 }
 
 /// Deletes scores that existed before this block.
 pub(crate) fn run(ctx: &mut BlockContext<'_>, tree: &Tree) -> Evicted {
-    // The rows come in the order of their keys, so those of one tenant are neighbours.
-    let mut by_tenant: Vec<ChangedScores> = Vec::new();
+    // The rows come in the order of their keys, so those of one scope are neighbours.
+    let mut by_scope: Vec<ChangedScores> = Vec::new();
     ctx.state.subjects.for_each_changed(|key, _| {
-        let tenant = scope_of(key).unwrap_or_default();
-        match by_tenant.last_mut() {
-            Some(last) if last.tenant == tenant => last.count = last.count.saturating_add(1),
-            _ => by_tenant.push(ChangedScores {
-                tenant: tenant.into(),
+        let scope = scope_of(key).unwrap_or_default();
+        match by_scope.last_mut() {
+            Some(last) if last.scope == scope => last.count = last.count.saturating_add(1),
+            _ => by_scope.push(ChangedScores {
+                scope: scope.into(),
                 count: 1,
             }),
         }
     });
 
     let mut evicted = Evicted::default();
-    for changed in &by_tenant {
-        run_for_tenant(ctx, tree, changed, &mut evicted);
+    for changed in &by_scope {
+        // A flood evicts only the rows of its own host, which says nothing about the tenant's limits.
+        let mut of_host = Evicted::default();
+        let is_host = is_agent_path(&changed.scope);
+        run_for_scope(
+            ctx,
+            tree,
+            changed,
+            if is_host { &mut of_host } else { &mut evicted },
+        );
     }
+
     evicted
 }
 
-/// Deletes old scores of one tenant, oldest first.
-fn run_for_tenant(
+/// Returns the limits of the rows and of the bytes of a tenant, of its fleet or of a host.
+fn limits(parameters: &Parameters, scope: &str) -> (u64, u64) {
+    let (rows, bytes) = (parameters.scores_max, parameters.score_bytes_max);
+    if is_agent_path(scope) {
+        (
+            rows.min(HOST_SUBJECTS_MAX),
+            bytes.min(HOST_SUBJECT_BYTES_MAX),
+        )
+    } else if scope.contains('/') {
+        (rows.div_ceil(4), bytes.div_ceil(4))
+    } else {
+        (rows, bytes)
+    }
+}
+
+/// Deletes old rows of one scope, oldest first.
+fn run_for_scope(
     ctx: &mut BlockContext<'_>,
     tree: &Tree,
     changed: &ChangedScores,
     evicted: &mut Evicted,
 ) {
-    let Parameters {
-        half_life_ms,
-        scores_max,
-        score_bytes_max,
-        ..
-    } = ctx.parameters;
-    let lifetime_ms = half_life_ms.saturating_mul(HALVINGS_MAX);
+    let (scores_max, score_bytes_max) = limits(&ctx.parameters, &changed.scope);
+    let lifetime_ms = ctx.parameters.half_life_ms.saturating_mul(HALVINGS_MAX);
 
     // The tree has the tenant's size before the block, to which the block's changes are added.
-    let subtree = keys::subtree(Space::Subjects, &changed.tenant);
+    let subtree = keys::subtree(Space::Subjects, &changed.scope);
     let SizeChange { before, now } = ctx.state.subjects.changed_sizes(&subtree);
     let stored = tree.entry(&subtree).map_or(0, |entry| entry.rows);
     let mut scores = stored.saturating_add(now.rows).saturating_sub(before.rows);
@@ -99,7 +119,7 @@ fn run_for_tenant(
         .unwrap_or(usize::MAX)
         .min(examined_max);
 
-    let mut oldest = tree.oldest_scores(&changed.tenant, expected);
+    let mut oldest = tree.oldest_scores(&changed.scope, expected);
     for examined in 0_usize.. {
         // Only the limit of bytes makes a block look beyond its share of scores.
         let has_excess_bytes = bytes > bytes_goal;

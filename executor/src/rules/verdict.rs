@@ -5,20 +5,25 @@
 //! and changes nothing.
 
 use cybermesh_model::protected::site_of;
-use cybermesh_model::rows::{Conduct, Held, Offer, ProducerId, RuleAction, keys};
+use cybermesh_model::rows::{Cause, Conduct, Held, Offer, ProducerId, RuleAction, keys};
 use cybermesh_model::subject::Subject;
 use cybermesh_model::view::Result;
 use cybermesh_proto::audit::{AnalystVerdict, AuditEntry};
+use cybermesh_proto::genesis::Role;
 use cybermesh_proto::message::pb::control::v1::RuleEnding;
+use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::{Code, Digest, ItemId, Kid};
 
 use super::pending::Standing;
-use super::{command, offer, pending, subject};
+use super::{command, hosts, offer, pending, subject};
 use crate::context::state::SlotIndex;
 use crate::context::{BlockContext, EventContext, ItemResult};
+use crate::registry;
 
 /// A verdict names its event in `resource`, by this prefix and the event's id in lowercase hex.
 const URN: &str = "urn:cybermesh:event:";
+
+const BLOCKING: [RuleAction; 2] = [RuleAction::Deny, RuleAction::Quarantine];
 
 /// An analyst's judgement, with its number in the audit log.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -30,8 +35,8 @@ pub(crate) enum Verdict {
 
 /// The rows of a tenant that cite one event.
 struct Citations {
-    /// The rules and pending rules: the subject's before those of its /48, and deny before
-    /// quarantine.
+    /// The rules and pending rules: the tenant's before those of hosts, the subject's before those
+    /// of its /48, and deny before quarantine.
     rules: Vec<Standing>,
     /// The subject's row, which may be absent.
     subject_slot: SlotIndex,
@@ -50,12 +55,17 @@ impl Citations {
         subject: &Subject,
         event: ItemId,
     ) -> Result<Self> {
-        let mut rules = blocking_rules(ctx, tenant, subject)?;
         // When a /48 has used up its budget, an event about one address causes a rule for the /48.
-        if let Some(site) = site_of(subject)
-            && site != *subject
-        {
-            rules.extend(blocking_rules(ctx, tenant, &site)?);
+        let site = site_of(subject).filter(|site| site != subject);
+        let subjects = || std::iter::once(subject).chain(&site);
+        let mut rules = Vec::new();
+        for subject in subjects() {
+            for action in BLOCKING {
+                rules.extend(pending::with_rules(ctx, subject, tenant, action)?);
+            }
+        }
+        for subject in subjects() {
+            rules.extend(hosts::rules_below(ctx, tenant, subject, &BLOCKING)?);
         }
         rules.retain(|standing| standing.rule.key_of_cited(event).is_some());
         let signer_in_rule = rules
@@ -86,22 +96,6 @@ impl Citations {
             .or(self.signer_in_rule)
             .or(self.signer_in_offer)
     }
-}
-
-/// Returns the rules and pending rules that deny a subject, and then those that quarantine it.
-fn blocking_rules(
-    ctx: &mut BlockContext<'_>,
-    tenant: &str,
-    subject: &Subject,
-) -> Result<Vec<Standing>> {
-    let mut rules = pending::with_rules(ctx, subject, tenant, RuleAction::Deny)?;
-    rules.extend(pending::with_rules(
-        ctx,
-        subject,
-        tenant,
-        RuleAction::Quarantine,
-    )?);
-    Ok(rules)
 }
 
 /// Applies a verdict.
@@ -174,12 +168,14 @@ fn judge(
     }
 
     // A verdict adds at most one refuted rule to the signer's conduct, however many rules it takes
-    // back. It is dated by the first listed rule that affects conduct.
+    // back. It is dated by the first listed rule that affects conduct. A host key has no conduct.
     let counted = citations
         .rules
         .iter()
         .find(|standing| standing.held.is_none_or(Held::affects_conduct));
-    if let Some(first) = counted {
+    if let Some(first) = counted
+        && registry::row(ctx, &signer)?.role != Role::Host
+    {
         let key = keys::conduct(ProducerId {
             kid: signer,
             ..analyst
@@ -211,20 +207,46 @@ pub(crate) fn take_back(
     }
 
     // Without a cause or without a row, there is no offence to forget.
-    let slot = subject::locate(ctx, rule.scope.as_str(), &rule.subject)?;
     let Some(cause) = &rule.cause else {
         return Ok(());
     };
-    if ctx.state.subjects.at(slot).is_none() {
-        return Ok(());
+    let scope = rule.scope.as_str();
+    let tenant = tenant_of(scope);
+    let mut slots = vec![subject::locate(ctx, scope, &rule.subject)?];
+    if scope == tenant {
+        let of_fleet = subject::locate(ctx, &keys::fleet_scope(tenant), &rule.subject)?;
+        slots.extend(ctx.state.subjects.at(of_fleet).map(|_| of_fleet));
+    } else {
+        let payer = cause.payer.into_iter().collect();
+        hosts::drop_fleet_counts(ctx, tenant, &rule.subject, &payer)?;
     }
 
-    let active = ctx.active_policies(rule.scope.as_str())?;
+    // Host keys obey the tenant's row, so a fleet row needs one beside it.
+    if slots
+        .iter()
+        .any(|slot| ctx.state.subjects.at(*slot).is_some())
+    {
+        for slot in slots {
+            forget_offence(ctx, slot, tenant, cause, *held)?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes a subject's row forget the offence behind a rule.
+fn forget_offence(
+    ctx: &mut BlockContext<'_>,
+    slot: SlotIndex,
+    tenant: &str,
+    cause: &Cause,
+    held: Option<Held>,
+) -> Result<()> {
+    let active = ctx.active_policies(tenant)?;
     let now_ms = ctx.now_ms;
     subject::change(ctx, slot, |row| {
         // Events that are still on their way must not bring the block back, so the row ignores all
         // events before now. The rule of a shadow is the exception.
-        if *held != Some(Held::Shadow) {
+        if held != Some(Held::Shadow) {
             row.counts_from_ms = now_ms;
         }
 

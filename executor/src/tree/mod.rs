@@ -235,9 +235,9 @@ impl Tree {
     #[must_use]
     pub fn without_subjects(&self) -> Self {
         let mut emptied = Vec::new();
-        for tenant in self.tenants() {
-            if let Some(subjects) = self.subtree(&keys::subtree(Space::Subjects, tenant)) {
-                emptied.push(Subtree::build(&subjects.id, subjects.salt, &[]));
+        for subtree in self.subtrees() {
+            if Space::of(&subtree.id) == Some(Space::Subjects) {
+                emptied.push(Subtree::build(&subtree.id, subtree.salt, &[]));
             }
         }
         let mut tree = self.clone();

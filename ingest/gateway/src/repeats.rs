@@ -7,6 +7,9 @@ use cybermesh_proto::Digest;
 
 /// A finding is a repeat once 100 like it were sent. No clause counts more events.
 const SENT_MIN: u32 = 100;
+/// A host key that is over its quota drops the first 8 findings like one another. A flood that
+/// stays below the count of a clause then costs no quota, and an attacker has 8 more tries.
+const NEWCOMER_MAX: u32 = 8;
 /// A sent finding counts for ten minutes, so a lasting attack still reaches the chain.
 const MEMORY_MS: u64 = 600_000;
 /// The newest 65,536 findings take at most 8 MiB. A source that sends more in ten minutes has no
@@ -34,6 +37,13 @@ impl Repeats {
         self.counts
             .get(&likeness)
             .is_some_and(|count| *count >= SENT_MIN)
+    }
+
+    /// Returns whether few findings like this one were noted. Call [`Self::is_repeat`] first.
+    pub(crate) fn is_newcomer(&self, likeness: Digest) -> bool {
+        self.counts
+            .get(&likeness)
+            .is_none_or(|count| *count < NEWCOMER_MAX)
     }
 
     pub(crate) fn note_sent(&mut self, likeness: Digest, now_ms: u64) {

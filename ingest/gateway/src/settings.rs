@@ -32,7 +32,7 @@ use crate::times::{find_zone, local_zone_label};
 const SIGNED_TOPICS: [&str; 3] = ["ai.anomalies.v1", "ai.evidence.v1", "ai.policy.v1"];
 /// The journal's entries from OpenSSH. Every local user can write under these names, but not as
 /// root.
-const SSHD_MATCHES: [&str; 4] = [
+pub(crate) const SSHD_MATCHES: [&str; 4] = [
     "SYSLOG_IDENTIFIER=sshd",
     "SYSLOG_IDENTIFIER=sshd-session",
     "SYSLOG_IDENTIFIER=sshd-auth",

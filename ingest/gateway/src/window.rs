@@ -237,8 +237,10 @@ impl Window {
             if repeats.is_repeat(likeness, *now_ms) && is_pressed {
                 return true;
             }
+            let is_shed =
+                finding.is_of_host && conditions.is_over_quota && repeats.is_newcomer(likeness);
             repeats.note_sent(likeness, *now_ms);
-            false
+            is_shed
         };
 
         self.cursor.checkpoint.had_geo |= mapping.has_geo();

@@ -7,11 +7,13 @@
 //! | keep sequence numbers across restarts | [`Counter`], [`OwnStream`] |
 //! | decide when a bundle leaves, and sign it | [`Linger`], [`sign_bundle`] |
 //! | submit batches of a stream | [`submitter::Submitter`], [`Pipeline`] |
+//! | log in as an agent or with a host key | [`host`] |
 //! | time the reports of agents and sources | [`schedule`] |
 
 mod bundling;
 mod counter;
 mod draft;
+pub mod host;
 mod key_signer;
 mod linger;
 mod numbering;

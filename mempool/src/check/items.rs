@@ -187,7 +187,10 @@ impl RegistryView<'_> {
     /// Checks that the key may sign each type of a bundle, for this tenant and this network.
     fn check_rights(&self, bundle: &Bundle, key: &KnownKey) -> Result<(), CheckError> {
         for signed in bundle.events() {
-            if !may_sign(key.types.iter().map(Text::as_str), &signed.event().r#type) {
+            let event_type = &signed.event().r#type;
+            if !may_sign(key.types.iter().map(Text::as_str), event_type)
+                || key.role.forbids(event_type)
+            {
                 return Err(at_event(
                     refused(Code::AuthzDenyType, "the key may not sign this type"),
                     signed,
@@ -400,7 +403,7 @@ impl RegistryView<'_> {
     /// Returns the key if it is registered for this role.
     fn key(&mut self, kid: Kid, role: Role) -> Result<Arc<KnownKey>, CheckError> {
         if let Some(key) = self.find(kid)?
-            && key.role == role
+            && key.role.signs_as() == role
         {
             return Ok(key);
         }

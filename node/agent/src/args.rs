@@ -6,10 +6,15 @@ use std::path::{Path, PathBuf};
 use cybermesh_service::InvalidValue;
 
 use crate::home::MEMBERSHIP;
+use crate::membership::Name;
 use crate::outputs::OutputArgs;
+
+/// The home of the agent that the systemd unit runs.
+pub(crate) const DEFAULT_HOME: &str = "/var/lib/cybermesh-agent";
 
 /// The options of a running agent.
 #[derive(clap::Args)]
+#[command(mut_group("RecordArgs", |group| group.requires("join")))]
 pub struct RunArgs {
     /// The agent's directory.
     ///
@@ -22,18 +27,9 @@ pub struct RunArgs {
     /// A home that is enrolled in that chain already stays as it is.
     #[arg(long, value_name = "FILE")]
     pub join: Option<PathBuf>,
-    /// Name of the agent below the ticket's scope. The default is the host's name.
-    #[arg(long, requires = "join", hide_short_help = true)]
-    pub name: Option<String>,
-    /// End the name with six digits of the agent's key id, as in fra-7-3fa9c2.
-    ///
-    /// A host that has lost its home can then enrol again, although its former agent still has a
-    /// name on the chain.
-    #[arg(long, requires = "join", hide_short_help = true)]
-    pub unique_name: bool,
-    /// Attribute of the agent's record, such as `mesh_ip=10.1.0.7` (repeatable).
-    #[arg(long = "attribute", value_name = "KEY=VALUE", value_parser = attribute, requires = "join", hide_short_help = true)]
-    pub attributes: Vec<(String, String)>,
+    /// The name and the attributes with which the agent enrols.
+    #[command(flatten)]
+    pub record: RecordArgs,
     /// Serve Prometheus metrics on this address, such as `127.0.0.1:7480`.
     #[arg(long, value_name = "ADDRESS", hide_short_help = true)]
     pub metrics: Option<SocketAddr>,
@@ -50,13 +46,37 @@ pub struct RunArgs {
     pub log: String,
 }
 
+/// The options that describe a new agent.
+#[derive(clap::Args)]
+pub struct RecordArgs {
+    /// Name of the agent below the ticket's scope. The default is the host's name.
+    #[arg(long, hide_short_help = true)]
+    name: Option<String>,
+    /// End the name with six digits of the agent's key id, as in fra-7-3fa9c2.
+    ///
+    /// A host that has lost its home can then enrol again, although its former agent still has a
+    /// name on the chain.
+    #[arg(long, hide_short_help = true)]
+    unique_name: bool,
+    /// Attribute of the agent's record, such as `mesh_ip=10.1.0.7` (repeatable).
+    #[arg(long = "attribute", value_name = "KEY=VALUE", value_parser = attribute, hide_short_help = true)]
+    pub(crate) attributes: Vec<(String, String)>,
+}
+
+impl RecordArgs {
+    pub(crate) fn name(&self) -> Name<'_> {
+        Name {
+            given: self.name.as_deref(),
+            is_unique: self.unique_name,
+        }
+    }
+}
+
 impl RunArgs {
     /// Returns the agent's home.
     #[must_use]
     pub fn home(&self) -> &Path {
-        self.home
-            .as_deref()
-            .unwrap_or(Path::new("/var/lib/cybermesh-agent"))
+        self.home.as_deref().unwrap_or(Path::new(DEFAULT_HOME))
     }
 
     /// Returns whether the options name no agent, and the default home certainly has none. A closed

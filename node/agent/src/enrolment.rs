@@ -131,12 +131,28 @@ pub async fn enrol(
     name: &str,
     attributes: &[(String, String)],
 ) -> Result<String, Failure> {
+    let member = enrol_as(home, ticket, Name::exactly(name), attributes).await?;
+    Ok(member.membership.path)
+}
+
+pub(crate) async fn enrol_as(
+    home: &Path,
+    ticket: &Ticket,
+    name: Name<'_>,
+    attributes: &[(String, String)],
+) -> Result<Member, Failure> {
     let home = Home::create(home)?;
-    let _lock = home.lock().await?;
-    let mut member = Member::join(&home, ticket, Name::exactly(name), attributes)?;
+    // A running agent holds the lock, but never writes the membership once it is enrolled.
+    let was_enrolled = Membership::read(&home)?.is_some_and(|known| known.enrolled);
+    let _lock = if was_enrolled {
+        None
+    } else {
+        Some(home.lock().await?)
+    };
+    let mut member = Member::join(&home, ticket, name, attributes)?;
     let cluster = member.cluster_without_login()?;
     let submitted = timeout(ENROL_TIMEOUT, submit(&cluster, &member.membership)).await;
-    submitted.map_err(|_| {
+    let decided = submitted.map_err(|_| {
         let what = format!(
             "the outcome is unknown: too few nodes have confirmed the enrolment of {}",
             member.membership.path
@@ -144,9 +160,15 @@ pub async fn enrol(
         Failure::new(Exit::OutcomeUnknown, what).with_remedy(
             "check the way to the nodes, and run the command again; it enrols only once",
         )
-    })??;
+    })?;
+    decided.map_err(|why| match why.refusal_code() {
+        Some(Code::AgentKey | Code::AgentNameTaken) if was_enrolled => {
+            removed(&member.membership.path, &why)
+        }
+        _ => why,
+    })?;
     member.confirm(&home)?;
-    Ok(member.membership.path)
+    Ok(member)
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
-//! The commands on the agent's host: `pause`, `resume` and `status`. They need no node.
+//! The commands on the agent's host: `enrol`, `pause`, `resume` and `status`. Only the first needs a
+//! node.
 //!
 //! A running agent reads the pause from its home. While no agent runs, the command itself gives the
 //! stored rules to the outputs of the last run. In another user's home, it gives them only to
 //! nftables.
 
-use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -21,7 +21,9 @@ use crate::enrolment::{AFTER_REMOVAL, END_BLOCKS};
 use crate::home::{Home, OUTPUTS, STATUS, dropping_damage};
 use crate::membership::{Member, Membership};
 use crate::outputs::Outputs;
+use crate::report::Report;
 use crate::run::LastOutputs;
+use crate::setup::Enrol;
 use crate::status::Status;
 use crate::stored;
 
@@ -34,6 +36,11 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
 /// A command for the agent of this host.
 #[derive(clap::Subcommand)]
 pub enum HostCommand {
+    /// Protect this host: enrol it with a ticket, and start its services.
+    ///
+    /// A ticket with --detect also registers a host key, with which the gateway reports from this
+    /// host's logs. The command deletes the ticket. After a failure, run it again.
+    Enrol(Enrol),
     /// End all blocks on this host for a while. The command needs no node.
     Pause {
         /// Length of the pause, such as 15m, at most 30d.
@@ -51,17 +58,6 @@ pub enum HostCommand {
     },
 }
 
-/// The result of a command, for people.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Report {
-    /// The summary.
-    pub headline: String,
-    /// The details, each with its label.
-    pub fields: Vec<(&'static str, String)>,
-    /// The exit code, unless it is 0.
-    pub exit: Option<Exit>,
-}
-
 fn pause_ms(text: &str) -> Result<u64, InvalidValue> {
     match duration_ms(text)? {
         ttl_ms @ ..=PAUSE_MAX_MS => Ok(ttl_ms),
@@ -73,13 +69,20 @@ impl HostCommand {
     /// Runs the command for the agent with this home. The call blocks, and may change the working
     /// directory.
     pub fn run(&self, home: &Path) -> Result<Report, Failure> {
-        let home = Home::open(home)?;
-        let membership = Member::read(&home)?.membership;
+        let open = || -> Result<_, Failure> {
+            let home = Home::open(home)?;
+            Ok((Member::read(&home)?.membership, home))
+        };
         let until_ms = match self {
+            Self::Enrol(enrol) => return enrol.run(home),
             Self::Pause { ttl } => now_ms().saturating_add(*ttl),
             Self::Resume => 0,
-            Self::Status { ready } => return status(&home, &membership, *ready),
+            Self::Status { ready } => {
+                let (membership, home) = open()?;
+                return status(&home, &membership, *ready);
+            }
         };
+        let (membership, home) = open()?;
         home.pause(until_ms)?;
         let failures = block_on(take_effect(&home, &membership, until_ms))?;
         let headline = match until_ms {
@@ -295,20 +298,4 @@ fn enforcement_fields(
 
 fn ago(then_ms: u64, now_ms: u64) -> String {
     format!("{} ago", format_duration(now_ms.saturating_sub(then_ms)))
-}
-
-impl fmt::Display for Report {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let width = self
-            .fields
-            .iter()
-            .map(|(label, _)| label.len())
-            .max()
-            .unwrap_or_default();
-        writeln!(formatter, "{}", self.headline)?;
-        for (label, text) in &self.fields {
-            writeln!(formatter, "  {label:width$}  {text}")?;
-        }
-        Ok(())
-    }
 }

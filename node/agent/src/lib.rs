@@ -13,7 +13,7 @@
 //!
 //! | modules | content |
 //! |---|---|
-//! | `ticket`, `secret`, `membership`, `enrolment` | the ticket, the keys, and the way into the chain |
+//! | `ticket`, `secret`, `membership`, `enrolment`, `setup` | the ticket, the keys, and the way into the chain |
 //! | `follower` | the pure logic: rounds become rules |
 //! | `link`, `acknowledger` | the connections to the nodes |
 //! | [`effective`], [`outputs`] | the rules that win, and the kernel, files and lists that get them |
@@ -34,8 +34,10 @@ mod link;
 mod membership;
 mod metrics;
 pub mod outputs;
+mod report;
 mod run;
 mod secret;
+mod setup;
 mod status;
 mod stored;
 mod ticket;
@@ -43,8 +45,8 @@ mod ticket;
 pub use args::RunArgs;
 pub use enrolment::{AFTER_REMOVAL, END_BLOCKS, enrol};
 pub use follower::{Follower, RuleSet};
-pub use host::{HostCommand, Report};
-pub use membership::login_token;
+pub use host::HostCommand;
+pub use report::Report;
 pub use run::run;
 pub use secret::SecretKey;
 pub use ticket::{Ticket, TicketInfo, TicketNode};

@@ -16,7 +16,7 @@ static VERSION: LazyLock<String> =
 
 /// Enforce the proven rules of a CyberMesh cluster on this host.
 #[derive(Parser)]
-#[command(version = VERSION.as_str(), after_help = "Example:\n  cybermesh-agent --join edge.ticket --nftables")]
+#[command(version = VERSION.as_str(), after_help = "Example:\n  cybermesh-agent enrol edge.ticket")]
 struct Cli {
     #[command(flatten)]
     run: RunArgs,
@@ -44,14 +44,7 @@ enum Command {
 fn main() -> ExitCode {
     cybermesh_keys::install_fast_hasher();
     cybermesh_service::tls::choose_tls();
-    // A task that panics must not leave a half-alive agent.
-    std::panic::set_hook(Box::new(|panic| {
-        drop(writeln!(
-            std::io::stderr(),
-            "error: internal error; please report this line: {panic}"
-        ));
-        std::process::exit(1);
-    }));
+    cybermesh_service::process::exit_on_panic();
     match run(Cli::parse()) {
         Ok(exit) => exit,
         Err(failure) => {

@@ -5,18 +5,17 @@
 //! path with every further ticket, and takes only the ticket's chain, nodes and CA.
 
 use std::path::Path;
-use std::sync::Arc;
 
 use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use cybermesh_client::{ClientError, Cluster, Endpoint};
-use cybermesh_keys::SignError;
+use base64::engine::general_purpose::STANDARD;
+use cybermesh_client::{ClientError, Cluster};
+use cybermesh_keys::{KeySet, Signer as _};
+use cybermesh_producer::host::{HostKey, with_login};
 use cybermesh_proto::event_type::AGENT_ENROL;
 use cybermesh_proto::message::pb::event::v1 as pb;
-use cybermesh_proto::message::{AgentEvent, Enrolment, agent_event, login_signing_bytes};
+use cybermesh_proto::message::{AgentEvent, Enrolment, agent_event, signature_list};
 use cybermesh_proto::scope::is_agent_path;
 use cybermesh_proto::wire::encode_canonical;
-use cybermesh_proto::{ChainId, Code, Refusal};
 use cybermesh_service::process::host_name;
 use cybermesh_service::time::now_ms;
 use cybermesh_service::{Failure, files};
@@ -27,10 +26,6 @@ use crate::home::{Home, KEY, MEMBERSHIP};
 use crate::secret::SecretKey;
 use crate::ticket::{Ticket, TicketInfo, TicketNode};
 
-/// The agent signs a new login after 60 s, well before the five minutes for which a node accepts
-/// it.
-const LOGIN_AGE_MS_MAX: u64 = 60_000;
-
 /// The content of `agent.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -40,6 +35,7 @@ pub(crate) struct Membership {
     /// one.
     pub(crate) enrolled: bool,
     pub(crate) attributes: Vec<(String, String)>,
+    /// The public parts of the ticket. `detect` is empty unless the agent has a host key.
     pub(crate) ticket: TicketInfo,
     /// The signed `Agent.Enrol.v1` in base64.
     pub(crate) enrolment: String,
@@ -84,28 +80,6 @@ pub(crate) struct Member {
     pub(crate) key: SecretKey,
 }
 
-/// Returns the token with which the agent at `path` logs in at the node with this name, for five
-/// minutes around `at_ms`.
-pub fn login_token(
-    key: &SecretKey,
-    chain: ChainId,
-    path: &str,
-    node: &str,
-    at_ms: u64,
-) -> Result<String, SignError> {
-    let mut login = pb::AgentLogin {
-        path: path.into(),
-        node: node.into(),
-        at_ms,
-        signatures: Vec::new(),
-    };
-    login.signatures = key.sign(&login_signing_bytes(chain, &login))?;
-    Ok(format!(
-        "cma_{}",
-        URL_SAFE_NO_PAD.encode(login.encode_to_vec())
-    ))
-}
-
 impl Membership {
     pub(crate) fn read(home: &Home) -> Result<Option<Self>, Failure> {
         let Some(membership) = home.read_json::<Self>(MEMBERSHIP)? else {
@@ -128,7 +102,8 @@ impl Member {
         Ok(Self { membership, key })
     }
 
-    /// Prepares a home for the chain of a ticket.
+    /// Prepares a home for the chain of a ticket. A new agent gets a host key if the ticket has
+    /// `detect`.
     pub(crate) fn join(
         home: &Home,
         ticket: &Ticket,
@@ -155,6 +130,7 @@ impl Member {
                 tracing::warn!(event = "agent_keeps_its_path", path = %known.path);
             }
             info.peers = known.ticket.peers;
+            info.detect = known.ticket.detect;
             (key, known.path, known.attributes, true)
         } else {
             let key = key_of_new_agent(home)?;
@@ -164,7 +140,11 @@ impl Member {
             (key, path, attributes, false)
         };
 
-        let enrolment = STANDARD.encode(sign_enrolment(ticket, &key, &path, &attributes)?);
+        let host_keys = host_key(&info, &key, &path)
+            .map(|host| host.keys())
+            .transpose()?;
+        let enrolment = sign_enrolment(ticket, &key, host_keys.as_ref(), &path, &attributes)?;
+        let enrolment = STANDARD.encode(enrolment);
         let membership = Membership {
             path,
             enrolled,
@@ -174,6 +154,11 @@ impl Member {
         };
         home.write_json(MEMBERSHIP, &membership)?;
         Ok(Self { membership, key })
+    }
+
+    /// Returns the file for the gateway, if the agent has a host key.
+    pub(crate) fn host_key(&self) -> Option<HostKey> {
+        host_key(&self.membership.ticket, &self.key, &self.membership.path)
     }
 
     /// Notes that a node knows the agent.
@@ -186,18 +171,11 @@ impl Member {
 
     /// Returns a client that signs a new login whenever a call to a node needs one.
     pub(crate) fn cluster(&self) -> Result<Cluster, Failure> {
-        let cluster = self.cluster_without_login()?;
-        let mut channels = cluster.channels().clone();
-        let member = Arc::new(self.clone());
-        for Endpoint { name, .. } in cluster.nodes() {
-            let (member, node) = (Arc::clone(&member), name.clone());
-            channels = channels.with_tokens_for(name, LOGIN_AGE_MS_MAX, move || {
-                let Membership { path, ticket, .. } = &member.membership;
-                let token = login_token(&member.key, ticket.genesis, path, &node, now_ms());
-                token.map_err(|error| Refusal::new(Code::AgentKey, error.to_string()))
-            });
-        }
-        Ok(cluster.with_channels(channels))
+        Ok(with_login(
+            self.cluster_without_login()?,
+            self.key.keys(),
+            &self.membership.path,
+        ))
     }
 
     /// Returns a client for the enrolment, before which no node accepts a login.
@@ -208,6 +186,19 @@ impl Member {
         let channels = ticket.channels().map_err(ClientError::unsent)?;
         Ok(Cluster::new(ticket.genesis, nodes, channels).rotated(first))
     }
+}
+
+/// The host key derives from the agent's, so a repeated enrolment finds the same one.
+fn host_key(ticket: &TicketInfo, key: &SecretKey, path: &str) -> Option<HostKey> {
+    (!ticket.detect.is_empty()).then(|| HostKey {
+        path: path.into(),
+        detect: ticket.detect.clone(),
+        genesis: ticket.genesis,
+        network: ticket.network.clone(),
+        nodes: ticket.nodes.iter().map(TicketNode::endpoint).collect(),
+        authority: ticket.authority.clone(),
+        secret: key.host_secret(),
+    })
 }
 
 /// Reads a file with a ticket.
@@ -245,6 +236,7 @@ fn key_of_new_agent(home: &Home) -> Result<SecretKey, Failure> {
 fn sign_enrolment(
     ticket: &Ticket,
     key: &SecretKey,
+    host_keys: Option<&KeySet>,
     path: &str,
     attributes: &[(String, String)],
 ) -> Result<Vec<u8>, Failure> {
@@ -262,11 +254,17 @@ fn sign_enrolment(
     };
     let info = &ticket.info;
     let signer = ticket.key.kid();
-    let enrolment = pb::Enrolment {
+    let message = Enrolment::signing_bytes(info.genesis, signer, path);
+    let mut enrolment = pb::Enrolment {
         key_list: encode_canonical(key.key_list()),
         attributes: attributes.iter().map(attribute).collect(),
-        signatures: key.sign(&Enrolment::signing_bytes(info.genesis, signer, path))?,
+        signatures: key.sign(&message)?,
+        ..pb::Enrolment::default()
     };
+    if let Some(keys) = host_keys {
+        enrolment.host_key_list = encode_canonical(keys.key_list());
+        enrolment.host_signatures = signature_list(keys.key_list().kid(), keys.sign(&message)?);
+    }
 
     let event = agent_event(
         AGENT_ENROL,
@@ -288,6 +286,8 @@ fn sign_enrolment(
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
+    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+    use cybermesh_producer::host::login_token;
     use cybermesh_proto::message::agent_login;
 
     use super::*;
@@ -405,7 +405,14 @@ mod tests {
     #[test]
     fn login_names_its_node() {
         let ticket = ticket(1);
-        let token = login_token(&ticket.key, ticket.info.genesis, "acme/a", "node-2", 7).unwrap();
+        let token = login_token(
+            ticket.key.keys(),
+            ticket.info.genesis,
+            "acme/a",
+            "node-2",
+            7,
+        )
+        .unwrap();
         let login = agent_login(&URL_SAFE_NO_PAD.decode(&token["cma_".len()..]).unwrap()).unwrap();
         assert_eq!(
             (login.path.as_str(), login.node.as_str(), login.at_ms),

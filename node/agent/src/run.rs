@@ -17,7 +17,7 @@ use crate::enforcer::{Enforcer, Parts};
 use crate::follower::Follower;
 use crate::home::{Home, Lock, OUTPUTS, STATUS, dropping_damage, log_failed_save};
 use crate::link::{Followed, Link};
-use crate::membership::{Member, Membership, Name, read_ticket};
+use crate::membership::{Member, Membership, read_ticket};
 use crate::metrics::Metrics;
 use crate::outputs::{OutputArgs, Outputs};
 use crate::status::Status;
@@ -177,13 +177,7 @@ async fn open(args: &RunArgs) -> Result<(Home, Lock, Member), Failure> {
     }?;
     let lock = home.lock().await?;
     let member = match ticket {
-        Some(ticket) => {
-            let name = Name {
-                given: args.name.as_deref(),
-                is_unique: args.unique_name,
-            };
-            Member::join(&home, &ticket, name, &args.attributes)?
-        }
+        Some(ticket) => Member::join(&home, &ticket, args.record.name(), &args.record.attributes)?,
         None => Member::read(&home)?,
     };
     Ok((home, lock, member))

@@ -59,6 +59,17 @@ impl SecretKey {
         Zeroizing::new(hex::encode(self.secret.as_ref()))
     }
 
+    /// Returns the secret of the agent's host key, from which the agent's own cannot be found.
+    pub(crate) fn host_secret(&self) -> String {
+        sha256(&[b"cybermesh host secret 1", self.secret.as_ref()]).to_string()
+    }
+
+    /// Returns the private keys.
+    #[must_use]
+    pub const fn keys(&self) -> &std::sync::Arc<KeySet> {
+        &self.keys
+    }
+
     /// Returns the public keys.
     #[must_use]
     pub fn key_list(&self) -> &KeyList {

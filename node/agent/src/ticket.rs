@@ -11,6 +11,7 @@
 //! let info = TicketInfo {
 //!     scope: "acme/edge".into(),
 //!     peers: false,
+//!     detect: vec!["sshd".into()],
 //!     genesis,
 //!     network: "dev".into(),
 //!     // An administrator takes the ends from `client.light_client().memory()`.
@@ -68,6 +69,9 @@ pub struct TicketInfo {
     pub scope: String,
     /// Whether the ticket's agents read each other's records.
     pub peers: bool,
+    /// The groups of the agents' host keys, ascending. Without groups, they get none.
+    #[serde(default)]
+    pub detect: Vec<String>,
     /// The genesis hash.
     #[serde(with = "cybermesh_client::genesis_as_hex")]
     pub genesis: ChainId,
@@ -125,6 +129,7 @@ impl Ticket {
             count,
             expires_at_ms: now_ms().saturating_add(ttl_ms),
             peers: self.info.peers,
+            groups: self.info.detect.clone(),
         })
     }
 }
@@ -158,11 +163,7 @@ impl TicketInfo {
 
     /// Returns the transport to the nodes, without a login.
     pub(crate) fn channels(&self) -> Result<Channels, Refusal> {
-        let channels = match &self.authority {
-            Some(authority) => Channels::trusting_pem(authority.as_bytes(), "ticket".as_ref())?,
-            None => Channels::default(),
-        };
-        Ok(channels.on_small_host())
+        cybermesh_producer::host::channels(self.authority.as_deref())
     }
 
     /// Returns what the ticket knows about past epochs.
@@ -288,6 +289,7 @@ pub(crate) mod tests {
         };
         let decision = DecisionHash(Digest::new([9; 32]));
         let info = TicketInfo {
+            detect: Vec::new(),
             scope: "acme/edge".into(),
             peers: true,
             genesis: ChainId(Digest::new([genesis; 32])),

@@ -108,7 +108,7 @@ function whyNot({ kind, value, why, scores, as_of }, finding) {
 
 /** Returns the first sentence. @param {Explained} subject @param {string | null} tenant @param {boolean} isReported @param {ItemDetails | null} finding @returns {Content} */
 function conclusion(subject, tenant, isReported, finding) {
-  const { kind, value, rule, agreeing, evidence } = subject;
+  const { kind, value, rule, agreeing, evidence, hosts } = subject;
   const state = [
     kind,
     ' ',
@@ -127,7 +127,9 @@ function conclusion(subject, tenant, isReported, finding) {
     return [state, where, rest(whyNot(subject, finding))];
   }
 
-  const where = ` for ${reach(subject, rule)}`;
+  const where = hosts
+    ? ` on ${hosts.blocking} of ${plural(Number(hosts.all), 'host')}`
+    : ` for ${reach(subject, rule)}`;
   if (agreeing.length > 1) return [state, where, rest('because each has its own rule')];
   return [
     state,

@@ -100,7 +100,10 @@ export function waysToEnd(rule, peers = [rule]) {
 
 /** @param {Subject} subject @param {string} tenant @returns {Way[]} */
 export function waysToUnblock(subject, tenant) {
-  const blocks = blocksOf(subject).filter(({ scope }) => (tenantOf(scope) ?? tenant) === tenant);
+  const blocks = blocksOf(subject)
+    .filter(({ scope }) => (tenantOf(scope) ?? tenant) === tenant)
+    // One lift for the tenant also ends the rules that its hosts have made for themselves.
+    .map((rule) => (rule.origin === 'policy' ? { ...rule, scope: tenant } : rule));
   if (blocks.length === 0) return [];
   const liftable = blocks.filter(({ list }) => !list);
   const targets = [...new Map(liftable.map((rule) => [JSON.stringify(liftOf(rule)), rule])).values()];

@@ -1,5 +1,6 @@
 //! The demo: from Suricata's alert to a dropped packet on a real local cluster, then a killed
-//! leader, a receipt, and an anomaly that arrives through Kafka with its evidence.
+//! leader, a receipt, an anomaly that arrives through Kafka with its evidence, and a compromised
+//! host that can block only on itself.
 //!
 //! The demo runs each command that it prints, so the user can repeat the commands. It needs no
 //! root.
@@ -7,6 +8,7 @@
 use std::fs::File;
 use std::io::Write as _;
 use std::net::Ipv4Addr;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use cybermesh_client::Client;
@@ -19,7 +21,7 @@ use cybermesh_service::{Failure, files};
 use tokio::process::{Child, Command};
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::cluster::{AGENT_HOME, DETECTOR, GATEWAY_KEY, LocalCluster, current_exe};
+use crate::cluster::{AGENT_HOME, DETECTOR, GATEWAY_KEY, LocalCluster, TENANT, current_exe};
 use crate::demo_host::{Host, SERVER};
 
 // The addresses come from a range that is reserved for documentation.
@@ -27,6 +29,8 @@ const ATTACKER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 66);
 const NEIGHBOUR: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 67);
 const SECOND_ATTACKER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 99);
 const SCANNER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 150);
+const CUSTOMER: Ipv4Addr = NEIGHBOUR;
+const GUESSER: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 200);
 const EVIDENCE_TYPE: &str = "Evidence.Captured.v1";
 const LOG: &str = "eve.json";
 const LIST: &str = "denied.txt";
@@ -124,7 +128,115 @@ pub async fn demo(cluster: &mut LocalCluster) -> Result<(), Failure> {
     .await?;
 
     println!("\n7 ▸ A model reports an anomaly through Kafka, and then its evidence");
-    report_through_kafka(cluster, host.as_mut()).await
+    report_through_kafka(cluster, host.as_mut()).await?;
+
+    println!("\n8 ▸ Two more servers enrol with a ticket, and report from their own sshd logs");
+    let ticket = format!(
+        "agent ticket --scope {TENANT}/web --count 2 --ttl 1h --detect sshd --out web.ticket \
+             --key administrators/admin-1.key --key administrators/admin-2.key"
+    );
+    println!("  $ cybermesh {ticket}");
+    output(cluster, &ticket).await?;
+    let _gateways = [
+        enrol(cluster, "web-1").await?,
+        enrol(cluster, "web-2").await?,
+    ];
+
+    println!(
+        "\n9 ▸ An intruder on web-1 forges failed logins of a customer, and blocks only on web-1"
+    );
+    guess(cluster, &["web-1"], CUSTOMER, "is blocked on 1 of 2 hosts").await?;
+    let line = "agent --home web-1/agent --file web-1/denied.txt --format plain";
+    let _agent_of_web = spawn(cluster, Command::new(&binary), line)?;
+    until("the block on web-1", async || {
+        Ok(lists(cluster, "web-1/denied.txt", CUSTOMER).then_some(()))
+    })
+    .await?;
+    println!("  web-1 blocks {CUSTOMER}, and no other server does");
+    if let Some(host) = &mut host {
+        visit(host, CUSTOMER, true).await?;
+    }
+
+    println!("\n10 ▸ A real attacker tries both servers, and is blocked everywhere");
+    guess(cluster, &["web-1", "web-2"], GUESSER, "is blocked\n").await?;
+    until("the block", async || {
+        let is_blocked = match &mut host {
+            Some(host) => host.serves(GUESSER).await.is_ok_and(|is_served| !is_served),
+            None => lists(cluster, LIST, GUESSER),
+        };
+        Ok(is_blocked.then_some(()))
+    })
+    .await?;
+    println!("  {GUESSER} has never tried {SERVER}, which now blocks it too");
+    Ok(())
+}
+
+/// Enrols a host, and starts its gateway on a log in the gateway's directory.
+async fn enrol(cluster: &LocalCluster, name: &str) -> Result<Child, Failure> {
+    let line = format!(
+        "agent enrol web.ticket --keep-ticket --name {name} --home {name}/agent --gateway-home {name}"
+    );
+    println!("  $ cybermesh {line}");
+    output(cluster, &line).await?;
+
+    let network = client(cluster, 0).await?.genesis().network.to_string();
+    let settings = format!(
+        "network = \"{network}\"\ntenant = \"{TENANT}\"\n[[source]]\npreset = \"sshd\"\nnumber = 1\nfile = \"auth.log\"\nbegin = \"oldest\"\n"
+    );
+    let home = cluster.directory.join(name);
+    files::create(&home.join("gateway.toml"), settings.as_bytes())?;
+    files::create(&home.join("auth.log"), b"")?;
+    spawn(
+        cluster,
+        Command::new(current_exe()?),
+        &format!("gateway --host {name}"),
+    )
+}
+
+/// Logs five failed logins of an address on each host, and shows the explanation once it has the
+/// expected words.
+async fn guess(
+    cluster: &LocalCluster,
+    hosts: &[&str],
+    address: Ipv4Addr,
+    expected: &str,
+) -> Result<(), Failure> {
+    for host in hosts {
+        let time = utc_from_ms(now_ms());
+        let line = |port: u16| {
+            format!(
+                "{time} {host} sshd[{port}]: Failed password for root from {address} port {port} ssh2\n"
+            )
+        };
+        print!("  5 × {}", line(40_001));
+        append(
+            &cluster.directory.join(host).join("auth.log"),
+            &(40_001..=40_005).map(line).collect::<String>(),
+        )?;
+    }
+
+    let line = format!("rule explain {address}");
+    let shown = until("a rule", async || {
+        let shown = output(cluster, &line).await?;
+        Ok(shown
+            .contains(&format!("{address} {expected}"))
+            .then_some(shown))
+    })
+    .await?;
+    println!("  $ cybermesh {line}");
+    print_indented(&shown);
+    Ok(())
+}
+
+fn lists(cluster: &LocalCluster, file: &str, address: Ipv4Addr) -> bool {
+    let list = std::fs::read_to_string(cluster.directory.join(file)).unwrap_or_default();
+    list.lines().any(|line| line == address.to_string())
+}
+
+fn append(log: &Path, lines: &str) -> Result<(), Failure> {
+    let file = File::options().append(true).open(log);
+    let written = file.and_then(|mut file| file.write_all(lines.as_bytes()));
+    written.map_err(|error| Failure::file(log, &error))
 }
 
 /// Sends an anomaly and its evidence through the broker and the bridges, and shows both.
@@ -226,12 +338,7 @@ async fn attack(
         let event = rule_event(client, attacker).await?;
         if event.is_none() && last.is_none_or(|last| last.elapsed() > ATTACK_INTERVAL) {
             last = Some(Instant::now());
-            let line = alert(attacker) + "\n";
-            let written = File::options()
-                .append(true)
-                .open(&log)
-                .and_then(|mut file| file.write_all(line.as_bytes()));
-            written.map_err(|error| Failure::file(&log, &error))?;
+            append(&log, &(alert(attacker) + "\n"))?;
         }
         Ok(event)
     })

@@ -105,6 +105,7 @@ pub(crate) fn new_ticket(
     let info = TicketInfo {
         scope: TENANT.into(),
         peers: false,
+        detect: Vec::new(),
         genesis: genesis.chain(),
         network: genesis.genesis().network.to_string(),
         epoch_ends: Vec::new(),

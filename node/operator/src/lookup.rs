@@ -11,6 +11,7 @@ use cybermesh_model::rows::{
 use cybermesh_proto::Height;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::genesis::Role;
 use cybermesh_proto::scope::binds;
 use cybermesh_service::Failure;
 
@@ -115,23 +116,31 @@ impl QuotaUsage {
 pub fn quota_usage(state: &mut State<'_>, tenant: &str) -> Result<Vec<QuotaUsage>, Error> {
     let usages: Vec<Usage> = state.rows(tenant)?;
     let policies = state.active_policies(tenant)?;
-    let default_quota = state.parameters()?.default_quota();
+    let parameters = state.parameters()?;
+    let [default_quota, host_quota] =
+        [Role::Producer, Role::Host].map(|role| parameters.default_quota(role));
+    let has_hosts = usages
+        .iter()
+        .any(|usage| parameters.default_quota_of(usage) == host_quota);
     let of_policies = policies.all_quotas();
     let quotas = of_policies
         .map(|(policy, position, quota)| (Some(policy), position, quota))
-        .chain([(None, 0, &default_quota)]);
+        .chain([(None, 0, &default_quota)])
+        .chain(has_hosts.then_some((None, 0, &host_quota)));
 
     let mut all = Vec::new();
     for (policy, position, quota) in quotas {
         let mut holders = Vec::new();
-        for Usage {
-            account,
-            events,
-            bytes,
-        } in &usages
-        {
-            let is_of_policy =
-                policy.map_or(account.is_default(), |policy| account.policy == *policy);
+        for usage in &usages {
+            let Usage {
+                account,
+                events,
+                bytes,
+            } = usage;
+            let is_of_policy = match policy {
+                Some(policy) => account.policy == *policy,
+                None => account.is_default() && parameters.default_quota_of(usage) == *quota,
+            };
             // An earlier revision may have had the other kind of quota at this position.
             let is_same_kind =
                 account.is_for_commands || account.kid.is_some() == (quota.per == Per::Producer);

@@ -85,9 +85,15 @@ pub fn creator(rule: &pb::Rule) -> String {
 /// Returns whether a rule stays active after a lift.
 pub fn survives_lift(rule: &RuleRow, action: RuleAction, subject: &Subject, scope: &str) -> bool {
     rule.subject != *subject
-        || rule.scope.as_str() != scope
+        || !is_reached(scope, &rule.into())
         || rule.action != action
         || rule.list.is_some()
+}
+
+/// Returns whether a lift for `scope` reaches a rule. It also ends the host rules below the scope.
+fn is_reached(scope: &str, rule: &pb::Rule) -> bool {
+    let is_below = scope != ALL_TENANTS && binds(scope, &rule.scope);
+    rule.scope == scope || (is_below && rule.origin() == pb::RuleOrigin::Policy)
 }
 
 /// Says how to undo a rule, if it is the entry of a list.
@@ -110,8 +116,11 @@ impl Session {
         &self,
         subject: Option<&Subject>,
     ) -> Result<pb::PendingRuleList, Failure> {
-        self.read(async |mut client| pending_rules(&mut client, &self.scope, subject).await)
-            .await
+        let is_exact = |scope: &str, rule: &pb::Rule| rule.scope == scope;
+        self.read(async |mut client| {
+            pending_rules(&mut client, &self.scope, subject, is_exact).await
+        })
+        .await
     }
 
     /// Returns the pending rule that an applied request has made, if any.
@@ -168,9 +177,9 @@ impl Session {
         };
         let found = self.cluster.state(|state| {
             // The ranking needs the kill switches too, because they keep other rules out.
-            let rules = state.rules(path, &|rule| {
-                matches(rule, subject) && (rule.action == RuleAction::Suspend || wanted(rule))
-            })?;
+            let mut rules = state.rules(path, &|rule| matches(rule, subject))?;
+            rules.extend(state.host_rules(path, subject)?.0);
+            rules.retain(|rule| rule.action == RuleAction::Suspend || wanted(rule));
             Ok(ranked(&rules, path, state.now_ms).first().copied().cloned())
         });
         found.await
@@ -294,6 +303,7 @@ async fn pending_rules(
     client: &mut Client,
     scope: &str,
     subject: Option<&Subject>,
+    is_wanted: fn(&str, &pb::Rule) -> bool,
 ) -> Result<pb::PendingRuleList, Failure> {
     let question = pb::ListPendingRulesRequest {
         tenant: scope.into(),
@@ -304,7 +314,7 @@ async fn pending_rules(
         let Some(rule) = &pending.rule else {
             return false;
         };
-        rule.scope == scope && subject.is_none_or(|subject| is_about(rule, subject))
+        is_wanted(scope, rule) && subject.is_none_or(|subject| is_about(rule, subject))
     });
     Ok(found)
 }
@@ -333,7 +343,18 @@ async fn liftables(
         }
     }
 
-    let pending = visible(pending_rules(client, scope, Some(subject)).await)?;
+    if scope != ALL_TENANTS {
+        let (rules, _) = client
+            .read(|state| state.host_rules(Some(scope), subject))
+            .await?;
+        for rule in rules {
+            if rule.subject == *subject && rule.scope.as_str() != scope {
+                add("rule", pb::Rule::from(&rule));
+            }
+        }
+    }
+
+    let pending = visible(pending_rules(client, scope, Some(subject), is_reached).await)?;
     let was_denied = offer.is_none() || pending.is_none();
     for pending in pending.unwrap_or_default().pending_rules {
         if let Some(rule) = pending.rule {

@@ -48,7 +48,7 @@ fn conflict_does_not_waive_a_required_option() {
 }
 
 #[test]
-fn cli_stays_within_22_first_words_and_100_commands() {
+fn cli_stays_within_22_first_words_and_101_commands() {
     let root = root_command();
     let names: Vec<_> = commands(&root, "")
         .into_iter()
@@ -56,7 +56,7 @@ fn cli_stays_within_22_first_words_and_100_commands() {
         .collect();
 
     assert!(root.get_subcommands().count() <= 22);
-    assert!(names.len() <= 100, "{} commands: {names:?}", names.len());
+    assert!(names.len() <= 101, "{} commands: {names:?}", names.len());
 }
 
 #[test]

@@ -104,6 +104,29 @@ fn attacker_below_the_limit_of_each_of_three_hosts_is_found_in_rotated_logs() {
 }
 
 #[test]
+fn with_host_keys_one_host_blocks_only_for_itself_and_six_block_for_all() {
+    let workspace = Workspace::new();
+    let spread = (1..=6).map(|host| failures(&format!("web-{host}"), 0, SLOW, [host]));
+    let log = spread.collect::<String>()
+        + &failures("web-1", 0, LOUD, 200..220)
+        + &failures("web-2", 0, LOUD, [230]);
+    write(&workspace, "auth.log", log);
+
+    let answer = trial(&workspace, "--host-keys --sshd auth.log --policy sshd");
+    let rows = answer["subjects"].as_array().unwrap().iter();
+    let rows: Vec<_> = rows
+        .map(|row| ["action", "subject", "dropped"].map(|name| row[name].as_str().unwrap()))
+        .collect();
+    assert_eq!(
+        rows,
+        [
+            ["block", "ip 203.0.113.7", "0"],
+            ["block_on_host", "ip 198.51.100.66", "15"]
+        ]
+    );
+}
+
+#[test]
 fn logs_of_fail2ban_name_no_host_so_each_file_with_its_rotations_is_one() {
     let workspace = Workspace::new();
     let found = format!(

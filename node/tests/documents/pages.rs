@@ -221,14 +221,69 @@ fn guide_protects_a_web_and_a_mail_server() {
         found nginx-login"#,
     );
     let text = read(page);
-    let (policies, result) = text.split_once("\nOPTIONS=").unwrap();
+    let (policies, rest) = text.split_once("```toml\n").unwrap();
+    let (jails, result) = rest.split_once("```\n").unwrap();
     follow_part(&mut reader, page, policies);
 
-    // This machine has no journal.
-    let options = result.lines().next().unwrap().replace("--sshd journal", "");
-    reader.run(&format!("cybermesh gateway {options}"));
+    // Both servers read this machine's log.
+    reader.run("cybermesh agent ticket --scope acme/edge --count 2 --ttl 1h --detect fail2ban --out edge.ticket $KEYS");
+    for name in ["web", "mail"] {
+        start_host(
+            &mut reader,
+            name,
+            &format!("preset = \"fail2ban\"\nfile = \"/var/log/fail2ban.log\"\n{jails}"),
+        );
+    }
     reader.run("for attempt in 1 2 3; do found nginx-login; found postfix-login; done");
     follow_part(&mut reader, page, result);
+}
+
+/// Enrols a host with `edge.ticket`, and starts its gateway with one source.
+fn start_host(reader: &mut DocumentReader, name: &str, source: &str) {
+    let settings = format!(
+        "network = \"cybermesh\"\ntenant = \"acme\"\n[[source]]\nnumber = 1\nbegin = \"oldest\"\n{source}"
+    );
+    reader.run(&format!("cybermesh agent enrol edge.ticket --keep-ticket --name {name} --home {name}/agent --gateway-home {name}"));
+    reader.run(&format!(
+        "printf '{}' >{name}/gateway.toml",
+        settings.replace('\n', "\\n")
+    ));
+    reader.run(&format!(
+        "unset 'terminals[gateway]'; cybermesh gateway --host {name}"
+    ));
+}
+
+#[test]
+fn guide_protects_servers() {
+    needs(&[Need::Namespaces, Need::Network, Need::Guides]);
+    let (page, mut reader) = ("docs/guides/hosts.md", DocumentReader::on_own_machine());
+    reader.run(
+        r#"cybermesh dev --dir cluster --bus none
+        cp cluster/administrators/admin-?.key .; mkdir -p logs/web-2
+        for port in 1 2 3 4 5; do echo "$(date -Is) web-2 sshd[$port]: Failed password for root from 203.0.113.7 port $port ssh2"; done >logs/web-2/auth.log"#,
+    );
+    // The enrolment must not start the services of the developer's machine.
+    reader.run("[ ! -d /run/systemd ] || mount -t tmpfs systemd /run/systemd");
+    let text = read(page);
+    let (ticket, rest) = text.split_once("\nCopy the ticket to each host").unwrap();
+    let (enrolment, rest) = rest.split_once("\n## See where").unwrap();
+    follow_part(&mut reader, page, ticket);
+
+    start_host(
+        &mut reader,
+        "web-2",
+        "preset = \"sshd\"\nfile = \"../logs/web-2/auth.log\"\n",
+    );
+    reader.run("cp edge.ticket copy.ticket");
+    follow_part(&mut reader, page, enrolment);
+    reader.run("[ ! -e edge.ticket ] && mv copy.ticket edge.ticket");
+    follow_part(&mut reader, page, rest);
+
+    let report = reader.run("cybermesh gateway check --host-keys --sshd logs/*/auth.log*");
+    assert!(
+        report.contains("block 0 subjects everywhere and 1 only on the hosts that saw them"),
+        "{report}"
+    );
 }
 
 #[test]

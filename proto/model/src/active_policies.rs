@@ -5,6 +5,7 @@ use std::sync::OnceLock;
 
 use cybermesh_proto::Kid;
 use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::genesis::Role;
 
 use crate::condition::Facts;
 use crate::counter::CounterId;
@@ -247,10 +248,14 @@ impl ActivePolicies {
         &'q self,
         default: &'q Quota,
         facts: &Facts<'_>,
-        kid: Kid,
+        (kid, role): (Kid, Role),
         is_command: bool,
     ) -> impl Iterator<Item = (Account, &'q Quota)> + use<'q> {
-        let matching = self.matching_quotas(facts);
+        // One host must not use up a quota that it would share with others.
+        let matching = match role {
+            Role::Host => [None, None],
+            _ => self.matching_quotas(facts),
+        };
         let [of_producer, _] = matching;
         let needs_default = of_producer.is_none_or(|(.., quota)| quota.bytes.is_none());
 

@@ -4,6 +4,8 @@
 //! newer ones, or after a newer one of its `distinct` value. Such an event can be missed, but a
 //! counter never fires without `count` events inside one window.
 
+mod fleet;
+
 use std::cmp::Reverse;
 use std::ops::Range;
 
@@ -12,6 +14,8 @@ use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::flat::{self, Buffer, Flat, take};
 use crate::policy::{DAY_MS, Trigger};
+
+pub use fleet::FleetCounter;
 
 /// Offences are forgotten a week after the last rule ended.
 pub const MEMORY_MS: u64 = 7 * DAY_MS;
@@ -63,6 +67,8 @@ pub struct Offence {
     pub number: u32,
     /// The time between the first and the last counted event.
     pub span_ms: u64,
+    /// The time of the last counted event.
+    pub last_ms: u64,
     /// The end of the rule.
     pub until_ms: u64,
     /// The key of each counted event, ascending.
@@ -136,14 +142,9 @@ impl Counter {
         self.counts.drain(offence.run.clone());
     }
 
-    fn offence(&self, trigger: &Trigger, first: usize, run: &[Count]) -> Option<Offence> {
-        let last_ms = run.last()?.at_ms;
-        let span_ms = last_ms.saturating_sub(run.first()?.at_ms);
-        if span_ms > trigger.within_ms {
-            return None;
-        }
-
-        let earlier = if last_ms.saturating_sub(self.until_ms) < MEMORY_MS {
+    /// Returns the number of an offence at this time, and the end of its rule.
+    fn next_offence(&self, trigger: &Trigger, at_ms: u64) -> Option<(u32, u64)> {
+        let earlier = if at_ms.saturating_sub(self.until_ms) < MEMORY_MS {
             self.offences
         } else {
             0
@@ -152,7 +153,20 @@ impl Counter {
             .for_ms
             .get(earlier as usize)
             .or(trigger.for_ms.last())?;
-        let until_ms = last_ms.saturating_add(*lifetime_ms);
+        Some((
+            earlier.saturating_add(1),
+            at_ms.saturating_add(*lifetime_ms),
+        ))
+    }
+
+    fn offence(&self, trigger: &Trigger, first: usize, run: &[Count]) -> Option<Offence> {
+        let last_ms = run.last()?.at_ms;
+        let span_ms = last_ms.saturating_sub(run.first()?.at_ms);
+        if span_ms > trigger.within_ms {
+            return None;
+        }
+
+        let (number, until_ms) = self.next_offence(trigger, last_ms)?;
         let mut keys: Vec<_> = run.iter().map(|count| count.kid).collect();
         keys.sort_unstable();
         let main_key = *keys
@@ -161,8 +175,9 @@ impl Counter {
             .first()?;
         let run = first..first.saturating_add(run.len());
         Some(Offence {
-            number: earlier.saturating_add(1),
+            number,
             span_ms,
+            last_ms,
             until_ms,
             keys,
             main_key,

@@ -1,13 +1,19 @@
 //! The execution parameters that administrators can change, with their defaults and bounds. See
 //! `docs/spec/effects.md`, section 9.
 
+use cybermesh_proto::genesis::Role;
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::condition::Condition;
 use crate::policy::{Per, Quota, Rate};
-use crate::rows::{Stream, row};
+use crate::rows::{GROUPS_KEPT, STREAMS_MAX, Stream, StreamLimits, Usage, row};
 
 const HOUR_MS: u64 = 3_600_000;
+/// A host key may send 1 MiB a minute, which is some 2,000 findings.
+pub const HOST_RATE: Rate = Rate {
+    amount: 1 << 20,
+    period_ms: 60_000,
+};
 
 macro_rules! parameters {
     ($($(#[$doc:meta])+ $name:ident: $default:literal in $min:literal..=$max:literal,)+) => {
@@ -105,18 +111,46 @@ parameters! {
 }
 
 impl Parameters {
-    /// Returns the quota of a key whose bytes no policy limits.
+    /// Returns the quota of a key whose bytes no policy limits. A host key has no other.
     #[must_use]
-    pub fn default_quota(&self) -> Quota {
+    pub fn default_quota(&self, role: Role) -> Quota {
+        let of_producer = Rate {
+            amount: self.key_bytes_per_hour,
+            period_ms: HOUR_MS,
+        };
         Quota {
             condition: Condition::default(),
             per: Per::Producer,
             events: None,
-            bytes: Some(Rate {
-                amount: self.key_bytes_per_hour,
-                period_ms: HOUR_MS,
+            bytes: Some(if role == Role::Host {
+                HOST_RATE
+            } else {
+                of_producer
             }),
             priority: None,
+        }
+    }
+
+    /// Returns the default quota that a row of usage counts. The meter's rate tells the key's role.
+    #[must_use]
+    pub fn default_quota_of(&self, usage: &Usage) -> Quota {
+        let is_host = usage.bytes.is_some_and(|meter| meter.rate == HOST_RATE);
+        self.default_quota(if is_host { Role::Host } else { Role::Producer })
+    }
+
+    /// Returns the limits of the streams of a key with this role.
+    #[must_use]
+    pub fn stream_limits(&self, role: Role) -> StreamLimits {
+        match role {
+            Role::Host => StreamLimits {
+                chunks: StreamLimits::HOST.chunks.min(self.chunks_max),
+                ..StreamLimits::HOST
+            },
+            _ => StreamLimits {
+                streams: STREAMS_MAX,
+                groups: GROUPS_KEPT,
+                chunks: self.chunks_max,
+            },
         }
     }
 
@@ -137,9 +171,14 @@ impl Parameters {
     ///
     /// Full bitmaps do not count, because decided events have paid for them.
     #[must_use]
-    pub fn window_wait_ms(&self, stream: &Stream, now_ms: u64) -> Option<u64> {
+    pub fn window_wait_ms(
+        &self,
+        stream: &Stream,
+        limits: StreamLimits,
+        now_ms: u64,
+    ) -> Option<u64> {
         let wait_ms = self.closable_ms(stream).saturating_sub(now_ms);
-        (stream.chunks.saturating_sub(stream.full) > self.chunks_max && wait_ms > 0)
+        (stream.chunks.saturating_sub(stream.full) > limits.chunks && wait_ms > 0)
             .then_some(wait_ms)
     }
 

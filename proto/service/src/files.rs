@@ -152,6 +152,14 @@ pub fn replace_keeping_owner(path: &Path, bytes: &[u8], old: &fs::Metadata) -> i
     })
 }
 
+/// Works like [`replace_with_mode`], for a secret of the user `uid`. The file has its owner before it
+/// gets its name, so that user cannot put another file in its place.
+pub fn replace_private(path: &Path, bytes: &[u8], uid: u32) -> io::Result<()> {
+    replace_with(path, bytes, PRIVATE, |file| {
+        std::os::unix::fs::fchown(file, Some(uid), None)
+    })
+}
+
 /// A link to a set-user-ID binary must not pass that bit on.
 fn permissions_of(file: &fs::Metadata) -> fs::Permissions {
     fs::Permissions::from_mode(file.mode() & 0o777)

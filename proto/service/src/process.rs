@@ -109,3 +109,15 @@ pub fn shutdown_signal(with_parent: bool) -> impl Future<Output = ()> {
         }
     }
 }
+
+/// Makes a panic end the process, so that a failed task leaves no half-alive service.
+pub fn exit_on_panic() {
+    std::panic::set_hook(Box::new(|panic| {
+        let line = format!("error: internal error; please report this line: {panic}\n");
+        drop(std::io::Write::write_all(
+            &mut std::io::stderr(),
+            line.as_bytes(),
+        ));
+        std::process::exit(1);
+    }));
+}

@@ -3,7 +3,9 @@
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
 use crate::event::Demand;
-use crate::event_type::{AGENT_ENFORCED, AGENT_ENROL, is_type_pattern, may_sign};
+use crate::event_type::{
+    AGENT_ENFORCED, AGENT_ENROL, is_evidence, is_reserved, is_type_pattern, may_sign,
+};
 use crate::keys::KeyList;
 use crate::limits::{EVENT_TEXT_MAX, GROUPS_MAX, KEY_TYPES_MAX, NAME_BYTES_MAX};
 use crate::refusal::ensure;
@@ -20,6 +22,8 @@ numbered! {
         Service = 2 "service",
         /// Signs enrolments of agents, or acknowledgements of enforcement.
         Agent = 3 "agent",
+        /// Signs the findings of one agent's host. Only an enrolment registers such a key.
+        Host = 4 "host",
     }
 }
 
@@ -32,6 +36,21 @@ impl Role {
         } else {
             Self::Producer
         }
+    }
+
+    /// Returns the role that [`Self::of_event`] must name for the events of such a key.
+    #[must_use]
+    pub const fn signs_as(self) -> Self {
+        match self {
+            Self::Host => Self::Producer,
+            other => other,
+        }
+    }
+
+    /// Returns whether the role rules out a type, whatever the key's type list says.
+    #[must_use]
+    pub fn forbids(self, event_type: &str) -> bool {
+        self == Self::Host && (is_evidence(event_type) || is_reserved(event_type))
     }
 }
 
@@ -113,6 +132,10 @@ impl RegisteredKey {
         rule(
             possible,
             "the standing of a key exceeds 10,000 basis points",
+        )?;
+        rule(
+            self.role != Role::Host,
+            "only an enrolment registers a host key",
         )?;
         let has_types = self.role != Role::Producer || !self.types.is_empty();
         rule(has_types, "a producer has no permitted event type")

@@ -26,8 +26,8 @@ pub const AGENT_PAYLOAD_TYPE: &str = "application/vnd.cybermesh.agent.v1+protobu
 pub const AGENT_KIND: &str = "agent";
 /// The kind of the subject of a report.
 const SOURCE_KIND: &str = "source";
-/// An event or a login has at most 16 KiB, which fit an ML-DSA-87 key, its signature and all
-/// attributes.
+/// An event or a login has at most 16 KiB. That fits all attributes beside an ML-DSA-87 key and its
+/// signature, or beside those of an ML-DSA-65 key and an ML-DSA-44 host key.
 pub const AGENT_EVENT_BYTES_MAX: usize = 16 * 1024;
 /// One ticket enrols at most 4,096 agents, because one transaction can remove all of them.
 pub const TICKET_AGENTS_MAX: u32 = 4096;
@@ -63,7 +63,10 @@ pub struct Enrolment {
     pub key_list: KeyList,
     /// The agent's attributes.
     pub attributes: Attributes,
+    /// The public keys with which the agent's host signs findings, if it does.
+    pub host_key_list: Option<KeyList>,
     signatures: Vec<pb::Signature>,
+    host_signatures: Vec<pb::Signature>,
 }
 
 /// What an agent says that it enforces.
@@ -253,7 +256,16 @@ impl Enrolment {
             message.attributes.is_sorted_by(|a, b| a.name < b.name),
             "attributes",
         )?;
+        let host_key_list = if message.host_key_list.is_empty() {
+            field(message.host_signatures.is_empty(), "host_signatures")?;
+            None
+        } else {
+            let key_list = decode_canonical(&message.host_key_list).ok();
+            Some(required(key_list, "host_key_list")?)
+        };
         Ok(Self {
+            host_key_list,
+            host_signatures: message.host_signatures,
             key_list: required(decode_canonical(&message.key_list).ok(), "key_list")?,
             attributes: required(list(&message.attributes, attribute), "attributes")?,
             signatures: message.signatures,
@@ -267,7 +279,7 @@ impl Enrolment {
         pae(Domain::AGENT_ENROLMENT, &body)
     }
 
-    /// Verifies that the owner of the key list has asked for this enrolment.
+    /// Verifies that the owner of each key list has asked for this enrolment.
     pub fn verify(
         &self,
         chain: ChainId,
@@ -276,6 +288,9 @@ impl Enrolment {
         signatures: &dyn SignatureCheck,
     ) -> Result<(), Refusal> {
         let message = Self::signing_bytes(chain, ticket, path);
+        if let Some(key_list) = &self.host_key_list {
+            check_by_keys(key_list, self.host_signatures.clone(), &message, signatures)?;
+        }
         check_by_keys(
             &self.key_list,
             self.signatures.clone(),

@@ -313,6 +313,7 @@ fn check_ticket(ticket: &pb::IssueTicket) -> Result<(), Refusal> {
         "scope",
     )?;
     field((1..=TICKET_AGENTS_MAX).contains(&ticket.count), "count")?;
+    field(groups_are_valid(&ticket.groups), "groups")?;
     field(number_is_valid(ticket.expires_at_ms), "expires_at_ms")
 }
 

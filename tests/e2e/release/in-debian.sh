@@ -25,10 +25,11 @@ ls /usr/share/doc/cybermesh/book/{index.html,searchindex*.js} /usr/share/cyberme
 grep -aoE 'docs/(start|guides|concepts|operating|reference|spec)/[a-z-]+\.md' /usr/bin/cybermesh | sort -u | env -C /usr/share/doc/cybermesh xargs ls
 
 : systemd finds no fault, and rates each service as confined.
-findings=$(systemd-analyze verify cybermesh{,-agent,-backup,-dlq,@gateway,@forward,@bridge,-audit,-list@drop}.service cybermesh-{audit,backup,dlq,list@drop}.timer 2>&1 || echo failed)
+findings=$(systemd-analyze verify cybermesh{,-agent,-gateway,-backup,-dlq,@gateway,@forward,@bridge,-audit,-list@drop}.service cybermesh-{audit,backup,dlq,list@drop}.timer 2>&1 || echo failed)
 [ -z "$findings" ]
 for unit in /usr/lib/systemd/system/cybermesh*.service; do systemd-analyze security --offline=true --threshold=30 "$unit" | tail -n 1; done
-id cybermesh{,-backup,-dlq,-gateway,-forward,-bridge,-audit,-list}
+id cybermesh{,-backup,-dlq,-gateway,-forward,-bridge,-audit,-list,-host}
+cybermesh-gateway --version
 
 : The user of the node can make and open a home.
 echo 'four words for nodes' | install -o cybermesh -m 600 /dev/stdin /etc/cybermesh/passphrase

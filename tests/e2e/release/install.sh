@@ -56,6 +56,7 @@ guess_passwords() { on web-1 "for port in 1 2 3 4 5; do logger -t sshd \"Failed 
 # Port 9100 belongs to the node exporter.
 reaches_host() { ip address replace "$1/32" dev lo && curl -s --noproxy '*' --interface "$1" --connect-timeout 1 -o /dev/null 10.77.0.8:9100; }
 is_dropped() { reaches_host 203.0.113.200 && { reaches_host "$1"; [ $? = 28 ]; }; }
+guesses_are_blocked() { is_dropped "$1" || { guess_passwords "$1"; false; }; }
 kafka() { "$PY" tests/e2e/release/topic.py "$site/kafka" "$@"; }
 has_record() { kafka read "$1" | grep -ac "$2"; }
 
@@ -176,15 +177,16 @@ start_services() {
     follow SHA256SUMS web-1
     carry bob ann bob.key
     follow KEYS=
-    set_up detector cybermesh@gateway
     follow 'agent ticket'
     carry ann web-1 edge.ticket
-    follow 'enable --now cybermesh-agent'
+    follow 'cybermesh-agent enrol'
+    on web-1 '[ ! -e edge.ticket ]'
+    eventually guesses_are_blocked 203.0.113.65
+    set_up detector cybermesh@gateway
     set_up chat cybermesh@forward
     set_up carol cybermesh-audit.timer
     set_up drop cybermesh-list@drop.timer
     eventually is_dropped 198.51.100.1
-    on web-1 'rm edge.ticket /etc/cybermesh/agent.ticket'
 }
 
 block_an_attacker() {
@@ -253,7 +255,7 @@ watch_services() {
 # The host boots first, so its services meet no node. Its gateway has not read the last lines of the earlier boot.
 reboot_all() {
     local machine
-    on web-1 'systemctl stop cybermesh@gateway'
+    on web-1 'systemctl stop cybermesh@gateway cybermesh-gateway'
     guess_passwords 203.0.113.67
     for machine in monitor web-1 $nodes; do shut_down "$machine"; done
     boot web-1

@@ -19,7 +19,7 @@ pub(crate) fn all() -> Vec<Test> {
         api(),
         console(),
         forward(),
-        mail(),
+        detectors(),
         deploy(),
     ]
     .into_iter()
@@ -232,9 +232,21 @@ fn forward() -> Vec<Test> {
     ]
 }
 
-fn mail() -> Vec<Test> {
-    let script = r#"unshare --pid --fork --mount-proc --net "$PY" tests/e2e/mail.py "$BINARY""#;
-    vec![suite(&[Detectors, Root], "mail", script).needing(&[Need::Python, Need::Mail])]
+fn detectors() -> Vec<Test> {
+    let script = |name: &str| {
+        format!(r#"unshare --pid --fork --mount-proc --net "$PY" tests/e2e/{name}.py "$BINARY""#)
+    };
+    vec![
+        suite(&[Detectors, Root], "mail", script("mail")).needing(&[Need::Python, Need::Mail]),
+        suite(
+            &[Detectors, Release, Timed, Long],
+            "many-hosts",
+            r#""$PY" tests/e2e/many_hosts.py "$BINARY""#,
+        )
+        .needing(&[Need::Python]),
+        suite(&[Detectors, Root, Timed], "hosts", script("hosts"))
+            .needing(&[Need::Python, Need::Detectors]),
+    ]
 }
 
 fn deploy() -> Vec<Test> {

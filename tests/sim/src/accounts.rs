@@ -251,6 +251,7 @@ impl Accounts {
             key_list: encode_canonical(&agent.key_list),
             attributes: Vec::new(),
             signatures: agent.signatures(&Enrolment::signing_bytes(chain, ticket, &agent.name)),
+            ..pb::Enrolment::default()
         };
         self.ticket.sign(&agent_event(
             AGENT_ENROL,

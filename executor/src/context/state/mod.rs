@@ -10,11 +10,12 @@ use std::collections::BTreeMap;
 
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
-    Activity, Administrators, AgentClock, AgentDue, AgentRow, Budget, Chunk, Conduct, Due,
-    EpochRow, Heads, Key, KeyListRow, KeyPart, KeyRow, Logs, Marker, Marks, Offense, Offer,
-    PeerRow, PendingRule, Policies, PrincipalRow, RecentRoots, Redriven, Reported, Review,
-    Revision, RightsRevision, RoleRow, Row, RuleCounts, RuleRow, ScopeRow, SeenTransaction,
-    SourceCount, SourceRow, Stream, Tenant, TicketRow, Usage, ValidatorQuarantine, keys,
+    Activity, Administrators, AgentClock, AgentDue, AgentRow, BlockingHosts, Budget, Chunk,
+    Conduct, Due, EpochRow, Heads, HostRow, HostRules, Key, KeyListRow, KeyPart, KeyRow, Logs,
+    Marker, Marks, Offense, Offer, PeerRow, PendingRule, Policies, PrincipalRow, RecentRoots,
+    Redriven, Reported, Review, Revision, RightsRevision, RoleRow, Row, RuleCounts, RuleRow,
+    ScopeRow, SeenTransaction, SourceCount, SourceRow, Stream, Tenant, TicketRow, Usage,
+    ValidatorQuarantine, keys,
 };
 use cybermesh_model::score::SubjectRow;
 use cybermesh_model::view::{Replaced, Result, View, ViewError, Writes};
@@ -128,6 +129,9 @@ state! {
     offers: Offer,
     review: Review,
     readers: Reader,
+    hosts: HostRow,
+    host_rules: HostRules,
+    blocking_hosts: BlockingHosts,
 }
 
 impl State<'_> {

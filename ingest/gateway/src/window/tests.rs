@@ -45,6 +45,7 @@ struct Process {
     denied_type: &'static str,
     quota: u64,
     is_over_quota: bool,
+    is_of_host: bool,
 }
 
 impl Process {
@@ -70,6 +71,7 @@ impl Process {
             denied_type: "C.D.v1",
             quota: 100,
             is_over_quota: false,
+            is_of_host: false,
         }
     }
 
@@ -96,7 +98,7 @@ impl Process {
                 Ok(())
             }
         });
-        let quota = self.quota;
+        let (quota, is_of_host) = (self.quota, self.is_of_host);
         let conditions = Conditions {
             check,
             finding: Box::new(move |event| {
@@ -105,6 +107,7 @@ impl Process {
                     quota,
                     is_ignored: event.event_type == FORGED,
                     likeness,
+                    is_of_host,
                 })
             }),
             is_over_quota: self.is_over_quota,
@@ -322,6 +325,18 @@ fn repeats_take_a_tenth_of_a_large_quota() {
     process.window.may_drop = true;
     process.quota = 3000;
     assert!((0..40).flat_map(|_| process.send(256)).eq(1..=301));
+}
+
+#[test]
+fn host_over_its_quota_drops_the_first_8_findings_about_a_subject() {
+    for (is_of_host, is_over_quota, sent) in [(true, true, 5), (true, false, 13), (false, true, 13)]
+    {
+        let mut process =
+            Process::start((1..=13).map(|number| record(number, &[REPEATED])).collect());
+        process.window.may_drop = true;
+        (process.is_of_host, process.is_over_quota) = (is_of_host, is_over_quota);
+        assert_eq!(process.send(256).len(), sent);
+    }
 }
 
 #[test]

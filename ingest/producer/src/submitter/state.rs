@@ -12,6 +12,7 @@ use cybermesh_model::subject::Subject;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::event::BareEvent;
 use cybermesh_proto::event_type::{is_evidence, is_exempt, is_unnumbered};
+use cybermesh_proto::genesis::Role;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::reader::Reader;
@@ -31,6 +32,8 @@ pub struct Assessment {
     /// A hash that its repeats share. A critical finding has none, because it never counts as a
     /// repeat.
     pub likeness: Option<Digest>,
+    /// Whether a host key signs it, whose small quota an outsider's flood can fill.
+    pub is_of_host: bool,
 }
 
 /// The proven state of a stream and its key at a recent height.
@@ -42,6 +45,7 @@ pub struct StreamState {
 
     pub(super) terms: Terms,
     pub(super) owner: String,
+    pub(super) role: Role,
     pub(super) policies: ActivePolicies,
     /// The chain's limit for an event, which may be below the protocol's.
     pub(super) event_bytes_max: usize,
@@ -96,6 +100,7 @@ impl StreamState {
             quota: rates.map(|rate| rate.amount).min().unwrap_or(u64::MAX),
             is_ignored: self.policies.only_ignores(&facts),
             likeness: likeness(&subject, event),
+            is_of_host: self.role == Role::Host,
         })
     }
 
@@ -125,7 +130,9 @@ impl StreamState {
         }
 
         // A record must not pass for a report, which would also leave its number unused.
-        if !self.terms.allows(&event.event_type) || is_unnumbered(&event.event_type) {
+        let is_allowed =
+            self.terms.allows(&event.event_type) && !self.role.forbids(&event.event_type);
+        if !is_allowed || is_unnumbered(&event.event_type) {
             let note = format!("the gateway's key may not sign {}", event.event_type);
             return Err(Refusal::new(Code::AuthzDenyType, note));
         }
@@ -214,6 +221,7 @@ impl StreamStateReader {
             reject_clauses: Arc::new(RejectClauses::new(&policies, key.subject.as_str(), &terms)),
             terms,
             owner: key.subject.to_string(),
+            role: key.role,
             policies,
             event_bytes_max: rows.event_bytes_max,
             readers: Arc::new(

@@ -37,6 +37,7 @@ fn state() -> StreamState {
         stream: Stream::default(),
         terms,
         owner: "detector".into(),
+        role: cybermesh_proto::genesis::Role::Producer,
         policies: ActivePolicies::new([]),
         event_bytes_max: 1024,
         reject_clauses: Arc::default(),

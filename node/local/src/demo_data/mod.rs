@@ -52,7 +52,7 @@ struct Line {
 /// Adds the data to the cluster of the demo, and shows the worst attackers.
 pub async fn add(local: &LocalCluster) -> Result<(), Failure> {
     println!(
-        "\n8 ▸ More detectors report, and the analyst alice works on a case and takes a false positive back"
+        "\n11 ▸ More detectors report, and the analyst alice works on a case and takes a false positive back"
     );
     let cluster = local.to_cluster();
     govern(local, &cluster).await?;

@@ -80,7 +80,14 @@ pub fn headline(motion: &SignedGovernance) -> String {
         Action::IssueTicket(ticket) => {
             format!(
                 "issue a ticket for {} below {}",
-                plural(ticket.count, "agent"),
+                plural(
+                    ticket.count,
+                    if ticket.groups.is_empty() {
+                        "agent"
+                    } else {
+                        "detecting host"
+                    }
+                ),
                 ticket.scope
             )
         }

@@ -7,8 +7,10 @@ use cybermesh_answers::{Error, State, Timestamp, ms, pb, plural};
 use cybermesh_client::Cluster;
 use cybermesh_client::prefix::Prefix;
 use cybermesh_model::rows::TicketRow;
+use cybermesh_model::rows::{AgentRow, HostRow};
 use cybermesh_operator::lookup;
 use cybermesh_proto::Digest;
+use cybermesh_proto::Kid;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{RemoveAgent, WithdrawTicket};
@@ -207,6 +209,7 @@ async fn show(cluster: &Cluster, path: &str) -> Result<Answer, Failure> {
     let (decision, agent) = cluster
         .read(async |mut client| lookup::existing_agent(&mut client, path).await)
         .await?;
+    let host_key = host_key_of(cluster, &agent).await?;
     let agent = pb::Agent::from(&agent);
     let last = agent.last.as_ref();
     let answer = Answer::new(format!(
@@ -214,6 +217,7 @@ async fn show(cluster: &Cluster, path: &str) -> Result<Answer, Failure> {
         reachability::of(agent.reachability)
     ))
     .field("key", &agent.key)
+    .optional("host key", host_key.map(|kid| kid.to_string()))
     .field("ticket id", &agent.ticket)
     .optional("enrolled", agent.enrolled_at)
     .optional("last heard", last.and_then(|last| last.at))
@@ -223,6 +227,11 @@ async fn show(cluster: &Cluster, path: &str) -> Result<Answer, Failure> {
             .field("proven", as_of(&decision))
             .of(&agent),
     )
+}
+
+async fn host_key_of(cluster: &Cluster, agent: &AgentRow) -> Result<Option<Kid>, Failure> {
+    let host = cluster.get::<HostRow>(agent.host_row_key()).await?;
+    Ok(host.map(|host| host.kid))
 }
 
 /// Returns the id of the ticket with this file, or with this start of its id.
@@ -248,10 +257,12 @@ pub(super) async fn remove(arguments: &Remove) -> Result<Answer, Failure> {
         signing,
     } = arguments;
     let cluster = signing.nodes.find()?;
+    let mut host_key = None;
     let action = if let Some(path) = path {
         let (_, agent) = cluster
             .read(async |mut client| lookup::existing_agent(&mut client, path).await)
             .await?;
+        host_key = host_key_of(&cluster, &agent).await?;
         Action::RemoveAgent(RemoveAgent {
             path: path.clone(),
             kid: agent.peer.kid.0.as_bytes().to_vec(),
@@ -268,6 +279,10 @@ pub(super) async fn remove(arguments: &Remove) -> Result<Answer, Failure> {
     };
 
     let answer = signing.approve(&cluster, action).await?;
+    let advice = |kid| {
+        format!("end the rules that it has caused with `cybermesh key revoke {kid} --stolen`")
+    };
+    let answer = answer.optional("if compromised", host_key.map(advice));
     let removes_agents = path.is_some() || *with_agents;
     Ok(answer.optional(
         "warning",

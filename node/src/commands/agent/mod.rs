@@ -48,7 +48,10 @@ pub(crate) fn run(
     Arguments { mut run, command }: Arguments,
     _format: Format,
 ) -> Result<Answer, Failure> {
-    let needs_home = matches!(command, None | Some(Command::Host(_)));
+    let needs_home = match &command {
+        Some(Command::Host(command)) => !matches!(command, HostCommand::Enrol(_)),
+        other => other.is_none(),
+    };
     if needs_home && run.names_no_agent() {
         // The search may print a note, and the output of the agent itself is a log.
         IS_LOG.store(command.is_none(), Ordering::Relaxed);

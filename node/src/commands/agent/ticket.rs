@@ -10,11 +10,12 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use cybermesh_agent::{SecretKey, Ticket, TicketInfo, TicketNode};
 use cybermesh_client::{Endpoint, is_loopback};
+use cybermesh_gateway::HOST_LOGS;
 use cybermesh_model::rows::Space;
 use cybermesh_proto::Kid;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::message::TICKET_AGENTS_MAX;
-use cybermesh_proto::scope::is_agent_path;
+use cybermesh_proto::scope::{is_agent_path, is_short_name};
 use cybermesh_server::config::{Host, Setting as _};
 use cybermesh_service::time::duration_ms;
 use cybermesh_service::{Failure, files};
@@ -39,6 +40,13 @@ pub(crate) struct Issue {
     /// Enrolled agents stay.
     #[arg(long, value_parser = duration_ms)]
     ttl: u64,
+    /// Give each agent a host key in these groups, such as sshd,fail2ban.
+    ///
+    /// The host then reports from the logs of these presets. Its own evidence blocks only on that
+    /// host, and a block for the tenant needs a second host. Don't give the option to the agent of a
+    /// shared firewall.
+    #[arg(long, value_name = "GROUP", value_delimiter = ',', value_parser = parse_group)]
+    detect: Vec<String>,
     /// Let the ticket's agents read each other's paths, public keys and attributes.
     #[arg(long, hide_short_help = true)]
     peers: bool,
@@ -66,6 +74,14 @@ fn parse_ticket_scope(text: &str) -> Result<String, &'static str> {
     Ok(scope)
 }
 
+fn parse_group(text: &str) -> Result<String, &'static str> {
+    if is_short_name(text) {
+        Ok(text.into())
+    } else {
+        Err("write the name of a preset or of another group, such as sshd")
+    }
+}
+
 fn parse_node(text: &str) -> Result<TicketNode, &'static str> {
     let form = "write a node's name and its two addresses, such as node-1=n1.example.org:7401,n1.example.org:7402";
     let (name, addresses) = text.split_once('=').ok_or(form)?;
@@ -85,11 +101,20 @@ pub(crate) async fn issue(arguments: &Issue) -> Result<Answer, Failure> {
         scope,
         count,
         ttl,
+        detect,
         peers,
         node_address,
         out,
         signing,
     } = arguments;
+    let detect: BTreeSet<_> = detect.iter().cloned().collect();
+    if !detect.is_empty() && !HOST_LOGS.iter().any(|(preset, _)| detect.contains(*preset)) {
+        let presets = HOST_LOGS.map(|(preset, _)| preset).join(", ");
+        return Err(Failure::usage(
+            "--detect names no preset, so the hosts would read no log",
+            format!("name at least one of {presets}"),
+        ));
+    }
     let cluster = signing.nodes.find()?;
     let (listed, authority) = signing.nodes.listed(&cluster)?;
     let nodes = nodes(&listed, node_address)?;
@@ -114,6 +139,7 @@ pub(crate) async fn issue(arguments: &Issue) -> Result<Answer, Failure> {
     let ticket = new_ticket(TicketInfo {
         scope: scope.clone(),
         peers: *peers,
+        detect: detect.into_iter().collect(),
         genesis: cluster.chain,
         network,
         epoch_ends: epochs.ends.into_vec(),
@@ -138,7 +164,7 @@ pub(crate) async fn issue(arguments: &Issue) -> Result<Answer, Failure> {
 
 fn describe(answer: Answer, ticket: &Ticket, file: Option<&Path>) -> Answer {
     let nodes = &ticket.info.nodes;
-    let join = |file: &Path| format!("cybermesh agent --join {} --nftables", file.display());
+    let join = |file: &Path| format!("sudo cybermesh-agent enrol {}", file.display());
     let mut answer = match file {
         Some(file) => answer
             .field("ticket file", file.to_string_lossy())

@@ -30,7 +30,7 @@ pub(crate) struct Arguments {
     /// Run the demo, from an alert to a dropped packet.
     ///
     /// It shows an alert, a policy, a rule, a dropped packet, a killed leader, a receipt, an
-    /// anomaly and its evidence from Kafka, and data to investigate.
+    /// anomaly and its evidence from Kafka, a compromised host, and data to investigate.
     #[arg(long)]
     demo: bool,
     /// Exit after the demo.
@@ -156,7 +156,7 @@ async fn show(
     }
     if arguments.demo {
         println!(
-            "\nThe demo's gateway and agent have stopped, so the console will show the agent as silent."
+            "\nThe demo's gateways and agents have stopped, so the console will show them as silent."
         );
         println!("See the attack in a browser:\n{invitation}");
     }

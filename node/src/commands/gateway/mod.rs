@@ -39,10 +39,13 @@ pub(crate) struct Arguments {
     command: Option<Command>,
     #[command(flatten)]
     sources: SourceArgs,
+    /// Run as an enrolled host, from the directory that `agent enrol` wrote.
+    #[arg(long, value_name = "DIR", group = "source_options", conflicts_with_all = ["config", "presets", "key"], hide_short_help = true)]
+    host: Option<PathBuf>,
     /// The detector's key; `auth register --signs` makes a new one.
     ///
     /// For a new detector, administrators run `cybermesh auth register NAME --role producer
-    /// --tenant TENANT --signs --group sshd --key admin-1.key --key admin-2.key`, with one group
+    /// --tenant TENANT --signs --group zeek --key admin-1.key --key admin-2.key`, with one group
     /// for each preset. Copy the new directory NAME to the detector's host, and set CYBERMESH_HOME
     /// to it. The gateway then needs no --key.
     ///
@@ -109,6 +112,12 @@ pub(crate) fn run(arguments: Arguments, format: Format) -> Result<Answer, Failur
 
 /// Runs the gateway, with the sources of --config or else with those of the other options.
 fn serve(arguments: &Arguments) -> Result<Answer, Failure> {
+    if let Some(home) = &arguments.host {
+        arguments.log.start()?;
+        cybermesh_gateway::serve_host(home, arguments.metrics)?;
+        return Ok(Answer::new("stopped"));
+    }
+
     arguments.sources.refuse_repeats()?;
     let config_file = arguments.sources.config.as_deref();
     let configured = match config_file {

@@ -124,6 +124,10 @@ fn ticket(answer: Answer, ticket: &IssueTicket) -> Answer {
             ticket.expires_at_ms,
         )
         .field_as("peers", peers, ticket.peers)
+        .optional(
+            "host keys in",
+            cybermesh_answers::optional(&ticket.groups.join(", ")),
+        )
 }
 
 /// Shows the hash of every key, so that the signers can compare it with the reader's own file.

@@ -6,6 +6,7 @@ use cybermesh_api::pb;
 use cybermesh_effects::system_items::revoke;
 use cybermesh_fixtures::agents::remove_agent;
 use cybermesh_fixtures::cluster::members;
+use cybermesh_fixtures::events::{anomaly, signed};
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_node_api::access::{AccessSettings, NodeName};
 use cybermesh_proto::consensus::Item;
@@ -266,6 +267,59 @@ async fn agent_reads_and_submits_nothing_of_another_path() {
         .decided,
         None
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn host_key_submits_only_its_own_events_and_reads_only_what_a_producer_needs() {
+    let mut node = Node::new();
+    let hosts = node.enrol_hosts(&["acme/a", "acme/b"]);
+    let (own, other) = (&hosts[0], &hosts[1]);
+    let [own_event, foreign_event] =
+        [own, other].map(|host| signed(&anomaly(&host.key, 1), &host.key));
+    let server = serve(node.engine.clone(), settings()).await;
+    let _deciding = node.spawn_deciding();
+
+    let at_other_path = server.with_token(&own.token_for("acme/b", "node-1", now_ms()));
+    assert_eq!(at_other_path.grpc_status().await, UNKNOWN_AGENT);
+    let client = server.with_token(&own.token());
+    assert_eq!(read(&client, "acme/a").await, NO_PERMISSION);
+
+    let mut grpc = client.grpc().await;
+    for (space, scope, expected) in [
+        (Space::Streams, "acme", OK),
+        (Space::Streams, "globex", OUTSIDE_LIMITS),
+        (Space::Hosts, "acme", NO_PERMISSION),
+        (Space::Subjects, "acme/b", NO_PERMISSION),
+        (Space::Rules, "acme/b", NO_PERMISSION),
+    ] {
+        let request = pb::RowsRequest {
+            keys: vec![keys::subtree(space, scope)],
+            ..Default::default()
+        };
+        assert_eq!(
+            answer(&grpc.rows(request).await),
+            expected,
+            "{space:?} of {scope}"
+        );
+    }
+
+    for (bundle, expected) in [(foreign_event, NO_PERMISSION), (own_event, OK)] {
+        let item = Some(pb::submit_request::Item::Bundle(bundle.clone()));
+        assert_eq!(
+            answer(&grpc.submit(pb::SubmitRequest { item }).await),
+            expected
+        );
+
+        let request = pb::LoadRequest {
+            bundles: vec![bundle],
+        };
+        let mut replies = grpc
+            .load(tokio_stream::once(request))
+            .await
+            .unwrap()
+            .into_inner();
+        assert_eq!(answer(&replies.message().await), expected);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -142,8 +142,10 @@ impl Member {
             Space::Subjects | Space::Scopes | Space::Tickets | Space::Agents | Space::Peers => {
                 self.has_for("rules", scope)
             }
-            Space::Activity | Space::Budgets => self.has_for("rules", scope),
-            Space::Pending | Space::Markers | Space::Offers => {
+            Space::Activity | Space::Budgets | Space::Hosts | Space::BlockingHosts => {
+                self.has_for("rules", scope)
+            }
+            Space::Pending | Space::Markers | Space::Offers | Space::HostRules => {
                 self.has_for("rules", scope) && self.has_for("events", scope)
             }
             Space::Rules | Space::RuleCounts | Space::Revisions => self.sees_rule(scope),

@@ -2,7 +2,9 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use cybermesh_fixtures::agents::{acknowledgement, enforcement, enrolment, issue_ticket};
+use cybermesh_fixtures::agents::{
+    acknowledgement, enforcement, enrolment, host_enrolment, issue_ticket, with_groups,
+};
 use cybermesh_fixtures::events::signed;
 use cybermesh_fixtures::keys::NamedSigner;
 use cybermesh_keys::Signer as _;
@@ -116,6 +118,45 @@ impl Node {
             assert_eq!(Code::from_number(item.outcome), Some(Code::AgentApplied));
         }
         agents
+    }
+
+    /// Enrols agents with host keys and returns these keys.
+    pub fn enrol_hosts(&mut self, paths: &[impl AsRef<str>]) -> Vec<Agent> {
+        let ticket = key("ticket of hosts");
+        let action = issue_ticket(
+            ticket.key_list(),
+            "acme",
+            4096,
+            now_ms() + 86_400_000,
+            false,
+        );
+        self.govern(vec![with_groups(action, &["sshd"])]);
+
+        let paths = paths.iter().map(AsRef::as_ref);
+        let hosts: Vec<_> = paths
+            .map(|path| Agent {
+                path: path.into(),
+                key: key(&format!("host {path}")),
+                chain: self.chain_id(),
+            })
+            .collect();
+        for block in hosts.chunks(128) {
+            let enrolment = |Agent {
+                                 path, key: host, ..
+                             }: &Agent| {
+                let event = host_enrolment(
+                    &self.genesis,
+                    ticket.key_list().kid(),
+                    (&key(path), Some(host)),
+                    path,
+                    &[],
+                    1,
+                );
+                ItemKind::Event.item(signed(&event, &ticket)).unwrap()
+            };
+            self.decide(block.iter().map(enrolment).collect());
+        }
+        hosts
     }
 
     /// Returns an acknowledgement of the certified height, dated like its block.

@@ -65,7 +65,7 @@ fn operator_creates_rules_and_reviews_findings_after_demo() {
 
 fn demo_tells_its_story(dev: &Dev) {
     let printed = dev.process.log();
-    let steps = &printed[printed.find("1 ▸").unwrap()..printed.find("8 ▸").unwrap()];
+    let steps = &printed[printed.find("1 ▸").unwrap()..printed.find("11 ▸").unwrap()];
     // The answers of the commands are indented further. They have snapshots in the tests of those
     // commands.
     let (answers, story): (Vec<_>, Vec<_>) =
@@ -108,6 +108,23 @@ fn demo_tells_its_story(dev: &Dev) {
       $ cybermesh event sign evidence.json
       the signed event is on the topic ai.evidence.v1, which the bridges read
       $ cybermesh event show [ID]
+    8 ▸ Two more servers enrol with a ticket, and report from their own sshd logs
+      $ cybermesh agent ticket --scope acme/web --count 2 --ttl 1h --detect sshd --out web.ticket --key administrators/admin-1.key --key administrators/admin-2.key
+      $ cybermesh agent enrol web.ticket --keep-ticket --name web-1 --home web-1/agent --gateway-home web-1
+      $ cybermesh gateway --host web-1 &
+      $ cybermesh agent enrol web.ticket --keep-ticket --name web-2 --home web-2/agent --gateway-home web-2
+      $ cybermesh gateway --host web-2 &
+    9 ▸ An intruder on web-1 forges failed logins of a customer, and blocks only on web-1
+      5 × [TIME] web-1 sshd[40001]: Failed password for root from 203.0.113.67 port 40001 ssh2
+      $ cybermesh rule explain 203.0.113.67
+      $ cybermesh agent --home web-1/agent --file web-1/denied.txt --format plain &
+      web-1 blocks 203.0.113.67, and no other server does
+      203.0.113.67 → 192.168.0.5:80  connected
+    10 ▸ A real attacker tries both servers, and is blocked everywhere
+      5 × [TIME] web-1 sshd[40001]: Failed password for root from 203.0.113.200 port 40001 ssh2
+      5 × [TIME] web-2 sshd[40001]: Failed password for root from 203.0.113.200 port 40001 ssh2
+      $ cybermesh rule explain 203.0.113.200
+      203.0.113.200 has never tried 192.168.0.5:80, which now blocks it too
     "#);
 
     // The explanation names the detector, the policy and the agent of this story, and the anomaly
@@ -117,6 +134,7 @@ fn demo_tells_its_story(dev: &Dev) {
         "suricata on fw-1, key sensor",
         "policy */suricata",
         "acme/dev (enforcing)",
+        "ip 203.0.113.67 is blocked on 1 of 2 hosts",
         "400 requests for paths that do not exist",
     ] {
         assert!(answers.contains(part), "{part}: {answers}");
@@ -143,7 +161,7 @@ fn suggested_commands_have_an_answer(dev: &Dev) {
     // The demo has stopped its agent, which is now either pending or silent.
     let coverage = results.remove(2);
     assert!(
-        coverage.contains("is blocked by 0 of 1 bound agent"),
+        coverage.contains("is blocked by 0 of 3 bound agents"),
         "{coverage}"
     );
     assert_eq!(results, expected);
@@ -395,7 +413,7 @@ fn findings_of_two_producers_of_one_tenant_make_a_rule(dev: &Dev) -> [String; 2]
       score  [SCORE]
       producers  2
       score of  tenant acme
-      agents  acme/dev ([STATE])
+      agents  acme/dev ([STATE]), acme/web/web-1 ([STATE]), acme/web/web-2 ([STATE])
       proven  height [N], [TIME] ([AGE] ago)
       complete for  tenant acme
 

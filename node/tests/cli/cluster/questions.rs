@@ -137,7 +137,7 @@ fn top_lists_count_by_name(dev: &Dev) {
       db-1  5  [TIME]  medium  Scan::Port_Scan
     $ types
       type  events  last event  its severity  its title
-      Login.Fail.v1  24  [TIME]  low  Failed password for bob
+      Login.Fail.v1  39  [TIME]  low  Failed password for bob
     $ producers
       producer  events  last event  its severity  its title
       edge-1  25  [TIME]  critical  Accepted password for deploy from a guessing address

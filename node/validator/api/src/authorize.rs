@@ -149,7 +149,8 @@ impl Authorizer {
         })?;
 
         let (client, account) = submitters(&identity, connection);
-        let is_agent = identity.agent().is_some();
+        let is_host = identity.agent().is_some_and(|key| key.is_host);
+        let is_agent = identity.agent().is_some() && !is_host;
         let needs = entry
             .filter(|_| !is_agent)
             .map_or(&[][..], |(_, needs)| needs);
@@ -168,6 +169,13 @@ impl Authorizer {
         if is_agent && !needs::admits_agents(method) {
             let refusal =
                 Refusal::new(Code::AuthzDenyPermission, "an agent may not make this call");
+            return Err(rights.refuse(checked.height, refusal));
+        }
+        if is_host && !needs::admits_hosts(method) {
+            let refusal = Refusal::new(
+                Code::AuthzDenyPermission,
+                "a host key may not make this call",
+            );
             return Err(rights.refuse(checked.height, refusal));
         }
         if entry.is_none() {
@@ -256,6 +264,8 @@ impl Authorizer {
 fn submitters(identity: &Identity, connection: &ConnectionInfo) -> (ItemSender, ItemSender) {
     let hash = |name: &str| sha256(&[name.as_bytes()]);
     let client = match &identity.credential {
+        // A host may flood, so it shares no queue with the other hosts.
+        Credential::Agent(key) if key.is_host => ItemSender::Agent(hash(&identity.principal)),
         Credential::Agent(key) => {
             return (
                 ItemSender::Agent(hash(tenant_of(&key.path))),

@@ -4,3 +4,5 @@
 pub const LOCAL: &str = "local";
 /// The first characters of an agent's principal, which its path follows.
 pub(crate) const AGENT_PREFIX: &str = "agent:";
+/// The principal of a host key is this prefix and the path of its agent.
+pub(crate) const HOST_PREFIX: &str = "host:";

@@ -195,7 +195,7 @@ impl Cluster {
         let Some(row) = rows.get::<KeyRow>(&key)? else {
             return Ok(false);
         };
-        Ok(row.role == Role::Producer && row.at(rows.decision.height).is_some())
+        Ok(row.role.signs_as() == Role::Producer && row.at(rows.decision.height).is_some())
     }
 
     /// Reads proven rows of any age from one node.

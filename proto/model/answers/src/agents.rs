@@ -112,9 +112,13 @@ impl Question for pb::ListAgentsRequest {
 
         // An acknowledgement counts the allow rules and kill switches about all subjects.
         let rules = match &subject {
-            Some(subject) => state.rules(scope, &|rule| {
-                !rule.action.blocks() || matches(rule, subject)
-            })?,
+            Some(subject) => {
+                let mut rules = state.rules(scope, &|rule| {
+                    !rule.action.blocks() || matches(rule, subject)
+                })?;
+                rules.extend(state.host_rules(scope, subject)?.0);
+                rules
+            }
             None => Vec::new(),
         };
         let about = subject

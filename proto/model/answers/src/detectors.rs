@@ -31,7 +31,8 @@ impl Question for pb::ListDetectorsRequest {
             |state, row_key, key: KeyRow| {
                 let tenant = key.tenant.as_str();
                 let kid = Digest::from_slice(keys::name_of(row_key)).map(Kid);
-                let (Role::Producer, Some(kid), Some(quotas)) = (key.role, kid, quotas.get(tenant))
+                let (Role::Producer, Some(kid), Some(quotas)) =
+                    (key.role.signs_as(), kid, quotas.get(tenant))
                 else {
                     return Ok(None);
                 };
@@ -130,13 +131,14 @@ fn fullest_quotas(
     }
 
     let policies = state.active_policies(tenant)?;
-    let default_quota = state.parameters()?.default_quota();
-    for Usage {
-        account,
-        events,
-        bytes,
-    } in state.rows(tenant)?
-    {
+    let parameters = state.parameters()?;
+    for usage in state.rows::<Usage>(tenant)? {
+        let default_quota = parameters.default_quota_of(&usage);
+        let Usage {
+            account,
+            events,
+            bytes,
+        } = usage;
         let found = policies
             .all_quotas()
             .find(|(policy, at, _)| (*policy, *at) == (&account.policy, account.quota));

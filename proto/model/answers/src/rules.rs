@@ -4,7 +4,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use cybermesh_model::history::ChangedRule;
-use cybermesh_model::rows::{Held, PendingRule, RuleAction, RuleRow, ScopeRow, Space, keys};
+use cybermesh_model::rows::{
+    BlockingHosts, Held, Origin, PendingRule, RuleAction, RuleCounts, RuleRow, ScopeRow, Space,
+    keys,
+};
 use cybermesh_model::subject::Subject;
 use cybermesh_model::winner::{matches, ranked};
 use cybermesh_proto::access::ALL_TENANTS;
@@ -136,6 +139,7 @@ pub(crate) fn meets(scope: Option<&str>, other: &str) -> bool {
 /// A scope that may have rules. Only a path has a row with their number.
 pub(crate) struct RuleScope {
     pub(crate) name: String,
+    /// The number leaves out the host rules.
     rules: Option<u64>,
 }
 
@@ -167,7 +171,7 @@ impl State<'_> {
     }
 
     /// Returns the wanted rules among those that bind `scope` or a path below it, or among all that
-    /// the client may read.
+    /// the client may read. The result lacks the [host rules](Self::host_rules).
     pub fn rules(
         &mut self,
         scope: Option<&str>,
@@ -176,13 +180,69 @@ impl State<'_> {
         let tenants = self.tenants(Space::Rules, scope)?;
         let mut rules = Vec::new();
         for scope in self.rule_scopes(&tenants, scope)? {
-            rules.extend(self.find(whole(Space::Rules, &scope.name), is_wanted)?);
+            if scope.rules != Some(0) {
+                rules.extend(self.find(whole(Space::Rules, &scope.name), is_wanted)?);
+            }
         }
+        rules.retain(|rule| !rule.is_host_rule());
         Ok(rules)
     }
 
-    /// Returns the rules that match a subject, with the kill switches. A small scope is read whole,
-    /// which takes fewer reads.
+    /// Returns the host rules that match a subject, on the hosts at or below `scope`.
+    ///
+    /// For a whole tenant, the function reads only the hosts that the subject's row names, so its
+    /// cost does not grow with the fleet. It also returns the number of further hosts.
+    pub fn host_rules(
+        &mut self,
+        scope: Option<&str>,
+        subject: &Subject,
+    ) -> Result<(Vec<RuleRow>, u64), Error> {
+        let mut rules = Vec::new();
+        let mut further = 0;
+        for tenant in self.tenants(Space::Rules, scope)? {
+            if self.rule_counts(&tenant)?.host_rules == 0 {
+                continue;
+            }
+            for covering in keys::covering(subject) {
+                let BlockingHosts { hosts, first } = self
+                    .row(&keys::blocking_hosts(&tenant, &covering))?
+                    .unwrap_or_default();
+                let unnamed = hosts.saturating_sub(first.len() as u64);
+                let mut paths = texts(&first);
+                if unnamed > 0 && scope.is_some_and(|scope| scope != tenant) {
+                    let within = self.rule_scopes(std::slice::from_ref(&tenant), scope)?;
+                    paths = within
+                        .into_iter()
+                        .filter(|path| path.rules.is_some())
+                        .map(|path| path.name)
+                        .collect();
+                } else {
+                    further += unnamed;
+                }
+
+                for path in paths.iter().filter(|path| meets(scope, path)) {
+                    for action in [RuleAction::Deny, RuleAction::Quarantine] {
+                        rules.extend(self.row(&keys::rule(
+                            &covering,
+                            path,
+                            Origin::Policy,
+                            action.into(),
+                        ))?);
+                    }
+                }
+            }
+        }
+        Ok((rules, further))
+    }
+
+    pub(crate) fn rule_counts(&mut self, tenant: &str) -> Result<RuleCounts, Error> {
+        Ok(self
+            .row(&keys::subtree(Space::RuleCounts, tenant))?
+            .unwrap_or_default())
+    }
+
+    /// Returns the rules that match a subject, with the kill switches and without the host rules. A
+    /// small scope is read whole, which takes fewer reads.
     pub(crate) fn matching(
         &mut self,
         scopes: &[RuleScope],
@@ -192,12 +252,15 @@ impl State<'_> {
         let mut rules = Vec::new();
         for RuleScope { name, rules: count } in scopes {
             let mut ranges = match count {
+                Some(0) => continue,
                 Some(count) if *count < prefixes => vec![whole(Space::Rules, name)],
                 _ => keys::matching_rules(name, subject),
             };
             ranges.dedup();
             for range in ranges {
-                rules.extend(self.find(range, &|rule| matches(rule, subject))?);
+                rules.extend(self.find(range, &|rule: &RuleRow| {
+                    matches(rule, subject) && !rule.is_host_rule()
+                })?);
             }
         }
         Ok(rules)

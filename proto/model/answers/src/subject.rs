@@ -12,7 +12,7 @@ use crate::page::Page;
 use crate::rules::{Switches, copy_titles, meets};
 use crate::score::Scored;
 use crate::state::whole;
-use crate::{Error, Question, State, parse_scope, parse_subject, pb, texts};
+use crate::{Error, Question, State, parse_scope, parse_subject, pb, plural, texts};
 
 /// An answer has at most 1,000 other rules, which take about 2 MiB at worst.
 const RULES_MAX: usize = 1000;
@@ -30,13 +30,20 @@ impl Question for pb::GetSubjectRequest {
         let scope = parse_scope(&self.tenant)?;
         let tenants = state.tenants(Space::Rules, scope)?;
         let scopes = state.rule_scopes(&tenants, scope)?;
-        let matching = state.matching(&scopes, &subject)?;
+        let mut matching = state.matching(&scopes, &subject)?;
+        let (host_rules, further_hosts) = state.host_rules(scope, &subject)?;
+        matching.extend(host_rules);
         let scores = state.scores(&tenants, &subject)?;
 
         let rules: Vec<&RuleRow> = matching.iter().collect();
+        // "Anywhere" leaves the host rules out, or one host could make a script block for all.
+        let mut deciding = rules.clone();
+        deciding.retain(|rule| scope.is_some() || !rule.is_host_rule());
+        let is_blocked = winners(&deciding, scope, state.now_ms).block(scope);
         let winners = winners(&rules, scope, state.now_ms);
+        let blocking_hosts = winners.blocking_hosts(&matching);
         let mut answer = pb::Subject {
-            blocked: Some(winners.block(scope)),
+            blocked: Some(is_blocked),
             kind: subject.kind.to_string(),
             value: subject.value.to_string(),
             exceptions: winners.exceptions.into_iter().map(scope_result).collect(),
@@ -44,6 +51,19 @@ impl Question for pb::GetSubjectRequest {
             pending_rules: pending_rules(state, &tenants, scope, &subject)?,
             ..Default::default()
         };
+
+        if let Some(blocking) = blocking_hosts {
+            let mut all = 0;
+            for tenant in &tenants {
+                all += state.rule_counts(tenant)?.hosts;
+            }
+            // The rules of a removed host stay until they expire.
+            let blocking = blocking + further_hosts;
+            answer.hosts = Some(pb::HostCount {
+                blocking,
+                all: all.max(blocking),
+            });
+        }
 
         // The ranking gets no kill switches, so that the answer also lists the suspended rules.
         let mut switches = Switches::among(&matching, state.now_ms);
@@ -143,8 +163,9 @@ fn effect(answer: &pb::Subject, scope: Option<&str>) -> String {
         _ => "is allowed",
     };
     let is_partial = scope.map_or(rule.scope.contains('/'), |scope| !binds(&rule.scope, scope));
-    let place = match answer.agreeing.len() {
-        2.. if is_partial => format!(" only for {} scopes", answer.agreeing.len()),
+    let place = match (answer.hosts, answer.agreeing.len()) {
+        (Some(hosts), _) => format!(" on {} of {}", hosts.blocking, plural(hosts.all, "host")),
+        (_, 2..) if is_partial => format!(" only for {} scopes", answer.agreeing.len()),
         _ if is_partial => format!(" only for scope {}", rule.scope),
         _ => String::new(),
     };
@@ -270,6 +291,17 @@ struct Winners<'a> {
 }
 
 impl Winners<'_> {
+    /// Returns the number of hosts that block the subject, if only their own rules do.
+    fn blocking_hosts(&self, rules: &[RuleRow]) -> Option<u64> {
+        let has_host_rule = |path: &&str| {
+            rules
+                .iter()
+                .any(|rule| rule.is_host_rule() && rule.scope.as_str() == *path)
+        };
+        let is_on_hosts = !self.agreeing.is_empty() && self.agreeing.iter().all(has_host_rule);
+        (is_on_hosts && self.effective?.is_host_rule()).then_some(self.agreeing.len() as u64)
+    }
+
     /// Returns whether the subject is blocked in all of `scope`, or anywhere if there is no scope.
     fn block(&self, scope: Option<&str>) -> bool {
         let blocking_rule = self.effective.filter(|rule| rule.action.blocks());

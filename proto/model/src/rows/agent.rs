@@ -7,7 +7,7 @@ use cybermesh_proto::wire::{Fixed, List};
 use cybermesh_proto::{Height, ItemId, Kid};
 use serde_tuple::{Deserialize_tuple, Serialize_tuple};
 
-use super::row;
+use super::{Groups, row};
 
 /// An agent's row remembers when it acknowledged its last 16 changes.
 pub const STEPS_MAX: usize = 16;
@@ -31,6 +31,8 @@ pub struct TicketRow {
     pub peers: bool,
     /// Whether an administrator has withdrawn the ticket.
     pub withdrawn: bool,
+    /// The groups of the agents' host keys. Without groups, the ticket registers no host key.
+    pub groups: Groups,
 }
 
 /// The record of an agent, which never changes. The records of one ticket form a subtree.

@@ -11,7 +11,7 @@ use cybermesh_proto::state_proof::{scope_of, subtree_of};
 use cybermesh_proto::{Digest, Epoch, Height, ItemId, Kid};
 use smallvec::SmallVec;
 
-use super::{Account, Effect, Origin, Rule as _, RuleRow, Space, TicketRow};
+use super::{Account, AgentRow, Effect, HostRow, Origin, Rule as _, RuleRow, Space, TicketRow};
 use crate::policy::PolicyId;
 use crate::subject::{Kind, Subject};
 
@@ -178,7 +178,7 @@ pub fn marks(producer: ProducerId<'_>, stream: u32, group: u64) -> Key {
     in_stream(Space::Marks, producer, stream, &group.to_be_bytes())
 }
 
-/// Returns the key of a subject's row in a tenant.
+/// Returns the key of a subject's row in a tenant, on a host or in a fleet.
 #[must_use]
 pub fn score(scope: &str, subject: &Subject) -> Key {
     inline_score(scope, subject).to_vec()
@@ -391,6 +391,46 @@ pub fn covering(subject: &Subject) -> Vec<Subject> {
 #[must_use]
 pub fn scope(path: &str) -> Key {
     scoped(Space::Scopes, tenant_of(path), &[path.as_bytes()])
+}
+
+/// Returns the key of the host of a host key's owner.
+#[must_use]
+pub fn host(tenant: &str, owner: &str) -> Key {
+    scoped(Space::Hosts, tenant, &[owner.as_bytes()])
+}
+
+impl AgentRow {
+    /// Returns the key of the row that names the agent's host key, if it has one.
+    #[must_use]
+    pub fn host_row_key(&self) -> Key {
+        let owner = HostRow::owner(&self.peer.kid);
+        host(tenant_of(self.peer.path.as_str()), owner.as_str())
+    }
+}
+
+/// Returns the scope of the subject rows in which a tenant's host keys count together. No path has
+/// this name.
+#[must_use]
+pub fn fleet_scope(tenant: &str) -> String {
+    format!("{tenant}/*")
+}
+
+/// Returns the range of the hosts that have active, or else pending, rules about a subject. The
+/// key of a host is the start of the range, followed by the host's path.
+#[must_use]
+pub fn host_rules(tenant: &str, subject: &Subject, is_pending: bool) -> Bounds {
+    let bound = |end| about(Space::HostRules, tenant, subject, &[0, end]);
+    if is_pending {
+        (bound(1), bound(2))
+    } else {
+        (bound(0), bound(1))
+    }
+}
+
+/// Returns the key of the hosts that block a subject.
+#[must_use]
+pub fn blocking_hosts(tenant: &str, subject: &Subject) -> Key {
+    about(Space::BlockingHosts, tenant, subject, &[])
 }
 
 /// Returns the key of a ticket.

@@ -7,6 +7,7 @@
 mod access;
 mod agent;
 mod frozen_rule;
+mod host;
 pub mod keys;
 mod limits;
 mod log;
@@ -23,6 +24,10 @@ pub use agent::{
 };
 pub use cybermesh_proto::genesis::Groups;
 pub use frozen_rule::{Effect, FrozenRule, RULE_BYTES_MAX, Rule};
+pub use host::{
+    BlockingHosts, HOST_RULES_MAX, HOST_RULES_RESERVED, HOST_SOURCES_MAX, HOST_SUBJECT_BYTES_MAX,
+    HOST_SUBJECTS_MAX, HOSTS_NAMED_MAX, HostRow, HostRules,
+};
 pub use keys::{Key, ProducerId};
 pub use limits::{Budget, Conduct, Pool, Room, Slots, Used};
 pub use log::{Heads, LogRow, Logs, RecentRoots, Reported};
@@ -33,12 +38,12 @@ pub use registry::{
     Tenant, Terms, ValidatorQuarantine,
 };
 pub use rule::{
-    Cause, Due, Held, ListName, Marker, Offer, Origin, PendingRule, RuleAction, RuleCounts,
-    RuleRow, SCOPES_MAX, ScopeRow,
+    CAUSE_KEYS_MAX, Cause, Due, Held, ListName, Marker, Offer, Origin, PendingRule, RuleAction,
+    RuleCounts, RuleRow, SCOPES_MAX, ScopeRow,
 };
 pub use stream::{
     CHUNK_SEQS, Chunk, FIRST_RESERVED_STREAM, GROUP_SEQS, GROUPS_KEPT, Marks, STREAMS_MAX, Stream,
-    USERS_MAX,
+    StreamLimits, USERS_MAX,
 };
 
 use cybermesh_proto::wire::{Wire, decode_canonical, encode_canonical};
@@ -139,6 +144,12 @@ numbered! {
         SourceCounts = 44 "source counts",
         /// The bitmaps of used sequence numbers.
         Chunks = 45 "chunks",
+        /// The host of each host key, by the key's owner.
+        Hosts = 46 "hosts",
+        /// The number of each host's rules about a subject.
+        HostRules = 47 "host rules",
+        /// The hosts that block a subject by their own rules.
+        BlockingHosts = 48 "blocking hosts",
     }
 }
 

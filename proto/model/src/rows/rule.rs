@@ -19,7 +19,7 @@ use crate::subject::Subject;
 /// The maximum number of events that a rule cites.
 pub const RESTS_ON_MAX: usize = 16;
 /// A cause names the keys of up to 100 counts, 8 entries and the event.
-const KEYS_MAX: usize = 109;
+pub const CAUSE_KEYS_MAX: usize = 109;
 
 /// A tenant has rules for at most 10,000 paths, because a join and a list of all rules need a
 /// request for each.
@@ -169,7 +169,7 @@ pub struct Cause {
     /// The number of events that the clause has cited. An approval adds its own event after them.
     pub cited: u8,
     /// The key of each of these events, in the same order, and then the keys of the other counts.
-    pub keys: List<Kid, KEYS_MAX>,
+    pub keys: List<Kid, CAUSE_KEYS_MAX>,
     /// The key whose budget and room the rule takes, unless the clause has counted offers.
     pub payer: Option<Kid>,
     /// The tenants whose offers the clause has counted, ascending.
@@ -196,6 +196,12 @@ impl RuleRow {
             .as_ref()
             .filter(|_| self.origin == Origin::Policy)?
             .payer
+    }
+
+    /// Returns whether a clause has made the rule for one host, from that host's own findings.
+    #[must_use]
+    pub fn is_host_rule(&self) -> bool {
+        self.origin == Origin::Policy && self.scope.as_str().contains('/')
     }
 
     /// Returns the tenants whose offers have caused the rule.
@@ -274,7 +280,7 @@ pub struct RuleCounts {
     /// The rules and pending rules that operators requested for the tenant and its paths, without
     /// kill switches.
     pub requested: u64,
-    /// The paths that have rules.
+    /// The paths that have other rules than host rules.
     pub scopes: u64,
     /// The entries of deny lists, including the pending ones.
     pub denied: Pool,
@@ -284,6 +290,10 @@ pub struct RuleCounts {
     pub shared: Pool,
     /// The pending shared rules.
     pub shared_pending: Pool,
+    /// The host rules, including the pending ones.
+    pub host_rules: u64,
+    /// The agents that have a host key.
+    pub hosts: u64,
 }
 
 /// A path below a tenant that has rules.
@@ -291,8 +301,10 @@ pub struct RuleCounts {
 pub struct ScopeRow {
     /// The path.
     pub scope: Scope,
-    /// The number of its rules.
+    /// The number of its active rules, without the host rules.
     pub rules: u64,
+    /// The number of its host rules, including the pending ones.
+    pub host_rules: u64,
 }
 
 /// An entry of the expiry queue.

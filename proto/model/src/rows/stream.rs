@@ -28,6 +28,26 @@ pub const USERS_MAX: usize = 32;
 /// The maximum number of conflicting events recorded in a group: two for each sequence number.
 pub const OTHERS_MAX: usize = 64;
 
+/// The limits of one key's streams.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct StreamLimits {
+    /// The number of streams.
+    pub streams: u16,
+    /// The groups whose marks each stream stores.
+    pub groups: u64,
+    /// The bitmaps of each stream.
+    pub chunks: u64,
+}
+
+impl StreamLimits {
+    /// The limits of a host key, whose streams then take some 80 KB.
+    pub const HOST: Self = Self {
+        streams: super::HOST_SOURCES_MAX,
+        groups: 32,
+        chunks: 16,
+    };
+}
+
 /// The marks of the events seen for 32 consecutive sequence numbers. A mark is the first four bytes
 /// of an event id.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]

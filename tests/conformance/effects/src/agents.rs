@@ -64,6 +64,27 @@ impl TestChain {
         )
     }
 
+    /// Returns the unsigned event by which `ticket` enrols `key` and the host key `host`.
+    #[must_use]
+    pub fn host_enrolment(
+        &self,
+        ticket: &str,
+        key: &str,
+        host: &str,
+        path: &str,
+        now_ms: u64,
+    ) -> Event {
+        let [agent, host] = [key, host].map(|name| ZeroSigner(key_list(name)));
+        agents::host_enrolment(
+            &self.trusted,
+            kid(ticket),
+            (&agent, Some(&host)),
+            path,
+            &[],
+            now_ms,
+        )
+    }
+
     /// Returns the unsigned acknowledgement of `key`.
     #[must_use]
     pub fn acknowledgement(

@@ -9,6 +9,7 @@ use cybermesh_proto::Kid;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::keys::Algorithm;
 use cybermesh_proto::message::pb::event::v1::Event;
+use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::wire::Text;
 use serde_json::json;
 
@@ -134,6 +135,7 @@ impl Campaigns {
     /// The analyst refutes events that rules and pending rules cite.
     fn refute(&mut self, rng: &mut Rng, fixture: &TestChain) -> Vec<Step> {
         let mut rules = caused_rules(fixture);
+        rules.retain(|rule| rule.scope.as_str() == TENANT);
         rng.shuffle(&mut rules);
         let mut steps = Vec::new();
         for rule in rules.iter().take(14) {
@@ -235,8 +237,9 @@ fn detector(position: usize, since_ms: u64) -> Account {
     account
 }
 
-/// Returns the tenant's rules and pending rules that a clause caused, and that cite an event.
-fn caused_rules(fixture: &TestChain) -> Vec<RuleRow> {
+/// Returns the rules and pending rules of the tenant and its paths that a clause caused, and that
+/// cite an event.
+pub(crate) fn caused_rules(fixture: &TestChain) -> Vec<RuleRow> {
     let mut rules: Vec<RuleRow> = fixture
         .rows(Space::Rules)
         .iter()
@@ -246,7 +249,9 @@ fn caused_rules(fixture: &TestChain) -> Vec<RuleRow> {
         rules.push(decode::<PendingRule>(&key, &value).unwrap().rule);
     }
     rules.retain(|rule| {
-        rule.cause.is_some() && !rule.rests_on.is_empty() && rule.scope.as_str() == TENANT
+        rule.cause.is_some()
+            && !rule.rests_on.is_empty()
+            && tenant_of(rule.scope.as_str()) == TENANT
     });
     rules
 }

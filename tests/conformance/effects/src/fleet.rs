@@ -1,16 +1,19 @@
 //! The tickets, agents and sources of a [random scenario](crate::scenario). Agents enrol,
 //! acknowledge, fall silent and are removed, and some of their events are hostile.
 
-use cybermesh_fixtures::agents::{enforcement, issue_ticket, remove_agent, withdraw_ticket};
+use cybermesh_fixtures::agents::{
+    enforcement, issue_ticket, remove_agent, with_groups, withdraw_ticket,
+};
 use cybermesh_fixtures::fake::key_list;
 use cybermesh_fixtures::rng::Rng;
 use cybermesh_model::rows::{AgentRow, keys};
 use cybermesh_proto::Height;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
-use cybermesh_proto::message::pb::event::v1::{Event, SourceReport};
+use cybermesh_proto::message::pb::event::v1::{Enrolment, Event, SourceReport};
 use cybermesh_proto::message::{AGENT_PAYLOAD_TYPE, Enforcement, EnforcementFailure};
 use cybermesh_proto::wire::{List, Text};
+use prost::Message as _;
 
 use crate::accounts::Account;
 use crate::agents::{kid, signed_by};
@@ -103,7 +106,7 @@ impl Fleet {
                 scope: scope.into(),
             });
         }
-        action
+        with_groups(action, &["edge", "sshd"][..rng.index(3)])
     }
 
     fn enrol(&mut self, rng: &mut Rng, chain: &TestChain, now_ms: u64) -> Item {
@@ -128,7 +131,19 @@ impl Fleet {
             2 => agent.key.clone_from(&ticket.key),
             _ => {}
         }
-        let event = chain.enrolment(&ticket.key, &agent.key, &agent.scope, now_ms);
+        let event = if rng.once_in(3) {
+            let host = match rng.below(8) {
+                0 => agent.key.clone(),
+                1 => ticket.key.clone(),
+                _ => format!("host-{}", self.agents.len()),
+            };
+            spoil_host_key(
+                rng,
+                chain.host_enrolment(&ticket.key, &agent.key, &host, &agent.scope, now_ms),
+            )
+        } else {
+            chain.enrolment(&ticket.key, &agent.key, &agent.scope, now_ms)
+        };
         self.agents.push(agent);
         signed_by(&ticket.key, &spoil(rng, event))
     }
@@ -254,6 +269,19 @@ pub fn failure(kind: &str, value: &str) -> EnforcementFailure {
 
 fn recent(rng: &mut Rng, all: &[Named], count: usize) -> Named {
     rng.pick(&all[all.len().saturating_sub(count)..]).clone()
+}
+
+/// Sometimes makes the host key of an enrolment, or its signatures, invalid.
+fn spoil_host_key(rng: &mut Rng, event: Event) -> Event {
+    let mut enrolment = Enrolment::decode(&event.payload[..]).unwrap();
+    match rng.below(16) {
+        0 => enrolment.host_key_list.clear(),
+        1 => enrolment.host_key_list.truncate(40),
+        2 => enrolment.host_signatures.truncate(1),
+        3 => enrolment.host_signatures.clone_from(&enrolment.signatures),
+        _ => {}
+    }
+    with_payload(event, AGENT_PAYLOAD_TYPE, enrolment.encode_to_vec())
 }
 
 /// Sometimes makes one field of an event invalid.

@@ -21,6 +21,7 @@ pub mod fleet;
 #[cfg(test)]
 mod fuzz;
 pub mod golden;
+mod hosts;
 pub mod items;
 pub mod load;
 mod partners;

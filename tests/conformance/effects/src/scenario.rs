@@ -1,5 +1,5 @@
 //! A seeded random scenario with valid and hostile events, bundles, replays, gaps, verdicts, rules,
-//! attacks, agents, campaigns, lists, partners, policies, log reports and governance changes.
+//! attacks, agents, hosts, campaigns, lists, partners, policies, log reports and governance changes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -25,6 +25,7 @@ use crate::bundling;
 use crate::campaigns::Campaigns;
 use crate::chain::{BEGIN_MS, Setup, TestChain, genesis};
 use crate::fleet::{Fleet, Step};
+use crate::hosts::Hosts;
 use crate::items::{event, governance, signed_with_byte, with_verdict};
 use crate::partners::Partners;
 use crate::random_policy::{Authors, describe, groups};
@@ -51,6 +52,7 @@ pub struct Scenario {
     attack: Attack,
     campaigns: Campaigns,
     partners: Partners,
+    hosts: Hosts,
     /// The authors of the policies, who keep their files.
     pub authors: Authors,
     /// The time of the next block, in ms.
@@ -118,10 +120,12 @@ impl Scenario {
         ];
         let campaigns = Campaigns::new(accounts[INSIDER].kid());
         let partners = Partners::new(seed);
+        let hosts = Hosts::new(seed);
         let registered = [
             accounts.clone(),
             campaigns.accounts.clone(),
             partners.accounts.clone(),
+            vec![hosts.operator.clone()],
         ]
         .concat();
         let setup = Setup {
@@ -142,6 +146,7 @@ impl Scenario {
             attack: Attack::new(&mut rng, DETECTORS, accounts[INSIDER].kid()),
             campaigns,
             partners,
+            hosts,
             authors: Authors::default(),
             rng,
             releases: Rng::new(!seed),
@@ -183,6 +188,7 @@ impl Scenario {
         };
         let mut steps = self.campaigns.steps(&mut self.rng, fixture, self.now_ms);
         steps.extend(self.partners.steps(fixture, &mut self.authors, self.now_ms));
+        steps.extend(self.hosts.steps(fixture, &mut self.authors, self.now_ms));
         for step in steps {
             items.push(self.item_of(fixture, step));
         }

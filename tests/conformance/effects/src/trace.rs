@@ -242,7 +242,7 @@ fn action(action: &Action, authors: &Authors) -> Value {
             json!({
                 "action": "issue_ticket", "kid": key_list.kid().to_string(), "key_list": hex::encode(&ticket.key_list),
                 "algorithms": algorithms(&key_list), "scope": ticket.scope, "count": ticket.count,
-                "expires_at_ms": ticket.expires_at_ms, "peers": ticket.peers,
+                "expires_at_ms": ticket.expires_at_ms, "peers": ticket.peers, "groups": ticket.groups,
             })
         }
         Action::WithdrawTicket(ticket) => {

@@ -44,6 +44,9 @@ def envelope_rules(event):
 def _enrolment_rules(enrolment):
     names = [attribute.name for attribute in enrolment.attributes]
     as_code(REQUEST, decode_canonical, KeyList, enrolment.key_list)
+    if enrolment.host_key_list:
+        as_code(REQUEST, decode_canonical, KeyList, enrolment.host_key_list)
+    yield "host_signatures", bool(enrolment.host_key_list) or not enrolment.host_signatures
     yield "attributes", len(names) <= ATTRIBUTES_MAX and ascending(names) and all(map(_is_word, names))
     yield "attributes", all(value_is_valid(attribute.value) for attribute in enrolment.attributes)
 

@@ -23,6 +23,7 @@ from .rules import (
     WITHOUT_CONDUCT,
     Rule,
     is_entry,
+    is_host_rule,
     pending_key,
     row_key,
     rule_key,
@@ -63,7 +64,8 @@ class Answer(NamedTuple):
 
 def ask(state, name, policy, rule: Rule, held, holders: bytes, now: int) -> Answer:
     """Makes a rule, keeps it pending or leaves it out. `held` is the policy's own reason to keep it pending, or None."""
-    standing = state.rules.active.get(rule_key(name, rule.cause.origin(), rule.scope, rule.action))
+    key = rule_key(name, rule.cause.origin(), rule.scope, rule.action)
+    standing = state.rules.active.get(key)
     site = site_of(name)
     of_site = [_budget_key(rule, holders, site[1])] if site else []
     of_family = [_budget_key(rule, holders, family_of(name))]
@@ -71,12 +73,12 @@ def ask(state, name, policy, rule: Rule, held, holders: bytes, now: int) -> Answ
         return store(state, name, policy, rule, held, [], now)
     if standing is not None and standing.expires_ms >= rule.expires_ms:
         return Answer()
-    if standing is not None and standing.cause.payers() == rule.cause.payers():
+    if standing is not None and (is_host_rule(key) or standing.cause.payers() == rule.cause.payers()):
         return store(state, name, policy, rule, None, [], now)
     if is_wildcard(name) or is_wider(name, 24, 64):
         return store(state, name, policy, rule, HELD_TOO_WIDE, [], now)
     if _spent(state, of_site, now) >= max(1, min(SITE_BLOCKS_MAX, policy.max_blocks // 4)):
-        widest = name if rule.cause.partners or state.policies.spares(rule.scope, site) else site
+        widest = name if rule.cause.partners or state.policies.spares(tenant_of(rule.scope), site) else site
         return store(state, widest, policy, rule, HELD_CROWDED, [], now)
     if _spent(state, of_family, now) >= policy.max_blocks:
         return store(state, name, policy, rule, HELD_TOO_MANY, of_site, now)
@@ -85,7 +87,7 @@ def ask(state, name, policy, rule: Rule, held, holders: bytes, now: int) -> Answ
 
 def _budget_key(rule: Rule, holders: bytes, part: str) -> bytes:
     name = "/".join(rule.cause.policy).encode() + b"\0" + part.encode() + b"\0" + holders
-    return key_of(BUDGETS_SPACE, rule.scope, name)
+    return key_of(BUDGETS_SPACE, tenant_of(rule.scope), name)
 
 
 def _spent(state, budgets: list, now: int) -> int:
@@ -94,7 +96,7 @@ def _spent(state, budgets: list, now: int) -> int:
 
 def store(state, name, policy, rule: Rule, held, budgets: list, now: int) -> Answer:
     """Stores an automatic rule or pending rule if it has room, and then charges these budgets."""
-    rules = state.rules
+    rules, tenant = state.rules, tenant_of(rule.scope)
     key = rule_key(name, rule.cause.origin(), rule.scope, rule.action)
     waiting = pending_key(key, rule)
     if (
@@ -109,14 +111,12 @@ def store(state, name, policy, rule: Rule, held, budgets: list, now: int) -> Ans
         return Answer()
     if held == HELD_PROPOSAL and waiting in rules.pending:
         return Answer()
-    most = state.parameters["rules_max"]
-    if key[2] != SHARED and held not in (None, *LIMITS):
-        most = -(-most // 2)
-    if not rules.has_room(key if held is None else waiting, rule.cause, most):
-        rules.left_out.add((rule.scope, name))
+    if not _has_room(state, key if held is None else waiting, rule, held):
+        rules.left_out.add((tenant, name))
+        state.reached["host rules without room"] += is_host_rule(key)
         return Answer(is_held_back=True)
 
-    activity = state.activity_of(rule.scope, policy)
+    activity = state.activity_of(tenant, policy)
     if held is None:
         if waiting in rules.pending:
             rules.end(waiting)
@@ -129,9 +129,19 @@ def store(state, name, policy, rule: Rule, held, budgets: list, now: int) -> Ans
         rules.propose(waiting, rule, held, now)
         activity.too_wide += held == HELD_TOO_WIDE
         activity.too_many += held in (HELD_TOO_MANY, HELD_CROWDED)
+    state.reached["host rules" if held is None else "pending host rules"] += is_host_rule(key)
     for budget in budgets:
         state.budgets.setdefault(budget, new_budget()).add(now, now)
     return Answer(held in LIMITS, held not in WITHOUT_CONDUCT)
+
+
+def _has_room(state, key, rule: Rule, held) -> bool:
+    most = state.parameters["rules_max"]
+    if is_host_rule(key):
+        return state.rules.host_has_room(key, most)
+    if key[2] != SHARED and held not in (None, *LIMITS):
+        most = -(-most // 2)
+    return state.rules.has_room(key, rule.cause, most)
 
 
 def review(state, now: int) -> None:
@@ -158,6 +168,7 @@ def _review_rule(state, key, now: int) -> None:
     if reason is not None:
         take_back(state, key, now) if reason == "stolen" else state.rules.end(key)
         state.reached[f"reviewed as {reason}"] += 1
+        state.reached[f"host rules reviewed as {reason}"] += is_host_rule(key)
     elif key[2] == SHARED:
         offers.queue(state, [key[3]], key[:2], now)
 

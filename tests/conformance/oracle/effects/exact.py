@@ -1,6 +1,6 @@
 """The exact rows about subjects, keys, rules, policies, agents and reports (`docs/spec/state.md`)."""
 
-from collections import Counter
+from collections import Counter, defaultdict
 from hashlib import sha256
 from struct import pack
 
@@ -9,6 +9,7 @@ from cybermesh.keys import ED25519
 from .access import tenant_of
 from .commands import markers_of
 from .encoding import encode, key_of
+from .fleet import HOSTS_SPACE, host_row_key
 from .offers import OFFERS_SPACE
 from .rules import row_key
 from .silence import REACHABILITY
@@ -53,23 +54,28 @@ SPACES = (
 )
 SOURCES, SOURCE_COUNTS = 43, 44
 SPACES += SOURCES, SOURCE_COUNTS, REPORTED, CONDUCT, SUBJECTS, MARKERS, BUDGETS, OFFERS_SPACE
+HOST_RULES, BLOCKING_HOSTS = 47, 48
+SPACES += HOSTS_SPACE, HOST_RULES, BLOCKING_HOSTS
+HOSTS_NAMED_MAX = 32
 
 
 def exact_rows(state) -> dict:
     """Returns all rows of `SPACES`."""
     rules, fleet = state.rules, state.fleet
-    rows = _expiring_rows(state) | _policy_rows(state) | _conduct_rows(state)
+    rows = _expiring_rows(state) | _policy_rows(state) | _conduct_rows(state) | _host_rows(state)
     rows |= {subject_key(key): _subject_row(subject) for key, subject in state.subjects.items()}
     for tenant in state.tenants():
-        paths = rules.paths(tenant)
+        paths, on_hosts = rules.paths(tenant), Counter(key[3] for key in rules.of_hosts(tenant))
+        hosts = sum(tenant_of(path) == tenant for path in filter(fleet.host_key_at, fleet.agents))
         counts = rules.room(tenant), rules.requested(tenant), len(paths)
         pools = [rules.listed(tenant, action) for action in ("deny", "allow")]
         pools += [rules.shared(tenant, is_pending) for is_pending in (False, True)]
         rows[key_of(COUNTS, tenant)] = encode(
-            [*counts, *((total, sorted(each.items())) for total, each in pools)]
+            [*counts, *((total, sorted(each.items())) for total, each in pools), on_hosts.total(), hosts]
         )
         rows |= {
-            key_of(SCOPES, tenant, path.encode()): encode([path, count]) for path, count in paths.items()
+            key_of(SCOPES, tenant, path.encode()): encode([path, paths[path], on_hosts[path]])
+            for path in paths + on_hosts
         }
     for kid, ticket in fleet.tickets.items():
         fields = (
@@ -80,6 +86,7 @@ def exact_rows(state) -> dict:
             ticket.expires_ms,
             ticket.peers,
             ticket.withdrawn,
+            ticket.groups,
         )
         rows[key_of(TICKETS, tenant_of(ticket.scope), kid)] = encode(fields)
     for path, agent in fleet.agents.items():
@@ -100,6 +107,23 @@ def exact_rows(state) -> dict:
         rows[key_of(AGENT_DUE, "*", at_ms.to_bytes(8, "big") + path.encode())] = encode([at_ms, path])
     if clock.set_ms is not None:
         rows[key_of(AGENT_CLOCK, "*")] = encode([clock.now_ms, clock.set_ms, clock.next_ms])
+    return rows
+
+
+def _host_rows(state) -> dict:
+    rows = {host_row_key(key): encode([key.host, key.kid]) for key in state.keys.values() if key.host}
+    for tenant in state.tenants():
+        blocking = defaultdict(list)
+        counts = Counter(("\0".join(key[:2]), len(key) > 5, key[3]) for key in state.rules.of_hosts(tenant))
+        for (name, is_pending, path), count in sorted(counts.items()):
+            key = key_of(HOST_RULES, tenant, name.encode() + bytes([0, is_pending]) + path.encode())
+            rows[key] = encode([path, count])
+            if not is_pending:
+                blocking[name].append(path)
+        for name, paths in blocking.items():
+            rows[key_of(BLOCKING_HOSTS, tenant, name.encode())] = encode(
+                [len(paths), paths[:HOSTS_NAMED_MAX]]
+            )
     return rows
 
 

@@ -1,6 +1,6 @@
 """Passes a finding or evidence through the policies (section 11), and weighs a finding (section 4)."""
 
-from . import counting
+from . import counting, hosts
 from .parameters import BP_SCALE, UNIT_OF_WEIGHT
 from .policies import ENABLED
 from .rules import PROPOSAL
@@ -31,7 +31,7 @@ def apply_finding(state, event, key, name, facts, now: int):
         conduct = state.conduct[key.kid].bp(now)
         state.reached["events with a lowered conduct"] += conduct < BP_SCALE
         is_proposal = event.type == PROPOSAL
-        if is_heard and not is_evidence(event.type) and not _is_ignored(event, clauses, facts):
+        if is_heard and not is_evidence(event.type) and not _is_ignored(event, key, clauses, facts):
             _weigh(state, subject, event, key.standing_bp * conduct // BP_SCALE, now)
 
         producers = len(subject.counting(now, state.parameters))
@@ -41,20 +41,25 @@ def apply_finding(state, event, key, name, facts, now: int):
             if not clause.matches(facts):
                 continue
             state.activity_of(event.tenant, policy).add_match(policy, clause)
-            is_skipped = clause.reads_score() and _is_ignored(event, clauses, facts)
+            is_skipped = clause.reads_score() and _is_ignored(event, key, clauses, facts)
             if is_proposal and clause.action != "propose":
                 state.reached["clauses that skip a proposal"] += clause.action in ("block", "quarantine")
                 continue
             if is_heard and not is_skipped and _counts(state, event.tenant, name, policy, clause):
                 match = counting.Match(event, name, facts, policy, clause, facts.value(policy.propose_if))
-                cited_keys.update(counting.count(state, subject, match, now))
+                if key.host is None:
+                    cited_keys.update(counting.count(state, subject, match, now).cited_keys)
+                else:
+                    hosts.count(state, subject, match, now)
     for kid in cited_keys:
         state.conduct[kid].rules.add(now, now)
     return None
 
 
-def _is_ignored(event, clauses: list, facts) -> bool:
-    return event.type == PROPOSAL or _first_match(clauses, "ignore", facts) is not None
+def _is_ignored(event, key, clauses: list, facts) -> bool:
+    return (
+        event.type == PROPOSAL or key.host is not None or _first_match(clauses, "ignore", facts) is not None
+    )
 
 
 def _first_match(clauses: list, action: str, facts):

@@ -24,6 +24,8 @@ class Key:
     stolen: bool = False
     # Whether the key has the role `agent`, like the keys of tickets and agents.
     of_agent: bool = False
+    # The path of the agent, if the key has the role `host`.
+    host: str | None = None
 
     def demands(self) -> set:
         """The algorithms that an event has to be signed with."""

@@ -3,6 +3,7 @@
 NS_PER_MS = 1_000_000
 FREE_AT_MAX = (1 << 63) - 1
 HOUR_MS = 3_600_000
+HOST_RATE = 1_048_576, 60_000
 REMEDIES = ("Rule.Lift.v1", "Rule.Suspend.v1")
 
 
@@ -15,10 +16,9 @@ def charge(state, event, facts, size: int, is_command: bool, now: int) -> None:
     """Charges an event to the first matching quota for its producer, to the first for its tenant, and to the default."""
     if event.type in REMEDIES:
         return
-    needs_default = True
-    quotas = [
-        (one, *entry) for one in state.policies.enabled(event.tenant) for entry in enumerate(one.quotas)
-    ]
+    needs_default, is_host = True, state.keys[event.producer].host is not None
+    policies = [] if is_host else state.policies.enabled(event.tenant)
+    quotas = [(one, *entry) for one in policies for entry in enumerate(one.quotas)]
     for per, kid in (("producer", event.producer), ("tenant", None)):
         matching = (entry for entry in quotas if entry[2].per == per and facts.value(entry[2].condition))
         policy, position, quota = next(matching, (None, None, None))
@@ -33,10 +33,8 @@ def charge(state, event, facts, size: int, is_command: bool, now: int) -> None:
     if needs_default:
         account = default_account(event.tenant, event.producer)
         _, meter = state.usage.get(account, (None, None))
-        state.usage[account] = (
-            None,
-            _charged(meter, (state.parameters["key_bytes_per_hour"], HOUR_MS), size, now),
-        )
+        rate = HOST_RATE if is_host else (state.parameters["key_bytes_per_hour"], HOUR_MS)
+        state.usage[account] = None, _charged(meter, rate, size, now)
 
 
 def _charged(meter, rate, amount: int, now: int):

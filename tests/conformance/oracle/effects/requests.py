@@ -23,12 +23,14 @@ from .rules import (
     SUSPEND,
     Rule,
     is_entry,
+    is_host_rule,
     pending_key,
     row_key,
     rule_key,
 )
-from .scores import Subject
+from .scores import Subject, fleet_scope
 from .subjects import RULED, of_attacker
+from .verdicts import drop_fleet_counts
 
 MEDIA_TYPE = "application/vnd.cybermesh.rule.v1+protobuf"
 REQUEST_BYTES_MAX = 1_024
@@ -170,6 +172,8 @@ def _lift(state, target, now: int, only_automatic=False) -> bool:
     rules, name, (scope, action) = state.rules, target[:2], target[3:]
     origins = AUTOMATIC if only_automatic else (REQUESTED, *AUTOMATIC)
     ended = [key for key in rules.of_target(name, scope, action) if key[2] in origins]
+    if action in BLOCKING:
+        ended += rules.below(name, scope, [action])
     was_offered = action == "deny" and offers.withdraw(state, scope, name, now)
     if not ended and not was_offered:
         return False
@@ -177,11 +181,27 @@ def _lift(state, target, now: int, only_automatic=False) -> bool:
     for key in ended:
         rules.end(key)
     state.reached["lifts of automatic rules"] += any(key[2] != REQUESTED for key in ended)
-    if action in BLOCKING and "/" not in scope and scope != ALL_TENANTS:
-        with state.edit(scope, name, now, is_change=True) as subject:
+    level = "a host" if state.fleet.host_key_at(scope) else "a group" if "/" in scope else "a tenant"
+    state.reached[f"lifts of host rules for {level}"] += any(map(is_host_rule, ended))
+    if action in BLOCKING and scope != ALL_TENANTS:
+        _start_afresh(state, name, scope, {key[3] for key in ended}, now)
+    return True
+
+
+def _start_afresh(state, name, scope: str, lifted: set, now: int) -> None:
+    """Clears a subject's rows after a lift for `scope`, which has ended rules of the scopes `lifted`."""
+    host_keys = list(filter(None, map(state.fleet.host_key_at, lifted)))
+    cleared = [key.host for key in host_keys]
+    if "/" in scope:
+        drop_fleet_counts(state, tenant_of(scope), name, [key.kid for key in host_keys], now)
+    else:
+        cleared.append(scope)
+        with state.edit(fleet_scope(scope), name, now) as subject:
+            subject.counters = {}
+    for row_scope in cleared:
+        with state.edit(row_scope, name, now, is_change=True) as subject:
             subject.entries, subject.counters, subject.counts_from_ms = [], {}, now
             subject.is_restricted = False
-    return True
 
 
 def _approve(state, target, event, approver, wanted: bytes, now: int):

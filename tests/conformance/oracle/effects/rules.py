@@ -16,6 +16,7 @@ from .protection import family_of
 
 PATHS_MAX = 10_000
 LISTS_MAX = 32
+HOST_RULES_MAX, HOST_RULES_RESERVED = 2_048, 128
 PENDING_MS = 86_400_000
 SUSPEND = "suspend"
 BLOCKING = ("deny", "quarantine")
@@ -130,6 +131,15 @@ class Rules:
             (key for key in self.all_keys() if key[:2] == name and key[3:5] == (scope, action)), key=row_key
         )
 
+    def of_hosts(self, scope: str) -> list:
+        """Returns the keys of the host rules on the hosts below a scope."""
+        return [key for key in self.all_keys() if is_host_rule(key) and key[3].startswith(scope + "/")]
+
+    def below(self, name, scope: str, actions) -> list:
+        """Returns the keys of a subject's host rules below a scope, in the order in which they end."""
+        keys = [key for key in self.of_hosts(scope) if key[:2] == name and key[4] in actions]
+        return sorted(keys, key=lambda key: (key[3], ACTIONS[key[4]], row_key(key)))
+
     def in_quarantine(self, kid: bytes) -> bool:
         """Returns whether a key is in quarantine."""
         return self.quarantined.get(kid, False)
@@ -178,9 +188,24 @@ class Rules:
         used = zip(limits, self.room(key[3])[is_pending], self.room(key[3], cause.payer)[is_pending])
         return all(by_tenant < limit and by_payer < limit - limit // 4 for limit, by_tenant, by_payer in used)
 
+    def host_has_room(self, key, rules_max: int) -> bool:
+        """Returns whether a host rule fits the limits of its tenant and its host."""
+        if key in self.active or key in self.pending:
+            return True
+        is_pending, limits = len(key) > 5, [rules_max, min(HOST_RULES_MAX, rules_max - rules_max // 4)]
+        if is_pending:
+            limits = [-(-limit // 2) for limit in limits]
+        elif family_of(key[:2]) == "ipv6":
+            limits = [limit - limit // 4 for limit in limits]
+        hosts = [other[3] for other in self.of_hosts(tenant_of(key[3]))]
+        is_reserved = not is_pending and hosts.count(key[3]) < HOST_RULES_RESERVED
+        return (is_reserved or len(hosts) < limits[0]) and hosts.count(key[3]) < limits[1]
+
     def paths(self, tenant: str) -> Counter:
-        """Returns the number of rules of each path below a tenant."""
-        return Counter(key[3] for key in self.active if key[3].startswith(tenant + "/"))
+        """Returns the number of rules of each path below a tenant, without host rules."""
+        return Counter(
+            key[3] for key in self.active if key[3].startswith(tenant + "/") and not is_host_rule(key)
+        )
 
     def lacks_room(self, key) -> bool:
         """Returns whether a rule has a new path, and its tenant has too many paths with rules."""
@@ -245,6 +270,11 @@ def _quarter(rules_max: int) -> int:
 def is_entry(key) -> bool:
     """Returns whether a key is that of a list's entry."""
     return key[2].startswith(LIST)
+
+
+def is_host_rule(key) -> bool:
+    """Returns whether a key is that of a host rule, which may be pending."""
+    return key[2] == POLICY and "/" in key[3]
 
 
 def rule_key(name, origin: str, scope: str, action: str):

@@ -88,6 +88,11 @@ class Subject:
             self.published = now, tuple(score for score in projected if score >= BAND)
 
 
+def fleet_scope(tenant: str) -> str:
+    """Returns the scope of a tenant's fleet rows (section 14)."""
+    return f"{tenant}/*"
+
+
 def decayed(weight: int, at_ms: int, now: int, half_life: int) -> int:
     """Returns a weight after decay."""
     age = max(now - at_ms, 0)

@@ -11,7 +11,7 @@ from cybermesh.refusal import Refusal
 from .agent_events import AGENT_EVENT_BYTES_MAX, REQUEST, envelope_rules
 from .silence import ABSENT
 
-SOURCES_MAX, PATH_BYTES_MAX, REPORT_BYTES_MAX = 256, 192, 1_024
+SOURCES_MAX, HOST_SOURCES_MAX, PATH_BYTES_MAX, REPORT_BYTES_MAX = 256, 4, 192, 1_024
 NUMBERS = "read", "filtered", "refused", "dropped", "unread_age_ms"
 SourceReport = CLASSES["cybermesh.event.v1.SourceReport"]
 
@@ -41,7 +41,8 @@ def apply_report(state, key, event, now: int) -> str:
         return refused
     if report.retired and source.reachability == ABSENT:
         return "source.unknown"
-    if not source.last and sum(other.owner == owner for other in silence.sources.values()) >= SOURCES_MAX:
+    most = HOST_SOURCES_MAX if key.host else SOURCES_MAX
+    if not source.last and sum(other.owner == owner for other in silence.sources.values()) >= most:
         return "source.too_many"
 
     *counts, age_ms = (getattr(report, name) for name in NUMBERS)

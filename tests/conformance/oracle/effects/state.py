@@ -9,7 +9,7 @@ from hashlib import sha256
 from cybermesh.event_rules import ENFORCED, ENROL, REPORT
 
 from . import automatic, commands, quotas, shared
-from .access import ALL_TENANTS
+from .access import ALL_TENANTS, tenant_of
 from .conditions import Facts
 from .encoding import key_of
 from .findings import apply_finding, is_evidence
@@ -20,7 +20,7 @@ from .readers import Readers
 from .requests import request
 from .rights import Rights
 from .rules import Rules, row_key
-from .scores import HALVINGS, Subject
+from .scores import HALVINGS, Subject, fleet_scope
 from .silence import earliest
 from .slots import Conduct
 from .sources import apply_report
@@ -44,6 +44,8 @@ EXPIRIES_MAX = 4_096
 CONDUCT_SPACE, SUBJECTS_SPACE = 7, 10
 # The streams of an ended key: the wait for the first, the pause between two, and what each costs of EXPIRIES_MAX.
 STREAMS_GRACE_MS, STREAMS_PAUSE_MS, STREAM_COST = 86_400_000, 10_000, 1_024
+# The subject rows of a host: their number, their bytes, and what their deletion costs of EXPIRIES_MAX.
+HOST_ROWS_MAX, HOST_BYTES_MAX, HOST_COST = 2_048, 1 << 20, 256
 APPLIED, LATE = "event.applied", "event.applied_late"
 
 
@@ -108,7 +110,7 @@ class State:
         self.fleet = Fleet(self)
         self.readers = Readers()
         self.versions = Versions(*versions)
-        # The rows of subjects by (tenant, kind, value).
+        # The rows of subjects by (scope, kind, value). The scope is a tenant, a host or a fleet.
         self.subjects = {}
         self.conduct = defaultdict(Conduct)
         # The markers, the budgets and the offers by the keys of their rows.
@@ -147,9 +149,11 @@ class State:
         due, left = self._due(now), EXPIRIES_MAX
         while due and left > 0:
             at_ms, _, key = due.pop(0)
-            left -= STREAM_COST if key in ended else 1
+            left -= STREAM_COST if key in ended else HOST_COST if key in self.fleet.removed else 1
             if key in ended:
                 self._delete_stream(ended[key], now)
+            elif key in self.fleet.removed:
+                self._delete_host_rows(self.fleet.removed.pop(key)[1])
             elif key in queued:
                 self.queued.remove((at_ms, queued[key]))
                 shared.settle(self, queued[key][0], queued[key][1:], now)
@@ -171,6 +175,11 @@ class State:
             self.usage.pop(quotas.default_account(self.keys[kid].tenant, kid), None)
         self.reached["deleted streams"] += 1
 
+    def _delete_host_rows(self, path: str) -> None:
+        for key in [key for key in self.subjects if key[0] == path]:
+            del self.subjects[key]
+            self.reached["rows of removed hosts"] += 1
+
     def _due(self, now: int) -> list:
         return sorted((at_ms, sha256(key).digest(), key) for at_ms, key in self.expiries() if at_ms <= now)
 
@@ -178,35 +187,47 @@ class State:
         """Ends a block: reviews rules, deletes the old rows of subjects, and publishes scores."""
         self.fleet.silence.end_block()
         automatic.review(self, now)
-        for tenant, changes in Counter(key[0] for key in self.changed).items():
-            self._delete_old_rows(tenant, ROWS_PER_CHANGE * changes, now)
+        for scope, changes in Counter(key[0] for key in self.changed).items():
+            self._delete_old_rows(scope, ROWS_PER_CHANGE * changes, now)
         for key in self.changed & self.subjects.keys():
             self.subjects[key].publish(now, self.parameters["half_life_ms"])
 
-    def _delete_old_rows(self, tenant: str, most: int, now: int) -> None:
-        own = [key for key in self.before if key[0] == tenant]
+    def _limits(self, scope: str) -> tuple:
+        """Returns whose subject rows a scope has, and the limits of their number and their bytes."""
+        rows, size = self.parameters["scores_max"], self.parameters["score_bytes_max"]
+        if scope == tenant_of(scope):
+            return "tenant", rows, size
+        if scope == fleet_scope(tenant_of(scope)):
+            return "fleet", -(-rows // 4), -(-size // 4)
+        return "host", min(rows, HOST_ROWS_MAX), min(size, HOST_BYTES_MAX)
+
+    def _delete_old_rows(self, scope: str, most: int, now: int) -> None:
+        holder, rows_max, bytes_max = self._limits(scope)
+        own = [key for key in self.before if key[0] == scope]
         oldest = sorted(
             (self.before[key].ages_from_ms, sha256(subject_key(key)).digest(), key) for key in own
         )
-        size = bytes_of(self.subjects, tenant)
-        added = max(size - bytes_of(self.before, tenant), 0)
+        size = bytes_of(self.subjects, scope)
+        added = max(size - bytes_of(self.before, scope), 0)
         freed = 0
         for nth, (at_ms, _, key) in enumerate(oldest):
             expired = now - at_ms >= HALVINGS * self.parameters["half_life_ms"]
-            too_many = sum(other[0] == tenant for other in self.subjects) > self.parameters["scores_max"]
-            too_large = size - freed > self.parameters["score_bytes_max"] and freed < 2 * added
+            too_many = sum(other[0] == scope for other in self.subjects) > rows_max
+            too_large = size - freed > bytes_max and freed < 2 * added
             is_due = nth < most and (expired or too_many)
-            if (is_due or too_large) and self.subjects[key] == self.before[key]:
-                freed += bytes_of({key: self.subjects.pop(key)}, tenant)
-                self.evicted += not expired
+            if (is_due or too_large) and self.subjects.get(key) == self.before[key]:
+                freed += bytes_of({key: self.subjects.pop(key)}, scope)
+                self.evicted += not expired and holder != "host"
+                self.reached[f"evicted {holder} rows"] += not expired
 
     def expiries(self) -> list:
-        """Returns the time and the key of each rule, pending rule, marker, budget, offer, ended key and queued receiver."""
+        """Returns the time and the key of each rule, pending rule, marker, budget, offer, ended key, removed host and queued receiver."""
         rules = {row_key(key): rule for key, rule in (self.rules.active | self.rules.pending).items()}
         rows = [
             (row.expires_ms, key) for key, row in (rules | self.markers | self.budgets | self.offers).items()
         ]
         rows += [(at_ms, self._conduct_key(kid)) for kid, at_ms in self.ended.items() if at_ms is not None]
+        rows += [(at_ms, key) for key, (at_ms, _) in self.fleet.removed.items()]
         return rows + [(at_ms, subject_key(key)) for at_ms, key in self.queued]
 
     def due_ms(self):
@@ -214,9 +235,9 @@ class State:
         return earliest(self.fleet.silence.due_ms(), *(at_ms for at_ms, _ in self.expiries()))
 
     @contextmanager
-    def edit(self, tenant: str, name, now: int, is_change: bool = False):
+    def edit(self, scope: str, name, now: int, is_change: bool = False):
         """Yields a copy of a subject's row, and stores the copy if it differs or `is_change` is set."""
-        key = tenant, *name
+        key = scope, *name
         stored = self.subjects.get(key, Subject())
         subject = deepcopy(stored)
         yield subject
@@ -232,6 +253,9 @@ class State:
         self.keys[kid].ended = True
         if stolen:
             self.keys[kid].stolen, self.review_from = True, b""
+            for key in self.keys.values():
+                if key.host and key.owner == f"host-{kid[:16].hex()}":
+                    self.revoke(key.kid, True)
 
     def tenants(self) -> set:
         """Returns `*` and the tenants that have ever had a key or a grant."""
@@ -254,14 +278,16 @@ class State:
         key = self.keys.get(event.producer)
         refused = author_outcome(key, event)
         if refused is not None:
+            self.reached[f"{refused} of hosts"] += key is not None and key.host is not None
             return refused
         if event.type == REPORT:
             return apply_report(self, key, event, now)
         if key.of_agent:
             return self.fleet.apply(event, now)
-        refused, leaves = self.windows.claim(event, now, self.parameters)
+        refused, leaves = self.windows.claim(event, now, self.parameters, key.host is not None)
         self.audit += [(kind, event.producer, event.stream, *rest) for kind, *rest in leaves]
         if refused is not None:
+            self.reached[f"{refused} of hosts"] += key.host is not None
             return refused
         name = normalize(event.entity_kind, event.entity_value)
         facts = Facts(event, key, name)
@@ -297,9 +323,9 @@ def subject_key(key) -> bytes:
     return key_of(SUBJECTS_SPACE, key[0], "\0".join(key[1:]).encode())
 
 
-def bytes_of(subjects: dict, tenant: str) -> int:
-    """Returns the bytes of the keys and values of a tenant's subjects."""
-    return sum(len(subject_key(key)) + row.size() for key, row in subjects.items() if key[0] == tenant)
+def bytes_of(subjects: dict, scope: str) -> int:
+    """Returns the bytes of the keys and values of a scope's subjects."""
+    return sum(len(subject_key(key)) + row.size() for key, row in subjects.items() if key[0] == scope)
 
 
 def author_outcome(key, event: Event):
@@ -309,6 +335,8 @@ def author_outcome(key, event: Event):
     if not key.demands() <= set(event.algorithms):
         return "authn.deny.demand_raised"
     if not key.lists(event.type) and event.type != REPORT:
+        return "authz.deny.type"
+    if key.host and (is_evidence(event.type) or event.type.split(".")[0] in RESERVED):
         return "authz.deny.type"
     if key.tenant != event.tenant:
         return "authz.deny.tenant"

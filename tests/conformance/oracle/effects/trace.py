@@ -168,6 +168,7 @@ def change_fleet(fleet, plain):
         return fleet.withdraw_ticket(kid, take(plain, "with_agents", bool))
     kinds = {"scope": str, "count": int, "expires_at_ms": int, "peers": bool}
     ticket = Ticket(*(take(plain, name, kind) for name, kind in kinds.items()))
+    ticket.groups = take_list(plain, "groups", str)
     return fleet.issue_ticket(kid, take_list(plain, "algorithms", int), ticket)
 
 

@@ -2,11 +2,12 @@
 
 import re
 
+from .access import tenant_of
 from .commands import in_order
 from .offers import offer_key, withdraw
 from .protection import site_of
-from .rules import BLOCKING, HELD_SHADOW, WITHOUT_CONDUCT
-from .scores import Subject
+from .rules import BLOCKING, HELD_SHADOW, WITHOUT_CONDUCT, is_host_rule
+from .scores import Subject, fleet_scope
 
 EVENT_URN = re.compile(r"urn:cybermesh:event:([0-9a-f]{64})\Z")
 CONFIRM, REFUTE, FALSE_POSITIVE = VERDICTS = (
@@ -31,6 +32,7 @@ def _judge(state, event, name, judged: bytes, now: int):
     rules, tenant = state.rules, event.tenant
     names = dict.fromkeys([name, site_of(name) or name])
     keys = [key for about in names for action in BLOCKING for key in rules.of_target(about, tenant, action)]
+    keys += [key for about in names for key in rules.below(about, tenant, BLOCKING)]
     citing = [key for key in keys if judged in rules.rule(key).cited()]
     signers = [
         entry.kid for entry in state.subjects.get((tenant, *name), Subject()).entries if entry.event == judged
@@ -50,11 +52,12 @@ def _judge(state, event, name, judged: bytes, now: int):
     with state.edit(tenant, name, now) as subject:
         subject.entries = [entry for entry in subject.entries if entry.event != judged]
     made_ms = [rules.rule(key).made_ms for key in citing if rules.held(key) not in WITHOUT_CONDUCT]
-    if made_ms:
+    if made_ms and state.keys[signers[0]].host is None:
         state.conduct[signers[0]].refuted.add(made_ms[0], now)
     for key in citing:
         state.reached[f"refuted {'pending' if key in rules.pending else key[2]} rules"] += 1
         state.reached["refuted rules of a /48"] += key[:2] != name
+        state.reached["refuted host rules"] += is_host_rule(key)
         take_back(state, key, now)
     return None
 
@@ -67,12 +70,28 @@ def take_back(state, key, now: int) -> None:
         return
     if held is None and rule.action == "deny":
         withdraw(state, rule.scope, key[:2], now)
-    if (rule.scope, *key[:2]) not in state.subjects:
-        return
-    policy = next(
-        (found for found in state.policies.active(rule.scope) if found.id == rule.cause.policy), None
-    )
-    with state.edit(rule.scope, key[:2], now, is_change=True) as subject:
+    name, tenant = key[:2], tenant_of(rule.scope)
+    has_fleet_row = rule.scope == tenant and (fleet_scope(tenant), *name) in state.subjects
+    if rule.scope != tenant:
+        drop_fleet_counts(state, tenant, name, [rule.cause.payer], now)
+    if has_fleet_row:
+        _forget(state, fleet_scope(tenant), name, rule, held, now)
+        state.reached["fleet rows of rules taken back"] += 1
+    if has_fleet_row or (rule.scope, *name) in state.subjects:
+        _forget(state, rule.scope, name, rule, held, now)
+
+
+def drop_fleet_counts(state, tenant: str, name, kids: list, now: int) -> None:
+    """Removes the counts of some host keys from a subject's fleet row."""
+    with state.edit(fleet_scope(tenant), name, now) as subject:
+        for counter in subject.counters.values():
+            counter.counts = [count for count in counter.counts if count.kid not in kids]
+
+
+def _forget(state, scope: str, name, rule, held, now: int) -> None:
+    policies = state.policies.active(tenant_of(scope))
+    policy = next((found for found in policies if found.id == rule.cause.policy), None)
+    with state.edit(scope, name, now, is_change=True) as subject:
         for (is_own, revision, position, _), counter in subject.counters.items():
             if policy is None or (is_own, revision) != policy.revision_id():
                 continue

@@ -11,6 +11,7 @@ FULL = (1 << CHUNK) - 1
 
 # The limits of conflict detection: numbers per group, stored groups, and conflicting events per group.
 GROUP, GROUPS_KEPT, OTHERS_MAX = 32, 2_048, 64
+HOST_STREAMS_MAX, HOST_GROUPS_KEPT, HOST_CHUNKS_MAX = 4, 32, 16
 
 USED, TAKEN, NO_ROOM, TOO_MANY = "event.seq_used", None, "event.window_full", "event.too_many_streams"
 USED_BY_ANOTHER = "event.seq_taken"
@@ -116,10 +117,10 @@ class Stream:
     def _leaf(self, kind: str, number: int):
         return kind, start_of(number), min(start_of(number + 1) - 1, SEQ_MAX), self.chunks[number].bits
 
-    def mark(self, seq: int, event: bytes) -> None:
+    def mark(self, seq: int, event: bytes, groups_kept: int) -> None:
         """Remembers the event that has consumed a number."""
         self.users.setdefault((seq - 1) // GROUP, {})[seq] = event
-        if len(self.users) > GROUPS_KEPT:
+        if len(self.users) > groups_kept:
             del self.users[min(self.users)]
 
     def record_conflict(self, seq: int, event: bytes) -> bool:
@@ -165,17 +166,20 @@ class Windows:
     def __init__(self):
         self.streams = {}
 
-    def claim(self, event, now: int, parameters: dict):
+    def claim(self, event, now: int, parameters: dict, is_host: bool = False):
         """Consumes an event's sequence number, and returns the rejection (or None) and the audit leaves."""
         producer, number, seq = event.producer, event.stream, event.seq
         stream = self.streams.get((producer, number))
         if stream is None:
-            if sum(kid == producer for kid, _ in self.streams) >= STREAMS_MAX:
+            if sum(kid == producer for kid, _ in self.streams) >= (
+                HOST_STREAMS_MAX if is_host else STREAMS_MAX
+            ):
                 return TOO_MANY, []
             stream = self.streams[producer, number] = Stream()
-        outcome, leaves = stream.claim(seq, now, parameters["gap_ms"], parameters["chunks_max"])
+        chunks_max = min(HOST_CHUNKS_MAX, parameters["chunks_max"]) if is_host else parameters["chunks_max"]
+        outcome, leaves = stream.claim(seq, now, parameters["gap_ms"], chunks_max)
         if outcome is TAKEN:
-            stream.mark(seq, event.id)
+            stream.mark(seq, event.id, HOST_GROUPS_KEPT if is_host else GROUPS_KEPT)
             leaves += stream.report_holes(now, parameters["max_age_ms"])
         elif outcome == USED and stream.record_conflict(seq, event.id):
             outcome = USED_BY_ANOTHER

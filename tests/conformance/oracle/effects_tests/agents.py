@@ -146,7 +146,7 @@ def agent_trace(path: str) -> list:
     plain = {
         name: value.hex() if isinstance(value, bytes) else value for name, value in enrolment(path, 1).items()
     }
-    items = [govern("issue_ticket", peers=True, **ticket), item(1, "a1", "agent.applied", **plain)]
+    items = [govern("issue_ticket", peers=True, groups=[], **ticket), item(1, "a1", "agent.applied", **plain)]
     return sample_trace([(T0, items)])
 
 

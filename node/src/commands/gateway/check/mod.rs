@@ -18,6 +18,7 @@ use cybermesh_policy::fleet::Fleet;
 use cybermesh_policy::rehearsal::producer_key;
 use cybermesh_policy::whatif::WhatIfError;
 use cybermesh_proto::access::ALL_TENANTS;
+use cybermesh_proto::genesis::Role;
 use cybermesh_proto::wire::Text;
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
@@ -63,6 +64,12 @@ pub(super) struct Check {
         hide_short_help = true
     )]
     groups: Vec<String>,
+    /// Replay each host with a host key of its own, as after `agent enrol`.
+    ///
+    /// The report then says who is blocked only on single hosts. Without the option, one trusted
+    /// key sends all events.
+    #[arg(long)]
+    host_keys: bool,
     /// Leave out every `never_block`, also that of private ranges.
     #[arg(long)]
     without_never_block: bool,
@@ -161,12 +168,18 @@ fn key(arguments: &Check, settings: &Settings) -> Result<KeyRow, Failure> {
         .chain(&arguments.groups)
         .filter_map(|group| Text::new(group))
         .collect();
-    Ok(producer_key(
+    let role = if arguments.host_keys {
+        Role::Host
+    } else {
+        Role::Producer
+    };
+    let key = producer_key(
         tenant,
         Text::of_bytes(b"detector"),
         Groups::truncated(groups),
         10_000,
-    ))
+    );
+    Ok(KeyRow { role, ..key })
 }
 
 fn replay_failure(error: WhatIfError) -> Failure {

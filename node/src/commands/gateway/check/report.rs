@@ -7,6 +7,7 @@ use cybermesh_answers::{format_bp, optional, plural};
 use cybermesh_gateway::{Settings, Survey, jail_remedy};
 use cybermesh_model::policy::Action;
 use cybermesh_policy::fleet::{Attacker, Fleet, HOSTS_MAX};
+use cybermesh_policy::rehearsal::BLOCK_ON_HOST;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_service::Exit;
 use cybermesh_service::time::utc_from_ms;
@@ -228,7 +229,11 @@ impl Report<'_> {
     fn with_subjects(&self, answer: Answer) -> Answer {
         let unseen = Attacker::default();
         let mut rulings = Vec::new();
-        for ((action, subject), ruling) in &self.fleet.together.rulings {
+        let together = &self.fleet.together;
+        for ((action, subject), ruling) in &together.rulings {
+            if *action == BLOCK_ON_HOST && together.blocks_of(subject).is_some() {
+                continue;
+            }
             rulings.push((
                 *action,
                 subject,
@@ -265,20 +270,36 @@ impl Report<'_> {
             attackers,
             ..
         } = self.fleet;
-        let proposed = together
+        let count = |wanted: &str| {
+            together
+                .rulings
+                .keys()
+                .filter(|(action, _)| *action == wanted)
+                .count()
+        };
+        let proposed = count(Action::Propose.name());
+        let everywhere = count(Action::Block.name()) + count(Action::Quarantine.name());
+        let on_hosts = together
             .rulings
             .keys()
-            .filter(|(action, _)| *action == Action::Propose.name())
+            .filter(|(action, subject)| {
+                *action == BLOCK_ON_HOST && together.blocks_of(subject).is_none()
+            })
             .count();
-        let blocked = together.rulings.len() - proposed;
-        let cut = if together.rulings.len() > self.arguments.limit {
+        let blocked = everywhere + on_hosts;
+        let cut = if blocked + proposed > self.arguments.limit {
             "; a higher --limit lists all"
         } else {
             ""
         };
+        let reach = if self.arguments.host_keys {
+            format!(" everywhere and {on_hosts} only on the hosts that saw them")
+        } else {
+            String::new()
+        };
         let mut lines = vec![format!(
-            "the policies would block {}, and propose {proposed}{cut}",
-            plural(blocked, "subject")
+            "the policies would block {}{reach}, and propose {proposed}{cut}",
+            plural(everywhere, "subject")
         )];
 
         let attempts: u64 = attackers.values().map(|attacker| attacker.attempts).sum();

@@ -1,4 +1,4 @@
-//! Logs agents in, and verifies the tickets of enrolments. ADR 0048 describes both.
+//! Logs agents and their host keys in, and verifies the tickets of enrolments. ADR 0048 describes both.
 //!
 //! **Guarantees.** A node verifies a signature against the public registry before it reads a row of
 //! a tenant. An unknown key, a false signature and a foreign or removed path get one answer.
@@ -17,7 +17,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use cybermesh_engine::EngineHandle;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_keys::Fast;
-use cybermesh_model::rows::{AgentRow, EpochRow, KeyListRow, KeyRow, Space, keys, read};
+use cybermesh_model::rows::{AgentRow, EpochRow, HostRow, KeyListRow, KeyRow, Space, keys, read};
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::event::{Demand, SignedEvent, Signer};
 use cybermesh_proto::genesis::Role;
@@ -32,7 +32,7 @@ use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 use tokio::sync::Semaphore;
 
 use super::table::{AgentKey, Credential, Identity};
-use crate::principals::AGENT_PREFIX;
+use crate::principals::{AGENT_PREFIX, HOST_PREFIX};
 use crate::runtime::{blocking, stopping};
 
 /// The first characters of every agent's token.
@@ -146,7 +146,12 @@ impl AgentLogins {
             verify_login(&handle, version, &node, login, |kid| rates.spend(from, kid))
         };
         let key = self.run(engine, verify).await?;
-        let principal = format!("{AGENT_PREFIX}{}", key.path);
+        let prefix = if key.is_host {
+            HOST_PREFIX
+        } else {
+            AGENT_PREFIX
+        };
+        let principal = format!("{prefix}{}", key.path);
         Ok(Identity {
             principal,
             groups: Vec::new(),
@@ -170,7 +175,9 @@ impl AgentLogins {
                     "no ticket of this chain has signed the enrolment",
                 )
             };
-            let (key, key_list) = registered(version, &signed.producer())?.ok_or_else(unknown)?;
+            let (key, key_list) = registered(version, &signed.producer())?
+                .filter(|(key, _)| key.role == Role::Agent)
+                .ok_or_else(unknown)?;
             rates.spend(from, signed.producer())?;
             let signer = Signer {
                 key_list: &key_list,
@@ -249,13 +256,21 @@ fn verify_login(
     check_by_keys(&key_list, login.signatures, &message, &Fast).map_err(|_| unknown_agent())?;
 
     let agent = read::<AgentRow>(version, &keys::agent(&login.path)).map_err(unreadable)?;
-    if agent.is_none_or(|agent| agent.peer.kid != kid) || key.at(version.height()).is_none() {
+    let is_host = key.role == Role::Host;
+    let expected = match agent {
+        Some(agent) if is_host => read::<HostRow>(version, &agent.host_row_key())
+            .map_err(unreadable)?
+            .map(|host| host.kid),
+        agent => agent.map(|agent| agent.peer.kid),
+    };
+    if expected != Some(kid) || key.at(version.height()).is_none() {
         return Err(unknown_agent());
     }
     let row = row_hash(version, &keys::by_kid(Space::Keys, &kid)).ok_or_else(unknown_agent)?;
     Ok(AgentKey {
         path: login.path,
         kid,
+        is_host,
         row,
         end: key.end,
     })
@@ -278,13 +293,13 @@ fn validator_name(
     Ok(own.map(|member| member.name.to_string()))
 }
 
-/// Returns the public rows of a ticket's or an agent's key, even if the key has ended.
+/// Returns the public rows of a ticket's, an agent's or a host's key, even if the key has ended.
 fn registered(version: &Version, kid: &Kid) -> Result<Option<(KeyRow, KeyList)>, Refusal> {
     let key = read::<KeyRow>(version, &keys::by_kid(Space::Keys, kid)).map_err(unreadable)?;
     let key_list =
         read::<KeyListRow>(version, &keys::by_kid(Space::KeyLists, kid)).map_err(unreadable)?;
     Ok(key
-        .filter(|key| key.role == Role::Agent)
+        .filter(|key| matches!(key.role, Role::Agent | Role::Host))
         .zip(key_list.map(|KeyListRow(key_list)| key_list)))
 }
 

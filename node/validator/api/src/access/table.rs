@@ -5,8 +5,11 @@ use std::collections::BTreeMap;
 
 use cybermesh_model::rows::{PrincipalRow, RoleRow, effective_permissions};
 use cybermesh_proto::access::{Grant, Label, Permission, Permissions};
+use cybermesh_proto::event::BareEvent;
+use cybermesh_proto::event_type::AGENT_ENFORCED;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::NAME_BYTES_MAX;
+use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::wire::Text;
 use cybermesh_proto::{Code, Digest, Height, Kid, Refusal};
 use cybermesh_service::time::utc_from_ms;
@@ -42,7 +45,7 @@ pub enum Credential {
     /// The client is on loopback, and has the role of the node's settings.
     Local(Text<NAME_BYTES_MAX>),
     /// The verified login of an agent. An agent has no grant, and may make only the calls that name
-    /// agents.
+    /// agents. Its host key logs in alike, and gets the rights of a producer in its tenant.
     Agent(AgentKey),
 }
 
@@ -51,6 +54,8 @@ pub enum Credential {
 pub struct AgentKey {
     pub(crate) path: String,
     pub(crate) kid: Kid,
+    /// Whether the key is the agent's host key.
+    pub(crate) is_host: bool,
     /// The hash of the key's row at the login.
     pub(super) row: Digest,
     /// The height from which that row ends the key.
@@ -89,12 +94,33 @@ impl Credential {
     }
 }
 
+impl AgentKey {
+    /// Returns the grant of a host key. No role of the chain can widen it.
+    fn grant(&self, principal: &str) -> Option<ActiveGrant> {
+        let grant = Grant {
+            tenant: Text::new(tenant_of(&self.path)).filter(|_| self.is_host)?,
+            ..Grant::unlimited(Text::of_bytes(b"host"))
+        };
+        Some(ActiveGrant {
+            principal: principal.to_owned(),
+            grant,
+            permissions: Permissions::of(&[Permission::Chain, Permission::Submit]),
+        })
+    }
+
+    /// Returns whether the client may submit this event and see its outcome.
+    pub(crate) fn owns(&self, event: &BareEvent) -> bool {
+        event.producer() == self.kid && (self.is_host || event.event().r#type == AGENT_ENFORCED)
+    }
+}
+
 impl Identity {
     #[cfg(test)]
     pub(crate) fn of_agent(path: &str) -> Self {
         let key = AgentKey {
             path: path.into(),
             kid: Kid(Digest::ZERO),
+            is_host: false,
             row: Digest::ZERO,
             end: None,
         };
@@ -201,8 +227,8 @@ impl Table {
             let grant = self.activate(LOCAL, &Grant::unlimited(role.clone()), now_ms);
             return Ok(Grants(grant.into_iter().collect()));
         }
-        if identity.agent().is_some() {
-            return Ok(Grants::default());
+        if let Some(key) = identity.agent() {
+            return Ok(Grants(key.grant(&identity.principal).into_iter().collect()));
         }
 
         let mut grants = Vec::new();

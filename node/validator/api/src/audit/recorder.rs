@@ -19,7 +19,7 @@ use tokio::sync::{Semaphore, watch};
 use super::budget::LogBudget;
 use super::files::LogReader;
 use super::line::{Record, line_bytes, printable};
-use crate::principals::{AGENT_PREFIX, LOCAL};
+use crate::principals::{AGENT_PREFIX, HOST_PREFIX, LOCAL};
 use crate::runtime::{blocking, lock, stopping};
 
 /// At most 65,536 detailed lines are unwritten, which take less than 128 MiB.
@@ -238,9 +238,10 @@ impl Unwritten {
 }
 
 /// Returns the name under which a principal spends the budget and appears in summaries. The agents
-/// of a tenant share one name, so that a fleet takes no more of the log than one client.
+/// of a tenant share one name, and so do its host keys, so that a fleet takes no more of the log
+/// than two clients.
 fn account_of(principal: &str) -> &str {
-    if principal.starts_with(AGENT_PREFIX) {
+    if principal.starts_with(AGENT_PREFIX) || principal.starts_with(HOST_PREFIX) {
         tenant_of(principal)
     } else {
         principal

@@ -2,8 +2,8 @@
 //!
 //! An item that the client may not see answers like an unknown one. A client that could have
 //! submitted an item learns its outcome, but gets its content only after it has submitted that very
-//! item. An agent submits and sees only its own acknowledgements. A client may submit a bundle only
-//! if it may submit each of its events.
+//! item. An agent submits and sees only its own acknowledgements, and a host key only its own
+//! events. A client may submit a bundle only if it may submit each of its events.
 
 use std::time::Duration;
 
@@ -12,8 +12,7 @@ use cybermesh_api::pb;
 use cybermesh_engine::{Admitted, Dropped};
 use cybermesh_proto::access::{Label, Permission};
 use cybermesh_proto::consensus::{Item, ItemKind};
-use cybermesh_proto::event::{BareEvent, Bundle, event_id};
-use cybermesh_proto::event_type::AGENT_ENFORCED;
+use cybermesh_proto::event::{Bundle, event_id};
 use cybermesh_proto::{Code, Digest, Height, ItemId, Refusal};
 use cybermesh_state::{ItemPosition, is_final};
 use tokio::sync::broadcast::{self, error::RecvError};
@@ -73,28 +72,15 @@ pub(crate) async fn admit(
     }
 
     let checked = rights.check().await?;
-    let is_own = |agent| {
-        bundle.is_some_and(|bundle| {
-            bundle
-                .events()
-                .iter()
-                .all(|event| is_acknowledgement_of(agent, event))
-        })
-    };
+
     match rights.identity().agent() {
         None => {
             let submitted = Submitted::of(item.as_ref(), &checked.grants);
             let decision = rights.decide(&checked, Permission::Submit, submitted.label());
             decision.map_err(|refusal| submitted.blame(refusal))?;
         }
-        Some(agent) if is_own(agent) => rights.record_call(&checked)?,
-        Some(_) => {
-            let note = "an agent may submit only its own acknowledgements";
-            return Err(rights.refuse(
-                checked.height,
-                Refusal::new(Code::AuthzDenyPermission, note),
-            ));
-        }
+        Some(key) if is_own(key, item.as_ref()) => rights.record_call(&checked)?,
+        Some(key) => return Err(rights.refuse(checked.height, not_own(key))),
     }
 
     // Admission decodes the bundle again, and the memory budget does not cover this copy.
@@ -136,10 +122,14 @@ pub(crate) fn decide_all(
         let submitted = if is_unlimited {
             Submitted::ANY
         } else {
-            Submitted::of(
-                ItemKind::Event.item(bundle.clone()).as_ref(),
-                &checked.grants,
-            )
+            let item = ItemKind::Event.item(bundle.clone());
+            // No gateway sends the events of another key, so the whole call ends.
+            if let Some(key) = rights.identity().agent()
+                && !is_own(key, item.as_ref())
+            {
+                return Err(rights.refuse(checked.height, not_own(key)));
+            }
+            Submitted::of(item.as_ref(), &checked.grants)
         };
         let decision = checked.grants.decide(Permission::Submit, submitted.label());
         let grant = decision.as_ref().ok().copied();
@@ -192,8 +182,19 @@ fn describe_bundles(bundles: &[&[u8]]) -> String {
     format!("events: {count}, first {first}, last {last}")
 }
 
-fn is_acknowledgement_of(agent: &AgentKey, event: &BareEvent) -> bool {
-    event.producer() == agent.kid && event.event().r#type == AGENT_ENFORCED
+/// Returns whether an agent or a host key may submit an item.
+fn is_own(key: &AgentKey, item: Option<&Item>) -> bool {
+    let bundle = item.and_then(Item::bundle);
+    bundle.is_some_and(|bundle| bundle.events().iter().all(|event| key.owns(event)))
+}
+
+fn not_own(key: &AgentKey) -> Refusal {
+    let note = if key.is_host {
+        "a host key may submit only its own events"
+    } else {
+        "an agent may submit only its own acknowledgements"
+    };
+    Refusal::new(Code::AuthzDenyPermission, note)
 }
 
 /// The certified outcome of an item that the client may know.
@@ -221,9 +222,7 @@ impl ClientView {
         let transaction = self.transaction(position)?;
         if let Some(agent) = self.rights.identity().agent() {
             let is_visible = transaction.kind() == ItemKind::Event
-                && transaction
-                    .event()
-                    .is_some_and(|event| is_acknowledgement_of(agent, &event));
+                && transaction.event().is_some_and(|event| agent.owns(&event));
             return Ok(is_visible.then_some(VisibleOutcome {
                 position,
                 code,

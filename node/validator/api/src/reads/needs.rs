@@ -110,6 +110,18 @@ const AGENT_CALLS: [&str; 8] = [
     "GET /v1/nodes/{id}/events",
 ];
 
+/// The only calls of a host key. The handlers limit the last three to the key's own events.
+const HOST_CALLS: [&str; 8] = [
+    "Genesis",
+    "EpochChanges",
+    "GetStatus",
+    "Row",
+    "Rows",
+    "Load",
+    "Submit",
+    "Item",
+];
+
 /// The standard services beside `Node`.
 const OTHER_METHODS: &[(&str, Needs)] = &[
     ("/grpc.health.v1.Health/Check", ANY),
@@ -183,6 +195,11 @@ pub(crate) fn of_route(verb: &str, route: &str) -> Option<(&'static str, Needs)>
 /// Returns whether an agent may make the call with this name.
 pub(crate) fn admits_agents(name: &str) -> bool {
     AGENT_CALLS.contains(&name)
+}
+
+/// Returns whether a host key may make the call with this name.
+pub(crate) fn admits_hosts(name: &str) -> bool {
+    HOST_CALLS.contains(&name)
 }
 
 /// Returns whether an HTTP route enrols an agent. The route needs no credential, because a ticket

@@ -245,7 +245,7 @@ pub(crate) fn describe(key: &[u8]) -> String {
     };
     let key = key.get(..STATE_KEY_BYTES_MAX).unwrap_or(key);
     let name = match space {
-        Space::Subjects | Space::Rules => {
+        Space::Subjects | Space::Rules | Space::HostRules | Space::BlockingHosts => {
             let mut parts = keys::name_of(key).split(|byte| *byte == 0).map(printable);
             format!(
                 "{} {}",

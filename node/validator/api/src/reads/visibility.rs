@@ -47,7 +47,7 @@ enum Owner {
 }
 
 /// The spaces whose scopes can be paths below a tenant.
-pub(crate) const PATH_SPACES: [Space; 2] = [Space::Rules, Space::Peers];
+pub(crate) const PATH_SPACES: [Space; 3] = [Space::Subjects, Space::Rules, Space::Peers];
 
 const CHAIN: Audience = Audience::fixed(&[Permission::Chain], Label::Common);
 const NODE: Audience = Audience::fixed(&[Permission::Node], Label::Common);
@@ -233,10 +233,16 @@ impl Audience {
             return UNKNOWN;
         }
         let common = match space {
-            Space::Scopes | Space::Tickets | Space::Agents | Space::Peers => {
+            Space::Scopes
+            | Space::Tickets
+            | Space::Agents
+            | Space::Peers
+            | Space::Hosts
+            | Space::BlockingHosts
+            | Space::Subjects => {
                 return Self::of_fleet(scope);
             }
-            Space::Subjects | Space::Activity | Space::Budgets => return Self::of_score(scope),
+            Space::Activity | Space::Budgets => return Self::of_score(scope),
             Space::Rules | Space::RuleCounts | Space::Revisions => return Self::of_rule(scope),
             // A producer reads its quotas and their usage, so `submit` suffices.
             Space::Policies | Space::Usage => {
@@ -262,8 +268,8 @@ impl Audience {
                 };
             }
             // A marker tells of a command, which may have made a pending rule. An offer belongs to
-            // its source.
-            Space::Pending | Space::Markers | Space::Offers => {
+            // its source. The list of host rules includes the pending ones.
+            Space::Pending | Space::Markers | Space::Offers | Space::HostRules => {
                 return Self {
                     permissions: &[Permission::Rules],
                     owner: Owner::Pending(scope.into()),

@@ -47,7 +47,7 @@ pub(crate) struct ServiceLimits {
     pub(crate) setting: &'static str,
     /// The maximum number of connections with a grant.
     pub(crate) slots: usize,
-    /// The maximum number of connections of agents.
+    /// The maximum number of connections of agents. Host keys have as many again.
     pub(crate) agents: usize,
     /// The maximum number of connections that have finished their handshake, but have shown no
     /// grant.
@@ -62,7 +62,7 @@ pub(crate) struct ServiceLimits {
 impl ServiceLimits {
     /// Returns the maximum number of all connections.
     pub(crate) const fn connections(&self) -> usize {
-        self.slots + self.agents + self.pending
+        self.slots + 2 * self.agents + self.pending
     }
 }
 
@@ -254,14 +254,23 @@ impl Slots {
             let note = "all slots were in use, and this connection's principal had the most";
             self.evict(&mut all, id, Refusal::new(Code::ApiFull, note));
         }
-        if all.agents.len() > self.limits.agents {
-            let tenants = all
+        // The gateways of a fleet must not evict its agents.
+        for (is_host, name) in [(false, "agents"), (true, "host keys")] {
+            let is_in_pool =
+                |identity: &Identity| identity.agent().is_some_and(|key| key.is_host == is_host);
+            let pool = all
                 .agents
                 .iter()
-                .map(|(id, (_, identity))| (tenant_of(&identity.principal), *id));
-            let id = oldest_of_busiest(tenants);
-            let note = "all slots of agents were in use, and this connection's tenant had the most";
-            self.evict(&mut all, id, Refusal::new(Code::ApiFull, note));
+                .filter(|(_, (_, identity))| is_in_pool(identity));
+            if all.agents.len() > self.limits.agents && pool.clone().count() > self.limits.agents {
+                let id = oldest_of_busiest(
+                    pool.map(|(id, (_, identity))| (tenant_of(&identity.principal), *id)),
+                );
+                let note = format!(
+                    "all slots of {name} were in use, and this connection's tenant had the most"
+                );
+                self.evict(&mut all, id, Refusal::new(Code::ApiFull, note));
+            }
         }
 
         self.agents_gauge.set(all.agents.len() as i64);
@@ -378,6 +387,27 @@ mod tests {
         assert_eq!(
             closed(&mut fleet),
             [true, true, true, true, false, false, false, false, false]
+        );
+    }
+
+    #[test]
+    fn host_keys_evict_only_each_other() {
+        let slots = slots();
+        let mut agents: [_; 6] =
+            std::array::from_fn(|host| log_in_agent(&slots, &format!("acme/{host}")));
+        let mut hosts: [_; 7] = std::array::from_fn(|host| {
+            let mut identity = Identity::of_agent(&format!("acme/host-{host}"));
+            if let crate::access::Credential::Agent(key) = &mut identity.credential {
+                key.is_host = true;
+            }
+            let connection = open(&slots, 1);
+            slots.count_for(connection.0, &Arc::new(identity)).unwrap();
+            connection
+        });
+        assert_eq!(closed(&mut agents), [false; 6]);
+        assert_eq!(
+            closed(&mut hosts),
+            [true, false, false, false, false, false, false]
         );
     }
 

@@ -21,10 +21,11 @@ use cybermesh_mempool::CheckedItem;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
     Chunk, Conduct, KeyRow, ProducerId, RecentRoots, Redriven, STREAMS_MAX, SeenTransaction, Space,
-    Stream, keys, read,
+    Stream, StreamLimits, keys, read,
 };
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event::Bundle;
+use cybermesh_proto::genesis::Role;
 use cybermesh_proto::message::pb::control::v1::redrive::Proof;
 use cybermesh_proto::message::{SignedGovernance, SignedRedrive};
 use cybermesh_proto::{ChainId, Code, Digest, Height, Kid, Protocol, Refusal};
@@ -173,7 +174,10 @@ fn explain(code: Code, item: &CheckedItem, index: u8) -> String {
         return code.meaning().into();
     }
     if code == Code::EventTooManyStreams {
-        return format!("the producer already has {STREAMS_MAX} other streams");
+        return format!(
+            "the producer already has {STREAMS_MAX} other streams, or {} if it is a host",
+            StreamLimits::HOST.streams
+        );
     }
     if matches!(code, Code::RedriveRootUnknown | Code::AuthzDenyTenant) {
         return "the redrive was already ordered once, and would fail again".into();
@@ -302,10 +306,14 @@ fn bundle_outcome(
         kid,
     };
     let rows = state.current();
+    let parameters =
+        read::<Parameters>(&rows, &keys::single(Space::Parameters))?.unwrap_or_default();
+    let key = read::<KeyRow>(&rows, &keys::by_kid(Space::Keys, &kid))?;
+    let limits = parameters.stream_limits(key.map_or(Role::Producer, |key| key.role));
     let Some(stream) = read::<Stream>(&rows, &keys::stream(producer, first.stream))? else {
         // All numbers of a new stream are unused, but the producer may have too many streams.
         let conduct = read::<Conduct>(&rows, &keys::conduct(producer))?.unwrap_or_default();
-        let has_room = conduct.streams < STREAMS_MAX;
+        let has_room = conduct.streams < limits.streams;
         return Ok(if has_room {
             None
         } else {
@@ -315,9 +323,7 @@ fn bundle_outcome(
 
     // The stream's window of used numbers consists of bitmaps. While the window is full, it refuses
     // the numbers that would need a new bitmap.
-    let parameters =
-        read::<Parameters>(&rows, &keys::single(Space::Parameters))?.unwrap_or_default();
-    let wait_ms = parameters.window_wait_ms(&stream, now_ms);
+    let wait_ms = parameters.window_wait_ms(&stream, limits, now_ms);
     let is_window_full = wait_ms.is_some();
     if !is_window_full {
         fresh.insert((kid, first.stream), stream.top);

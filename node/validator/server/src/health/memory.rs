@@ -6,7 +6,8 @@ use std::fs::read_to_string;
 use cybermesh_executor::tree::TreeView as _;
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
-    GROUPS_KEPT, KeyRow, Policies, Row, SCOPES_MAX, STREAMS_MAX, Space, TicketRow, decode, keys,
+    GROUPS_KEPT, HOST_RULES_MAX, HOST_RULES_RESERVED, HOST_SUBJECT_BYTES_MAX, HOST_SUBJECTS_MAX,
+    KeyRow, Policies, Row, SCOPES_MAX, STREAMS_MAX, Space, StreamLimits, TicketRow, decode, keys,
     read,
 };
 use cybermesh_model::view::ViewError;
@@ -36,6 +37,11 @@ const ROWS_PER_RULE: u64 = 17;
 const ROWS_PER_PATH: u64 = 5;
 /// An agent has four rows for its key, its own row, its record and its deadline.
 const ROWS_PER_AGENT: u64 = 7;
+/// A host key has four rows in the registry, its host, conduct and usage, 4 sources with their
+/// deadlines, and a few budgets.
+const ROWS_PER_HOST: u64 = 24;
+/// A host rule has its expiry, and two rows in the lists of its subject.
+const ROWS_PER_HOST_RULE: u64 = 4;
 /// The agents' budget in the API and their feed take up to 704 MiB.
 const FLEET_BYTES_MAX: u64 = 704 << 20;
 /// A smaller fleet takes 512 KiB for each agent.
@@ -52,6 +58,8 @@ pub(super) struct TreeLimits {
     keys: u64,
     /// The agents that all tickets have enrolled or can still enrol.
     agents: u64,
+    /// Those of the agents that have or can get a host key.
+    hosts: u64,
     /// The bytes of the counters of one subject, if all are full.
     counter_bytes: u64,
     /// The bytes of the subjects above lowered limits. A tenant loses them only as new subjects
@@ -92,13 +100,17 @@ impl TreeLimits {
             0
         };
 
-        let mut agents = 0;
+        let (mut agents, mut hosts) = (0, 0);
         let add = |_: &str, ticket: TicketRow| {
-            agents += u64::from(if ticket.withdrawn {
+            let count = u64::from(if ticket.withdrawn {
                 ticket.used
             } else {
                 ticket.count
             });
+            agents += count;
+            if !ticket.groups.is_empty() {
+                hosts += count;
+            }
         };
         for_each_row(&version, add).ok()?;
 
@@ -123,6 +135,7 @@ impl TreeLimits {
             tenants: scopes.saturating_sub(1),
             keys,
             agents,
+            hosts,
             counter_bytes: of_all + of_tenant,
             surplus_bytes,
         })
@@ -152,6 +165,30 @@ impl TreeLimits {
         scores
             .saturating_add(self.surplus_bytes)
             .saturating_add(rows.saturating_mul(ROW_BYTES))
+            .saturating_add(self.host_bytes())
+    }
+
+    /// Returns the bytes that the host keys can add: their own rows, their rules and the fleet rows.
+    fn host_bytes(&self) -> u64 {
+        let Parameters {
+            scores_max,
+            score_bytes_max,
+            rules_max,
+            ..
+        } = self.parameters;
+        let StreamLimits {
+            streams,
+            groups,
+            chunks,
+        } = StreamLimits::HOST;
+        let tenants = self.tenants.min(self.hosts);
+
+        let rows = ROWS_PER_HOST + u64::from(streams) * (groups + chunks + 2);
+        let own = HOST_SUBJECTS_MAX * SUBJECT_BYTES + HOST_SUBJECT_BYTES_MAX + rows * ROW_BYTES;
+        let rules = (self.hosts * HOST_RULES_MAX)
+            .min(tenants * rules_max + self.hosts * HOST_RULES_RESERVED);
+        let fleets = (scores_max * SUBJECT_BYTES + score_bytes_max).saturating_mul(tenants) / 4;
+        (self.hosts * own + rules * ROWS_PER_HOST_RULE * ROW_BYTES).saturating_add(fleets)
     }
 
     /// Returns the further bytes that a full block needs if each of its events changes a subject
@@ -186,7 +223,7 @@ impl TreeLimits {
     }
 }
 
-/// Counts the producers' keys that have not ended. The other roles have no streams.
+/// Counts the producers' keys that have not ended. Host keys count with their tickets.
 fn live_keys(version: &Version) -> Result<u64, ViewError> {
     let mut count = 0;
     let subtree = keys::single(Space::Keys);

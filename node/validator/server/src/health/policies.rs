@@ -96,10 +96,10 @@ impl Rows {
     /// Returns each meter with its tenant and its account. A meter counts only while its quota has
     /// that rate.
     fn meters(&self) -> Vec<(&str, &Account, Meter)> {
-        let default_quota = self.parameters.default_quota();
         let mut meters = Vec::new();
         for (tenant, usage) in &self.usage {
             let account = &usage.account;
+            let default_quota = self.parameters.default_quota_of(usage);
             let quota = match self.policies.get(&account.policy) {
                 _ if account.is_default() => Some(&default_quota),
                 Some(found) if found.mode == Mode::Enabled => {

@@ -51,7 +51,9 @@ impl Gauges {
 
         let mut held_back = 0;
         let add = |_: &str, pending: PendingRule| {
-            held_back += i64::from(pending.held.is_limit() && pending.rule.origin.is_automatic());
+            // One host can reach its own limits at will, and must not keep the alert lit.
+            let is_of_tenant = pending.rule.origin.is_automatic() && !pending.rule.is_host_rule();
+            held_back += i64::from(pending.held.is_limit() && is_of_tenant);
         };
         if for_each_row(version, add).is_ok() {
             self.held_back.set(held_back);

@@ -15,10 +15,11 @@ use axum::body::Body;
 use axum::http::Request;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use cybermesh_agent::{Follower, RuleSet, SecretKey, Ticket, login_token};
+use cybermesh_agent::{Follower, RuleSet, SecretKey, Ticket};
 use cybermesh_api::pb::agent_update::Part;
 use cybermesh_client::{Channels, Client, Endpoint};
 use cybermesh_model::rows::RuleAction;
+use cybermesh_producer::host::login_token;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL};
 use cybermesh_proto::message::pb::event::v1 as pb;
@@ -105,6 +106,7 @@ impl Simulated {
             signatures: key
                 .sign(&Enrolment::signing_bytes(info.genesis, signer, &path))
                 .map_err(violation)?,
+            ..pb::Enrolment::default()
         };
         let event = agent_event(
             AGENT_ENROL,
@@ -133,7 +135,7 @@ impl Simulated {
     /// Returns the transport with a login for one node.
     pub(super) fn log_in(&self, node: &Endpoint) -> Result<Channels, TestError> {
         let token = login_token(
-            &self.key,
+            self.key.keys(),
             self.ticket.info.genesis,
             &self.path,
             &node.name,

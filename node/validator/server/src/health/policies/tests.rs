@@ -115,7 +115,11 @@ fn warnings_name_the_key_with_the_most_bytes_and_those_with_full_quotas() {
 
     let mut rows = rows(Mode::Enabled, RATE);
     rows.usage[0].1.account.kid = Some(throttled.kid());
-    let rate = rows.parameters.default_quota().bytes.unwrap();
+    let rate = rows
+        .parameters
+        .default_quota(cybermesh_proto::genesis::Role::Producer)
+        .bytes
+        .unwrap();
     for (kid, bytes) in [(large.kid(), 3500 << 20), (throttled.kid(), 1 << 20)] {
         let usage = Usage {
             account: Account::default_of(kid),
