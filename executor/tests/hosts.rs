@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use cybermesh_effects::agents::{kid, signed_by};
 use cybermesh_effects::items::{id, signed, with_verdict};
-use cybermesh_effects::system_items::{amend, renew};
+use cybermesh_effects::system_items::{amend, renew, revoke_stolen};
 use cybermesh_effects::{Account, codes};
 use cybermesh_fixtures::agents::{issue_ticket, remove_agent, with_groups, withdraw_ticket};
 use cybermesh_fixtures::fake::key_list;
@@ -411,6 +411,17 @@ fn withdrawal_with_agents_ends_all_rules_that_their_host_keys_helped_to_cause() 
 
     tenants.govern(withdraw_ticket(kid(&ticket(0)), true));
     assert_eq!(tenants.rules(), ["a/edge/01"]);
+}
+
+#[test]
+fn stolen_agent_key_takes_its_host_key_and_that_keys_rules_with_it() {
+    let mut tenants = Tenants::with_hosts(2, &policy(ONCE, 1));
+    tenants.fail_on(0..2);
+    tenants.govern(revoke_stolen(kid(&path(0))));
+    assert_eq!(tenants.rules(), ["a/edge/01"]);
+
+    let finding = tenants.event(&key(0), &address());
+    assert_eq!(tenants.send_as(0, &[finding]), [Code::AuthnDenyRevoked]);
 }
 
 #[test]

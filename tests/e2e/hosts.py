@@ -165,7 +165,9 @@ class Site:
         )
 
         self.cluster = stack.enter_context(dev(binary, "--bus", "none"))
-        ticket = f"agent ticket --scope acme/web --count 9 --ttl 1h --detect sshd --out {self.scratch}/ticket"
+        ticket = (
+            f"agent ticket --scope acme/web --count 99 --ttl 1h --detect sshd --out {self.scratch}/ticket"
+        )
         self.cluster.cli(*ticket.split(), *self.cluster.administrators)
         self.hosts = [Host(self, number) for number in (1, 2, 3)]
 
@@ -227,6 +229,47 @@ def flood_delays_no_ban_by_more_than_a_minute(site: Site) -> None:
     assert_equal(delays.get("198.51.100.22", 99) <= 10, True, "the other host bans in time")
 
 
+def flood_does_not_delay_the_kill_switch(site: Site) -> None:
+    attacker = "198.51.100.31"
+    for host in site.hosts[1:]:
+        host.forge([attacker] * 5)
+    site.await_answers(attacker, [False, False, False])
+
+    log = site.hosts[0].home / "gateway.log"
+    refusals = log.read_text().count("quota.exceeded")
+    site.hosts[0].forge([f"2001:db8:ffff:{number // 4:x}::1" for number in range(20_000)])
+    until("the flood fills the quota", lambda: log.read_text().count("quota.exceeded") > refusals)
+
+    begin = time.monotonic()
+    site.cluster.cli("rule", "suspend")
+    site.await_answers(attacker, [True, True, True])
+    assert_equal(time.monotonic() - begin <= 5, True, "the kill switch acts within 5 s")
+    site.cluster.cli("rule", "resume")
+
+
+def killed_enrolment_can_be_repeated(site: Site) -> None:
+    """Kills each enrolment a little later than the one before, until one ends in time."""
+    for attempt in range(90):
+        home = site.scratch / f"killed-{attempt}"
+        home.mkdir()
+        (home / "ticket").write_text((site.scratch / "ticket").read_text())
+        command = [site.agent, "enrol", "ticket", "--name", home.name, "--home", "a", "--gateway-home", "g"]
+        try:
+            subprocess.run(command, cwd=home, capture_output=True, timeout=0.005 * 1.3**attempt, check=True)
+            break
+        except subprocess.TimeoutExpired:
+            if (home / "ticket").exists():
+                assert_in("is enrolled", run(command, cwd=home), f"the enrolment after kill {attempt}")
+            assert_equal((home / "g/host.key").exists(), True, "the host has its key")
+    assert_equal(attempt > 2, True, "some enrolments were killed")
+
+
+def ticket_warns_about_a_group_without_a_policy(site: Site) -> None:
+    ticket = "agent ticket --scope acme/db --count 1 --ttl 1h --detect sshd,fail2bna"
+    warning = site.cluster.cli(*ticket.split(), *site.cluster.administrators)["warning"]
+    assert_in("names the group fail2bna;", warning, "the warning")
+
+
 def enrolment_can_be_repeated_and_a_new_machine_is_told_the_way_back(site: Site) -> None:
     host = site.hosts[2]
     key = (host.home / "gateway/host.key").read_text()
@@ -237,6 +280,17 @@ def enrolment_can_be_repeated_and_a_new_machine_is_told_the_way_back(site: Site)
 
     assert_in("cybermesh agent remove", host.enrol("reinstalled"), "the refusal of a taken name")
     site.cluster.cli("agent", "remove", "acme/web/web-3", *site.cluster.administrators)
+    until(
+        "the removed host's source is gone",
+        lambda: (
+            [
+                len(key["sources"])
+                for key in site.cluster.cli("gateway", "list")["detectors"]
+                if key["name"] == "acme/web/web-3"
+            ]
+            == [0]
+        ),
+    )
     assert_in("was removed", host.enrol("agent"), "the enrolment of a removed agent's home")
     assert_in("acme/web/web-3 is enrolled", host.enrol("reinstalled"), "the enrolment after the removal")
     assert_equal(
@@ -249,7 +303,10 @@ def main(binary: str) -> int:
         forged_lines_block_only_on_their_host,
         attacker_on_two_hosts_is_dropped_on_the_third,
         flood_delays_no_ban_by_more_than_a_minute,
+        flood_does_not_delay_the_kill_switch,
         enrolment_can_be_repeated_and_a_new_machine_is_told_the_way_back,
+        killed_enrolment_can_be_repeated,
+        ticket_warns_about_a_group_without_a_policy,
     ]
     with ExitStack() as stack:
         site = Site(binary, stack)

@@ -30,7 +30,8 @@ pub fn serve_host(home: &Path, metrics: Option<SocketAddr>) -> Result<(), Failur
         let has_journal = Path::new("/run/systemd/journal").is_dir();
         files::replace(&settings_file, first_settings(&key, has_journal).as_bytes())?;
     }
-    let settings = read_config(&settings_file)?;
+    let remedy = "correct the file, or delete it to get the first settings again";
+    let settings = read_config(&settings_file).map_err(|failure| failure.with_remedy(remedy))?;
     if !settings.sources.is_empty() || settings.presets.iter().any(|(_, key)| key.is_some()) {
         return Err(Failure::usage(
             format!(
@@ -65,6 +66,8 @@ fn first_settings(key: &HostKey, has_journal: bool) -> String {
         "# The logs of this host. Edit the file, and restart the gateway.\n\
          network = {:?}\n\
          tenant = {:?}\n\
+         # Your own public addresses, such as [\"198.51.100.0/24\"]. They are never blocked.\n\
+         home_networks = []\n\
          # Each bundle has a signature of 2.5 KB, and a host may send 1 MiB a minute.\n\
          linger_ms = 1000\n",
         key.network,
@@ -120,7 +123,7 @@ mod tests {
                 .collect();
             assert_eq!(
                 (settings.tenant.as_str(), presets),
-                ("acme", vec!["sshd", "fail2ban"])
+                ("acme", vec!["fail2ban", "sshd"])
             );
         }
     }

@@ -91,7 +91,7 @@ pub(crate) fn removed(path: &str, refused: &Failure) -> Failure {
         what: format!("{path} was removed; {AFTER_REMOVAL}"),
         because: Some(Refusal::new(Code::AgentUnknown, note)),
         remedy: Some(format!(
-            "{END_BLOCKS}; to enrol the host again, use a new ticket and a new home"
+            "to enrol the host again, delete the agent's home and use a new ticket; as for its blocks, {END_BLOCKS}"
         )),
     }
 }

@@ -129,7 +129,11 @@ pub async fn demo(cluster: &mut LocalCluster) -> Result<(), Failure> {
 
     println!("\n7 ▸ A model reports an anomaly through Kafka, and then its evidence");
     report_through_kafka(cluster, host.as_mut()).await?;
+    compromise_a_host(cluster, host).await
+}
 
+/// Shows that a host blocks only on itself, and that two hosts block everywhere.
+async fn compromise_a_host(cluster: &LocalCluster, mut host: Option<Host>) -> Result<(), Failure> {
     println!("\n8 ▸ Two more servers enrol with a ticket, and report from their own sshd logs");
     let ticket = format!(
         "agent ticket --scope {TENANT}/web --count 2 --ttl 1h --detect sshd --out web.ticket \
@@ -147,7 +151,7 @@ pub async fn demo(cluster: &mut LocalCluster) -> Result<(), Failure> {
     );
     guess(cluster, &["web-1"], CUSTOMER, "is blocked on 1 of 2 hosts").await?;
     let line = "agent --home web-1/agent --file web-1/denied.txt --format plain";
-    let _agent_of_web = spawn(cluster, Command::new(&binary), line)?;
+    let _agent_of_web = spawn(cluster, Command::new(current_exe()?), line)?;
     until("the block on web-1", async || {
         Ok(lists(cluster, "web-1/denied.txt", CUSTOMER).then_some(()))
     })

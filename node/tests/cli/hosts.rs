@@ -71,6 +71,22 @@ async fn explain_among(count: usize) {
             "{printed}"
         );
     }
+
+    // Each event claims the device `sensor-12`, but only the enrolled path says who has signed it.
+    for (arguments, expected) in [
+        (
+            format!("event list --producer {last}"),
+            format!("key {last}"),
+        ),
+        (
+            "rule explain 203.0.113.1".into(),
+            format!("key {}", paths[0]),
+        ),
+        ("gateway list --limit 1".into(), "acme/edge/".into()),
+    ] {
+        let printed = cli(&directory, arguments).ok().stdout;
+        assert!(printed.contains(&expected), "{printed}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

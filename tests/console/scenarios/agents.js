@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { expectAccessible } from '../support/accessibility.js';
+import { confirm, openSession, startConsole } from '../support/acting.js';
 import { openConsole } from '../support/browser.js';
 import { start } from '../support/processes.js';
 import { startProxy } from '../support/proxy.js';
@@ -220,5 +221,31 @@ export const tests = {
     await tab.shows('These are the worst 10 of 5,000.');
     await tab.page.getByLabel('Find an agent').fill('host-4321');
     await tab.shows('acme/host-4321');
+  },
+
+  async 'a host that blocks alone is counted, and the way to unblock ends its rule'() {
+    const { cluster } = await shared();
+    const address = '198.51.100.77';
+    const keys = '--key administrators/admin-1.key --key administrators/admin-2.key';
+    const ticket = `agent ticket --scope acme/web --count 2 --ttl 1h --detect sshd --out web.ticket ${keys}`;
+    await cluster.ask(...ticket.split(' '));
+    for (const name of ['web-1', 'web-2']) {
+      const enrol = `agent enrol web.ticket --keep-ticket --name ${name} --home ${name}/agent --gateway-home ${name}`;
+      await cluster.ask(...enrol.split(' '));
+    }
+
+    const line = (pid) =>
+      `${new Date().toISOString()} web-1 sshd[${pid}]: Failed password for root from ${address} port 4711 ssh2\n`;
+    writeFileSync(join(cluster.directory, 'web-1/auth.log'), [1, 2, 3, 4, 5].map(line).join(''));
+    writeFileSync(
+      join(cluster.directory, 'web-1/gateway.toml'),
+      'network = "cybermesh"\ntenant = "acme"\n[[source]]\npreset = "sshd"\nnumber = 1\nfile = "auth.log"\nbegin = "oldest"\n',
+    );
+    start('host', cluster.directory, ['gateway', '--host', 'web-1']);
+
+    const tab = await openSession(await startConsole(cluster));
+    await tab.visitUntil(`/subject/ip/${address}`, /is blocked on 1 of 2 hosts/);
+    await tab.button('Unblock').first().click();
+    await confirm(tab, 'our own scanner', 'done', 'is not blocked');
   },
 };

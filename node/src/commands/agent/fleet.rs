@@ -180,7 +180,15 @@ fn list_tickets(state: &mut State<'_>, scope: Option<&str>) -> Result<Answer, Er
     );
     Ok(answer.table(
         "tickets",
-        &["scope", "state", "used", "enrols until", "peers", "id"],
+        &[
+            "scope",
+            "state",
+            "used",
+            "enrols until",
+            "detects",
+            "peers",
+            "id",
+        ],
         lines,
     ))
 }
@@ -200,6 +208,13 @@ fn ticket_line(ticket: &TicketRow, now_ms: u64) -> Vec<String> {
         state.into(),
         format!("{} of {}", ticket.used, ticket.count),
         utc_from_ms(ticket.expires_ms),
+        joined(
+            &ticket
+                .groups
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>(),
+        ),
         if ticket.peers { "yes" } else { "no" }.into(),
         ticket.kid.to_string(),
     ]
@@ -280,7 +295,9 @@ pub(super) async fn remove(arguments: &Remove) -> Result<Answer, Failure> {
 
     let answer = signing.approve(&cluster, action).await?;
     let advice = |kid| {
-        format!("end the rules that it has caused with `cybermesh key revoke {kid} --stolen`")
+        format!(
+            "end the rules that it has caused with `cybermesh key revoke {kid} --stolen --key FILE`, which further administrators may have to sign"
+        )
     };
     let answer = answer.optional("if compromised", host_key.map(advice));
     let removes_agents = path.is_some() || *with_agents;

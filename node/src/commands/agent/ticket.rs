@@ -9,13 +9,15 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use cybermesh_agent::{SecretKey, Ticket, TicketInfo, TicketNode};
+use cybermesh_answers::policy_text::print_condition;
+use cybermesh_answers::{Error, State};
 use cybermesh_client::{Endpoint, is_loopback};
 use cybermesh_gateway::HOST_LOGS;
 use cybermesh_model::rows::Space;
 use cybermesh_proto::Kid;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::message::TICKET_AGENTS_MAX;
-use cybermesh_proto::scope::{is_agent_path, is_short_name};
+use cybermesh_proto::scope::{is_agent_path, is_short_name, tenant_of};
 use cybermesh_server::config::{Host, Setting as _};
 use cybermesh_service::time::duration_ms;
 use cybermesh_service::{Failure, files};
@@ -136,6 +138,13 @@ pub(crate) async fn issue(arguments: &Issue) -> Result<Answer, Failure> {
         ))
     });
     let (network, epochs) = read.await?;
+    let warning = if detect.is_empty() {
+        None
+    } else {
+        cluster
+            .state(|state| unused_groups(state, scope, &detect))
+            .await?
+    };
     let ticket = new_ticket(TicketInfo {
         scope: scope.clone(),
         peers: *peers,
@@ -159,7 +168,41 @@ pub(crate) async fn issue(arguments: &Issue) -> Result<Answer, Failure> {
     {
         eprintln!("warning: cannot remove {}: {error}", file.display());
     }
-    Ok(describe(change?, &ticket, out.as_deref()))
+    Ok(describe(change?, &ticket, out.as_deref()).optional("warning", warning))
+}
+
+/// Returns a warning about the groups that no enabled policy names.
+fn unused_groups(
+    state: &mut State<'_>,
+    scope: &str,
+    groups: &BTreeSet<String>,
+) -> Result<Option<String>, Error> {
+    let tenant = tenant_of(scope);
+    if ![ALL_TENANTS, tenant]
+        .iter()
+        .all(|tenant| state.may_read(Space::Policies, tenant))
+    {
+        return Ok(None);
+    }
+    let active = state.active_policies(tenant)?;
+    let enabled = active
+        .policies
+        .iter()
+        .filter(|running| running.is_enabled());
+    let conditions: String = enabled
+        .flat_map(|running| running.policy().clauses.iter())
+        .map(|clause| print_condition(&clause.condition))
+        .collect();
+
+    let is_unused =
+        |group: &&String| !conditions.contains(&format!("{group:?} in producer.groups"));
+    let unused: Vec<_> = groups.iter().filter(is_unused).cloned().collect();
+    Ok((!unused.is_empty()).then(|| {
+        format!(
+            "no enabled policy names the group {}; check the spelling, or run `cybermesh policy add`",
+            unused.join(" or ")
+        )
+    }))
 }
 
 fn describe(answer: Answer, ticket: &Ticket, file: Option<&Path>) -> Answer {

@@ -48,7 +48,7 @@ impl Question for pb::ListDetectorsRequest {
                 let used = quotas.get(&None).into_iter().chain(quotas.get(&Some(kid)));
                 Ok(Some(pb::Detector {
                     id: kid.to_string(),
-                    name: key.subject.to_string(),
+                    name: state.owner_of(&key)?,
                     tenant: tenant.into(),
                     privileged: types.any(|pattern| is_reserved(pattern.as_str())),
                     ended: key.end.is_some_and(|end| end <= state.decision.height),
@@ -88,13 +88,13 @@ impl Question for pb::ListDetectorsRequest {
     }
 }
 
-/// Returns the sources whose last report a key has signed.
+/// Returns the sources whose last report a key has signed. They end with the key.
 fn sources(
     state: &mut State<'_>,
     key: &KeyRow,
     kid: Kid,
 ) -> Result<Vec<pb::DetectorSource>, Error> {
-    if !state.may_read(Space::Sources, key.tenant.as_str()) {
+    if key.end.is_some() || !state.may_read(Space::Sources, key.tenant.as_str()) {
         return Ok(Vec::new());
     }
     let of_owner = keys::whole(keys::source(key.tenant.as_str(), key.subject.as_str(), ""));

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::keys::Bounds;
-use cybermesh_model::rows::{Key, KeyRow, Row, Space, Tenant, decode, keys};
+use cybermesh_model::rows::{HostRow, Key, KeyRow, Row, Space, Tenant, decode, keys};
 use cybermesh_model::subject::Subject;
 use cybermesh_model::view::ViewError;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::Decision;
-use cybermesh_proto::genesis::Genesis;
+use cybermesh_proto::genesis::{Genesis, Role};
 use cybermesh_proto::scope::{is_scope, tenant_of};
 use cybermesh_proto::{Code, Kid, Refusal};
 
@@ -282,10 +282,23 @@ impl<'a> State<'a> {
     pub fn owner(&mut self, kid: Kid) -> Result<Option<String>, Error> {
         if !self.owners.contains_key(&kid) && self.may_read(Space::Keys, ALL_TENANTS) {
             let key = self.row::<KeyRow>(&keys::by_kid(Space::Keys, &kid))?;
-            self.owners
-                .insert(kid, key.map(|key| key.subject.to_string()));
+            let owner = key.map(|key| self.owner_of(&key)).transpose()?;
+            self.owners.insert(kid, owner);
         }
         Ok(self.owners.get(&kid).cloned().flatten())
+    }
+
+    /// Returns the owner of a key. A host key's is the path of its host, if the client may know it:
+    /// the host name in an event is only the host's claim.
+    pub fn owner_of(&mut self, key: &KeyRow) -> Result<String, Error> {
+        let (tenant, owner) = (key.tenant.as_str(), key.subject.as_str());
+        if key.role == Role::Host
+            && self.may_read(Space::Hosts, tenant)
+            && let Some(host) = self.row::<HostRow>(&keys::host(tenant, owner))?
+        {
+            return Ok(host.path.to_string());
+        }
+        Ok(owner.into())
     }
 }
 

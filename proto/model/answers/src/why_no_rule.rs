@@ -12,6 +12,7 @@ use cybermesh_model::subject::Subject;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::Decision;
 use cybermesh_proto::event_type::{PROPOSAL, is_exempt};
+use cybermesh_proto::genesis::Role;
 use cybermesh_proto::receipt::TxLeaf;
 
 use crate::policy_text::{duration, print_condition, tree};
@@ -115,6 +116,7 @@ impl State<'_> {
             &facts,
             event.r#type == PROPOSAL,
             times,
+            key.role == Role::Host,
         )))
     }
 }
@@ -125,6 +127,7 @@ fn explain(
     facts: &Facts<'_>,
     is_proposal: bool,
     times: Times,
+    is_host: bool,
 ) -> String {
     let enabled = || {
         policies
@@ -162,7 +165,7 @@ fn explain(
     let matching = acting.iter().filter(|found| found.clause.matches(facts));
     let triggers = matching.filter_map(|found| Some((*found, found.clause.trigger.as_ref()?)));
     if let Some((found, trigger)) = triggers.min_by_key(|(_, trigger)| trigger.count) {
-        return describe_match(found, trigger, times);
+        return describe_match(found, trigger, times, is_host);
     }
 
     let start = match ignoring {
@@ -184,7 +187,7 @@ fn explain(
     }
 }
 
-fn describe_match(found: Enabled<'_>, trigger: &Trigger, times: Times) -> String {
+fn describe_match(found: Enabled<'_>, trigger: &Trigger, times: Times, is_host: bool) -> String {
     let name = found.name();
     let ends_ms = times
         .happened_ms
@@ -210,8 +213,13 @@ fn describe_match(found: Enabled<'_>, trigger: &Trigger, times: Times) -> String
             } else {
                 "such events"
             };
+            let place = if is_host {
+                ", on one host or with any one host left out"
+            } else {
+                ""
+            };
             format!(
-                "{name} counts it, but needs {count} {unit} within {}",
+                "{name} counts it, but needs {count} {unit} within {}{place}",
                 duration(trigger.within_ms)
             )
         }

@@ -195,7 +195,7 @@ impl ClientView {
             .tree()
             .rows_from(&keys::single(Space::Keys), Digest::ZERO)
         {
-            let KeyRow { subject: owner, .. } = decode(&key, &value)?;
+            let owner = self.owner_of(&decode::<KeyRow>(&key, &value)?)?;
             if owners.contains(&owner.as_str()) {
                 kids.push(keys::name_of(&key).to_vec());
                 unknown.retain(|name| *name != owner.as_str());

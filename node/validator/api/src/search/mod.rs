@@ -17,7 +17,8 @@ use std::num::NonZeroU64;
 
 use cybermesh_answers::{COUNTRY_LABEL, NETWORK_LABEL, TARGET_LABEL, argument, at, page_size};
 use cybermesh_api::pb;
-use cybermesh_model::rows::{KeyRow, Space, keys, read};
+use cybermesh_model::rows::{HostRow, KeyRow, Space, keys, read};
+use cybermesh_proto::genesis::Role;
 use cybermesh_proto::{Height, Refusal};
 use cybermesh_state::search::{
     Counted, GroupBy, HITS_MAX, Order, Paging, Query, SLICE_BYTES, events,
@@ -332,12 +333,25 @@ impl ClientView {
             &state.current(),
             &keys::by_kid(Space::Keys, &signed.producer()),
         )?;
-        let producer_name = key.map(|key| key.subject.to_string());
+        let producer_name = key.map(|key| self.owner_of(&key)).transpose()?;
         let time_ms = state.time_of(height)?.ms();
         Ok(Some(pb::Item {
             producer_name,
             ..pb::Item::new(&transaction.leaf(), height.get(), time_ms)
         }))
+    }
+
+    /// Names a key's owner as `State::owner_of` does, with which the client checks the name.
+    fn owner_of(&self, key: &KeyRow) -> Result<String, ReadError> {
+        let (tenant, owner) = (key.tenant.as_str(), key.subject.as_str());
+        if key.role == Role::Host
+            && self.sees(&Audience::of_subtree(&keys::subtree(Space::Hosts, tenant)))
+            && let Some(HostRow { path, .. }) =
+                read(&self.engine.state.current(), &keys::host(tenant, owner))?
+        {
+            return Ok(path.to_string());
+        }
+        Ok(owner.into())
     }
 
     fn top(&self, searched: pb::AsOf, by: Key, counted: Counted) -> Result<pb::Counts, ReadError> {

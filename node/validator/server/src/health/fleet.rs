@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use cybermesh_model::rows::{AgentRow, Row, SourceRow};
+use cybermesh_model::rows::{AgentRow, KeyRow, Row, SourceRow, Space, keys, read};
 use cybermesh_node_api::health::sample::{
     ENFORCING_AGENTS, FAILING_AGENTS, REPORTING_SOURCES, SILENT_AGENTS, SILENT_SOURCES,
 };
@@ -55,12 +55,14 @@ impl Gauges {
             self.failing_agents.set(failing);
             self.enforcing_agents.set(enforcing);
         }
-        if let Some([alive, silent]) = count(
-            version,
-            &self.sources,
-            &["healthy", "behind"],
-            SourceRow::state,
-        ) {
+        // A source ends with its key. Nobody could retire that of a removed host.
+        let state = |source: &SourceRow| {
+            let key = read::<KeyRow>(version, &keys::by_kid(Space::Keys, &source.kid));
+            let has_ended = matches!(key, Ok(Some(key)) if key.end.is_some());
+            source.state().filter(|_| !has_ended)
+        };
+        if let Some([alive, silent]) = count(version, &self.sources, &["healthy", "behind"], state)
+        {
             self.reporting_sources.set(alive);
             self.silent_sources.set(silent);
         }
