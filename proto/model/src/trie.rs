@@ -1,7 +1,7 @@
 //! One immutable sparse Merkle tree. An update copies the changed paths, and shares all other
 //! nodes.
 //!
-//! The shape depends only on the leaves. A branch of at most [`BUCKET_MAX`] leaves is one sorted
+//! The shape depends only on the leaves. A branch of at most `BUCKET_MAX` leaves is one sorted
 //! array, whose inner hashes are computed on demand. An inner node holds two levels of the tree,
 //! which halves the allocations of an update and the cache misses of a lookup.
 
