@@ -87,8 +87,9 @@ impl Output {
 impl fmt::Display for Output {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(&self.stdout)?;
-        if !self.stderr.is_empty() {
-            write!(formatter, "--- stderr\n{}", self.stderr)?;
+        let stderr = SLOW_NODE.replace_all(&self.stderr, "");
+        if !stderr.is_empty() {
+            write!(formatter, "--- stderr\n{stderr}")?;
         }
         match self.code {
             Some(0) => Ok(()),
@@ -104,16 +105,16 @@ impl fmt::Debug for Output {
     }
 }
 
+/// On a busy machine, any command can skip a healthy node for being slow. `Display` leaves that
+/// warning out.
+static SLOW_NODE: LazyLock<Regex> = LazyLock::new(|| {
+    Regex::new(r"(?m)^warning: skipped .* (gave no outcome|has not answered) in time\n").unwrap()
+});
+
 /// The patterns of what differs from run to run, with their replacements, in the order in which
 /// they apply.
 static VOLATILE: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
     let patterns = [
-        // On a busy machine, a healthy node can be slow enough to be skipped.
-        (
-            r"(?m)^warning: skipped .* (gave no outcome|has not answered) in time\n",
-            "",
-        ),
-        (r"--- stderr\n(--- |$)", "$1"),
         // The directories of `tempfile`.
         (r"(/[^\s/]+)*/\.tmp[A-Za-z0-9]{6}", "[DIR]"),
         (
