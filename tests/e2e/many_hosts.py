@@ -2,7 +2,8 @@
 
     python many_hosts.py BINARY [HOSTS [MINUTES]]
 
-Each of the 500 hosts runs the real agent and gateway, which lie beside BINARY. Together they need about 6 GB.
+Each of the 500 hosts runs the real agent and gateway, which lie beside BINARY. Together they need about 8 GB.
+The gateways get their lines by HTTP, because 500 that poll a file would keep two cores busy.
 """
 
 import json
@@ -10,36 +11,35 @@ import os
 import sys
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from datetime import datetime, timezone
 from pathlib import Path
+from urllib.request import Request
 
 from clusters import Nodes
-from support import Process, assert_equal, run, until
+from support import TIMEOUT_S, Process, assert_equal, open_url, run, until
 
-SETTINGS = 'network = "cybermesh"\ntenant = "acme"\n[[source]]\npreset = "sshd"\nnumber = 1\nfile = "auth.log"\nbegin = "oldest"\n'
+SETTINGS = 'network = "cybermesh"\ntenant = "acme"\nlisten = "{}"\n[[source]]\npreset = "sshd"\nnumber = 1\nhttp = "/sshd"\n'
 BAN_PERIOD_S = 10
 
 
-def start_host(binary: Path, home: Path, stack: ExitStack) -> None:
-    agent, gateway = (binary.with_name(f"cybermesh-{part}") for part in ("agent", "gateway"))
-    enrol = [agent, "enrol", home.parent / "ticket", "--keep-ticket", "--name", home.name]
-    run([*enrol, "--home", home / "agent", "--gateway-home", home])
-    (home / "gateway.toml").write_text(SETTINGS)
-    (home / "auth.log").touch()
+def listener(home: Path) -> str:
+    number = int(home.name.removeprefix("web-"))
+    return f"127.78.{number // 250}.{number % 250 + 1}:7480"
 
-    outputs = ["--home", home / "agent", "--file", home / "denied.txt", "--format", "plain"]
-    stack.enter_context(Process(home / "agent.log", [agent, *outputs]))
-    stack.enter_context(Process(home / "gateway.log", [gateway, "--host", home]))
+
+def enrol(agent: Path, home: Path) -> None:
+    command = [agent, "enrol", home.parent / "ticket", "--keep-ticket", "--name", home.name]
+    run([*command, "--home", home / "agent", "--gateway-home", home])
+    (home / "gateway.toml").write_text(SETTINGS.format(listener(home)))
 
 
 def attack(home: Path, address: str) -> None:
     now = datetime.now(timezone.utc).isoformat()
-    with (home / "auth.log").open("a") as log:
-        for pid in range(100, 105):
-            log.write(
-                f"{now} {home.name} sshd[{pid}]: Failed password for root from {address} port 4711 ssh2\n"
-            )
+    line = f"{now} {home.name} sshd[7]: Failed password for root from {address} port 4711 ssh2\n"
+    request = Request(f"http://{listener(home)}/sshd", line.encode() * 5, {"Content-Type": "text/plain"})
+    open_url(request, timeout=TIMEOUT_S).close()
 
 
 def blocks(home: Path, address: str) -> bool:
@@ -48,9 +48,8 @@ def blocks(home: Path, address: str) -> bool:
 
 def applied(cluster: Nodes) -> int:
     """Returns the number of acknowledgements and reports that the first node has applied."""
-    page = run(
-        ["curl", "--silent", "--noproxy", "*", f"http://{cluster.endpoints['nodes'][0]['admin']}/metrics"]
-    )
+    with open_url(f"http://{cluster.endpoints['nodes'][0]['admin']}/metrics", timeout=TIMEOUT_S) as answer:
+        page = answer.read().decode()
     lines = [line for line in page.splitlines() if '"agent.applied"' in line]
     return int(sum(float(line.split()[-1]) for line in lines))
 
@@ -71,9 +70,22 @@ def main(binary: str, hosts: int = 500, minutes: int = 20) -> None:
         cluster.cli(*ticket.split(), *cluster.administrators)
 
         homes = [scratch / f"web-{number}" for number in range(hosts)]
-        for home in homes:
-            start_host(Path(binary).resolve(), home, stack)
-        until("each host has enrolled, acknowledged and reported", lambda: applied(cluster) >= 3 * hosts, 1)
+        agent, gateway = (
+            Path(binary).resolve().with_name(f"cybermesh-{part}") for part in ("agent", "gateway")
+        )
+        with ThreadPoolExecutor(16) as pool:
+            list(pool.map(lambda home: enrol(agent, home), homes))
+        for count, home in enumerate(homes, 1):
+            outputs = ["--home", home / "agent", "--file", home / "denied.txt", "--format", "plain"]
+            stack.enter_context(Process(home / "agent.log", [agent, *outputs]))
+            stack.enter_context(Process(home / "gateway.log", [gateway, "--host", home]))
+            if count % 20 == 0 or count == hosts:
+                until(
+                    f"{count} hosts have acknowledged and reported",
+                    lambda: applied(cluster) >= hosts + 2 * count,
+                    0.5,
+                )
+        print("all hosts run", flush=True)
 
         before, begin = applied(cluster), time.monotonic()
         for ban in range(minutes * 60 // BAN_PERIOD_S):
