@@ -138,12 +138,12 @@ services:
   gateway:
     <<: *client
     hostname: gateway # Reports name the host, which must outlast the container.
-    command: [gateway, --config, /srv/settings/gateway.toml, --metrics, "127.0.0.1:7403"]
+    command: [gateway, --config, /srv/settings/gateway.toml, --metrics, "0.0.0.0:7403"]
     volumes: ["gateway:/srv/client", "settings:/srv/settings:ro"]
   # Writes verified events and rules as JSON.
   forward:
     <<: *client
-    command: [forward, --config, /srv/settings/forward.toml, --data, /srv/client/data, --metrics, "127.0.0.1:7403"]
+    command: [forward, --config, /srv/settings/forward.toml, --data, /srv/client/data, --metrics, "0.0.0.0:7403"]
     volumes: ["forward:/srv/client", "settings:/srv/settings:ro"]
 
   # Serves the pages, and signs with the operator's key. `docker compose exec console cybermesh console --code` admits a browser.
@@ -172,7 +172,12 @@ services:
       CYBERMESH_HOME: /srv/cluster
     healthcheck: {disable: true}
     tmpfs: [/tmp]
-    volumes: ["cli:/srv/cluster", "grafana-password:/srv/cluster/grafana:ro"]
+    volumes:
+      - cli:/srv/cluster
+      - grafana-password:/srv/cluster/grafana:ro
+      # `dlq list` also shows the dead letters that these two services keep in files.
+      - gateway:/srv/cluster/gateway:ro
+      - forward:/srv/cluster/forward:ro
 
   kafka:
     image: &kafka apache/kafka:4.1.0
@@ -216,9 +221,10 @@ services:
       - bash
       - -ec
       - >-
+        topics="/opt/kafka/bin/kafka-topics.sh --bootstrap-server kafka:19092"; known=$$($$topics --list);
         for topic in ai.anomalies.json:8 ai.{evidence,policy}.json:1 cybermesh.{events,rules}.json:1
-        ai.{anomalies,evidence,policy}.v1{:4,.dlq:1}; do
-        /opt/kafka/bin/kafka-topics.sh --bootstrap-server kafka:19092 --create --if-not-exists --topic $${topic%:*}
+        ai.{anomalies,evidence,policy}.{v1:4,v1.dlq:1,json.dlq:1}; do
+        grep -qxF $${topic%:*} <<<"$$known" || $$topics --create --if-not-exists --topic $${topic%:*}
         --partitions $${topic#*:} --config compression.type=uncompressed --config retention.ms=604800000; done
     tmpfs: [/var/lib/kafka/data, /mnt/shared/config, /etc/kafka/secrets]
     depends_on:

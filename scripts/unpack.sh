@@ -10,7 +10,7 @@ case $1 in
     prometheus) packages=(prometheus) ;;
     containers) packages=(containerd runc containernetworking-plugins) ;;
     enforcers) packages=(crowdsec-firewall-bouncer nginx haproxy unbound) ;;
-    detectors) packages=(suricata openssh-server openssh-client rsyslog fail2ban crowdsec) ;;
+    detectors) packages=(suricata openssh-server openssh-client rsyslog rsyslog-kafka fail2ban crowdsec) ;;
     mail) packages=(postfix dovecot-core dovecot-imapd libsasl2-modules libsasl2-modules-db) ;;
     registry) packages=(docker-registry) ;;
     *) echo "unpack.sh: no set is named $1" >&2; exit 1 ;;

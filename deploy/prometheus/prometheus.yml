@@ -12,3 +12,9 @@ scrape_configs:
   - job_name: cybermesh-bridge
     static_configs:
       - {targets: ["bridge-1:7403", "bridge-2:7403", "bridge-3:7403", "bridge-4:7403"], labels: {group: cybermesh}}
+  - job_name: cybermesh-gateway
+    static_configs:
+      - {targets: ["gateway:7403"]}
+  - job_name: cybermesh-forward
+    static_configs:
+      - {targets: ["forward:7403"]}

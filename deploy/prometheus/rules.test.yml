@@ -201,6 +201,18 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: cybermesh-forward, instance: "host:7450"}
             exp_annotations: {summary: "the forwarder host:7450 does not answer", runbook: docs/operating/runbooks.md#forwarddown}
+  - name: a source's problem is one alert, although every node reports it
+    interval: 1m
+    input_series:
+      - {series: 'cybermesh_source_problems{node="node-1", problem="clock"}', values: 0 2 0}
+      - {series: 'cybermesh_source_problems{node="node-2", problem="clock"}', values: 0 2 0}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: SourceProblem
+        exp_alerts:
+          - exp_labels: {severity: warning, problem: clock}
+            exp_annotations: {summary: "2 sources report a problem with their clock", runbook: docs/operating/runbooks.md#sourceproblem}
+      - {eval_time: 2m, alertname: SourceProblem, exp_alerts: []}
   - name: a dead letter of a sink warns for 15 minutes, also if it precedes the first scrape
     interval: 1m
     input_series:

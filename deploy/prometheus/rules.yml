@@ -25,6 +25,11 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }} is {{ $value }} heights behind", runbook: docs/operating/runbooks.md#nodebehind}
+      # `cybermesh status` names the source, and quotes it.
+      - alert: SourceProblem
+        expr: max by (problem) (cybermesh_source_problems) > 0
+        labels: {severity: warning}
+        annotations: {summary: "{{ $value }} sources report a problem with their {{ $labels.problem }}", runbook: docs/operating/runbooks.md#sourceproblem}
   # Every process with a port for metrics exports the certificates that it has loaded, including those of CAs.
   - name: cybermesh-certificates
     rules:
@@ -339,11 +344,6 @@ groups:
         for: 0s
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }}: automatic rules were too wide or beyond max_blocks, and block nothing until they are approved; rules: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#rulesheldback}
-      - alert: NoPolicyActs
-        expr: cybermesh_sources_reporting > 0 and cybermesh_policies_acting == 0
-        for: 0s
-        labels: {severity: warning}
-        annotations: {summary: "{{ $labels.node }}: no enabled policy can make a rule, so the sources' findings block nobody; sources: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#nopolicyacts}
       - alert: EventsMissing
         expr: increase(cybermesh_engine_stream_gaps_total[5m]) > 0
         for: 0s
@@ -384,6 +384,11 @@ groups:
         for: 0s
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.node }}: a kill switch suspends automatic rules; scopes: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#blockssuspended}
+      - alert: NoSourceWorks
+        expr: cybermesh_sources_expected > 0 and cybermesh_sources_working == 0
+        for: 0s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.node }}: every source that should cause bans is silent or failing, so attacks go unseen; sources: {{ $value | printf `%.0f` }}", runbook: docs/operating/runbooks.md#nosourceworks}
       - alert: SourcesSilent
         expr: cybermesh_sources_silent > 0
         for: 0s

@@ -153,7 +153,11 @@ structs! {
     rows::AgentDue { at_ms, path }
     rows::Watch { path, deadline_ms, queued_ms; reachability: Reachability::Stale }
     rows::SourceCount { rows }
-    rows::SourceRow { watch, kid, signed_ms, at_ms, unread_age_ms, is_behind; counts: (max(), max(), max(), max()) }
+    rows::Funnel { read, filtered, refused, dropped, events, last_read_ms, last_event_ms, last_refused_ms }
+    rows::SourceRow {
+        watch, kid, signed_ms, at_ms, funnel, unread_age_ms, is_behind, settings, detail, is_passive;
+        problem: Some(rows::SourceProblem::Stalled)
+    }
     rows::AgentRow { peer, ticket, enrolled_ms, deadline_ms, queued_ms, last, steps; reachability: Reachability::Stale }
     rows::BlockingHosts { hosts, first }
     rows::Cause {

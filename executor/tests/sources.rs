@@ -1,12 +1,12 @@
 //! Tests the reports of sources, and the state of sources that send none.
 
 use cybermesh_effects::items::{NETWORK, signed};
-use cybermesh_effects::system_items::renew;
+use cybermesh_effects::system_items::{renew, revoke};
 use cybermesh_effects::{Account, codes};
-use cybermesh_model::rows::{SOURCES_MAX, SourceRow, Space, keys};
+use cybermesh_model::rows::{Funnel, SOURCES_MAX, SourceRow, Space, keys};
 use cybermesh_proto::Code;
 use cybermesh_proto::consensus::Item;
-use cybermesh_proto::message::pb::event::v1::{Event, SourceReport};
+use cybermesh_proto::message::pb::event::v1::{Event, SourceProblem, SourceReport};
 use cybermesh_proto::message::source_event;
 
 use crate::fleet::{MINUTE, QUIET, changes};
@@ -69,11 +69,14 @@ fn report_has_no_record_search_key_or_number_and_shows_a_lag() {
         assert!(applied.outbound.is_empty() && applied.items[0].search_keys.is_none());
         assert_eq!(row(&tenants).state(), Some(state));
 
-        let (read, filtered, refused, dropped) = row(&tenants).counts;
-        assert_eq!(read, 9);
-        assert_eq!(filtered, 3);
-        assert_eq!(refused, 2);
-        assert_eq!(dropped, 1);
+        let expected = Funnel {
+            read: 9,
+            filtered: 3,
+            refused: 2,
+            dropped: 1,
+            ..Funnel::default()
+        };
+        assert_eq!(row(&tenants).funnel, expected);
     }
     assert_eq!(tenants.chain.rows(Space::Streams), []);
 }
@@ -91,7 +94,7 @@ fn dead_source_gets_stale_although_its_key_and_its_name_report_on() {
 }
 
 #[test]
-fn unreachable_source_returns_with_a_report_or_goes_after_a_week() {
+fn unreachable_source_stays_until_it_reports_or_its_key_ends() {
     let mut tenants = with_source();
     expect_after(&mut tenants, 2 * QUIET, "a/a-1@web/sshd healthy>stale");
     expect_after(&mut tenants, 4 * QUIET, "a/a-1@web/sshd stale>unreachable");
@@ -104,10 +107,19 @@ fn unreachable_source_returns_with_a_report_or_goes_after_a_week() {
     expect_after(&mut returned, 2 * QUIET, "a/a-1@web/sshd healthy>stale");
 
     // One block advances the agents' clock by at most 30 seconds.
-    for _ in 1..7 * 24 * HOUR / 30_000 {
-        tenants.now += 30_000;
-        tenants.decide(Vec::new());
-    }
+    let almost_a_week = |tenants: &mut Tenants| {
+        for _ in 1..7 * 24 * HOUR / 30_000 {
+            tenants.now += 30_000;
+            tenants.decide(Vec::new());
+        }
+    };
+    almost_a_week(&mut tenants);
+    tenants.now += 30_000;
+    tenants.decide(Vec::new());
+    assert_eq!(row(&tenants).state(), Some("unreachable"));
+
+    tenants.govern(revoke(account("a-1").kid()));
+    almost_a_week(&mut tenants);
     expect_after(&mut tenants, 30_000, "a/a-1@web/sshd unreachable>absent");
     assert_eq!(
         [Space::Sources, Space::AgentDue].map(|space| tenants.chain.rows(space).len()),
@@ -175,6 +187,51 @@ fn only_its_owner_retires_a_source_and_no_copy_brings_it_back() {
 }
 
 #[test]
+fn operator_retires_a_source_of_another_owner_but_a_detector_does_not() {
+    let mut tenants = with_source();
+    tenants.now += 1;
+    let mut send = |signer: &str, retired| {
+        let report = SourceReport {
+            retired,
+            owner: "a-1".into(),
+            ..SourceReport::default()
+        };
+        tenants.send(item(&tenants, &account(signer), SSHD, report))
+    };
+    assert_eq!(send("a-2", true), Code::AgentRequest);
+    assert_eq!(send("a-operator", false), Code::AgentRequest);
+    assert_eq!(send("b-operator", true), Code::SourceUnknown);
+    assert_eq!(send("a-operator", true), Code::AgentApplied);
+    assert_eq!(row(&tenants).state(), None);
+}
+
+#[test]
+fn refusals_fail_a_source_only_until_its_settings_have_made_an_event() {
+    let mut tenants = with_source();
+    let mut state = |problem: SourceProblem, settings, last_event_ms| {
+        tenants.now += MINUTE;
+        let report = SourceReport {
+            problem: problem.into(),
+            settings,
+            last_event_ms,
+            ..SourceReport::default()
+        };
+        tenants.send(item(&tenants, &account("a-1"), SSHD, report));
+        row(&tenants).state().unwrap()
+    };
+    assert_eq!(state(SourceProblem::Refusing, 1, 0), "failing");
+    assert_eq!(state(SourceProblem::Refusing, 1, 5), "degraded");
+    assert_eq!(state(SourceProblem::Format, 1, 0), "degraded", "restarted");
+    assert_eq!(state(SourceProblem::Input, 1, 0), "failing");
+    assert_eq!(
+        state(SourceProblem::Format, 2, 0),
+        "failing",
+        "reconfigured"
+    );
+    assert_eq!(state(SourceProblem::Unspecified, 2, 0), "healthy");
+}
+
+#[test]
 fn renewed_key_continues_the_row() {
     let mut tenants = with_source();
     let renewed = account("a-renewed");
@@ -232,13 +289,21 @@ fn owner_with_too_many_sources_blocks_only_its_own_new_ones() {
 #[test]
 fn longest_report_fits_but_a_padded_one_is_refused() {
     let mut tenants = Tenants::new();
-    let [read, filtered, refused, dropped, unread_age_ms] = [1 << 52; 5];
+    let most = i64::MAX as u64;
     let report = SourceReport {
-        read,
-        filtered,
-        refused,
-        dropped,
-        unread_age_ms,
+        read: most,
+        filtered: most,
+        refused: most,
+        dropped: most,
+        unread_age_ms: most,
+        events: most,
+        last_read_ms: most,
+        last_event_ms: most,
+        last_refused_ms: most,
+        settings: most,
+        problem: SourceProblem::Stalled.into(),
+        detail: "x".repeat(240),
+        passive: true,
         ..SourceReport::default()
     };
     let (signer, name, text) = (

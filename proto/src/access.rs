@@ -84,7 +84,7 @@ pub const FIRST_ROLES: [(&str, &[Permission]); 8] = {
         ("agent", &[Chain, Rules, Submit]),
         ("analyst", &[Chain, Events, Rules, Submit]),
         ("auditor", &[Chain, Events, Rules, Node, Audit, Records]),
-        ("bridge", &[Chain, Submit, Records]),
+        (BRIDGE_ROLE, &[Chain, Submit, Records]),
         ("operator", &[Chain, Events, Rules, Submit, Node]),
         ("producer", &[Chain, Submit]),
         ("viewer", &[Chain, Events, Rules]),
@@ -120,6 +120,9 @@ pub struct FirstPrincipal {
     /// The SHA-256 of each API key, ascending.
     pub api_keys: List<Digest, API_KEYS_MAX>,
 }
+
+/// The role of a bridge's credential. The nodes expect each principal with it to reach Kafka.
+pub const BRIDGE_ROLE: &str = "bridge";
 
 /// The part of an object that the limits of a grant are compared with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -40,8 +40,10 @@ pub fn is_type_pattern(text: &str) -> bool {
 /// The prefixes of privileged event types: verdicts of analysts, and rule requests of operators.
 pub const RESERVED: [&str; 2] = ["Verdict.", "Rule."];
 
+/// The type by which an operator lifts a rule.
+pub const RULE_LIFT: &str = "Rule.Lift.v1";
 /// The types by which an operator takes rules back: the lift of a rule, and the kill switch.
-pub const REMEDIES: [&str; 2] = ["Rule.Lift.v1", "Rule.Suspend.v1"];
+pub const REMEDIES: [&str; 2] = [RULE_LIFT, "Rule.Suspend.v1"];
 
 /// The type of the event by which a ticket enrols an agent.
 pub const AGENT_ENROL: &str = "Agent.Enrol.v1";

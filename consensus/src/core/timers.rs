@@ -9,6 +9,8 @@ use cybermesh_proto::DecisionHash;
 use cybermesh_proto::consensus::{Heartbeat, HeartbeatStatement};
 use cybermesh_proto::hash::Digest;
 
+use cybermesh_proto::ValidatorIndex;
+
 use super::Core;
 use super::vote::Candidate;
 use crate::config::micros;
@@ -54,15 +56,17 @@ impl Core {
     /// each validator, so only the leader or the network can make a leader silent. An outage of
     /// three seconds can cost a leader one view.
     fn waits_for_silent_leader(&self) -> bool {
-        if !self.unsettled {
-            return false;
-        }
+        self.unsettled
+            && self
+                .leader()
+                .is_some_and(|leader| self.silent().contains(leader))
+    }
+
+    /// Returns the leader of the current view, unless the block of the highest QC is missing.
+    #[must_use]
+    pub fn leader(&self) -> Option<ValidatorIndex> {
         let tip = self.safety.record().high_qc.block;
-        let Some(left_out) = self.left_out_on(tip, self.view()) else {
-            return false;
-        };
-        rotation::leader(self.n(), self.view(), left_out)
-            .is_some_and(|leader| self.silent().contains(leader))
+        rotation::leader(self.n(), self.view(), self.left_out_on(tip, self.view())?)
     }
 
     /// Returns whether a certified block or a candidate has payload that waits for its decision.

@@ -19,8 +19,7 @@ mod yaml;
 
 pub use compile::{ConditionError, compile};
 pub use cybermesh_answers::policy_text::{duration, print, print_condition, print_rate};
-use cybermesh_model::policy::{Clause, Policy};
-use cybermesh_model::rows::{KeyRow, Terms};
+use cybermesh_model::policy::Policy;
 pub use test_case::TestResult;
 use test_case::{EVENTS_MAX, TestCase};
 pub use yaml::{FILE_BYTES_MAX, FileError};
@@ -62,15 +61,6 @@ pub fn run_test(policy: &Policy, test: &str) -> Result<TestResult, FileError> {
 }
 
 impl PolicyFile {
-    /// Returns whether a clause matches one of the events for which the file's tests expect a rule,
-    /// if this key signs it.
-    #[must_use]
-    pub fn has_attack_for(&self, clause: &Clause, key: &KeyRow, terms: &Terms) -> bool {
-        self.tests
-            .iter()
-            .any(|test| test.is_attack_for(clause, key, terms))
-    }
-
     /// Runs the file's tests in the executor. Fails if the executor rejects an event for a reason
     /// other than a policy.
     pub fn run_tests(&self) -> Result<Vec<TestResult>, FileError> {

@@ -4,10 +4,8 @@
 use std::fmt::Display;
 
 use cybermesh_model::chain::Chain;
-use cybermesh_model::condition::Facts;
-use cybermesh_model::policy::{Action, Clause, DAY_MS, Policy};
-use cybermesh_model::rows::{KeyRow, Terms};
-use cybermesh_model::subject::Subject;
+use cybermesh_model::policy::{Action, DAY_MS, Policy};
+use cybermesh_model::rows::KeyRow;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::genesis::Role;
 use cybermesh_proto::hash::sha256;
@@ -139,24 +137,6 @@ impl TestCase {
             expected: self.expected,
             got: got.unwrap_or("nothing"),
         })
-    }
-
-    /// Returns whether the test expects a block or a proposal, and the clause matches the test's
-    /// first event when this key signs it.
-    pub(crate) fn is_attack_for(&self, clause: &Clause, key: &KeyRow, terms: &Terms) -> bool {
-        let event = Event {
-            tenant: key.tenant.to_string(),
-            ..self.numbered(1)
-        };
-        let subject = Subject::parse(&event.entity_kind, &event.entity_value);
-        let facts = Facts::new(
-            &event,
-            subject.as_ref(),
-            key.subject.as_str(),
-            &terms.groups,
-            terms.standing_bp,
-        );
-        ["block", "propose"].contains(&self.expected) && clause.matches(&facts)
     }
 
     fn failure(&self, error: impl Display) -> FileError {

@@ -6,13 +6,13 @@
 
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
-    Acknowledgement, AgentRow, HOST_SOURCES_MAX, Key, KeyRow, PeerRow, SOURCES_MAX, STEPS_MAX,
-    SourceCount, SourceRow, Space, TicketRow, Watch, keys,
+    Acknowledgement, AgentRow, Funnel, HOST_SOURCES_MAX, Key, KeyRow, PeerRow, SOURCES_MAX,
+    STEPS_MAX, SourceCount, SourceProblem, SourceRow, Space, TicketRow, Watch, keys,
 };
 use cybermesh_model::view::{Result, View, ViewError};
 use cybermesh_proto::audit::Reachability;
 use cybermesh_proto::event::{Demand, SignedEvent};
-use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL, SOURCE_REPORT};
+use cybermesh_proto::event_type::{AGENT_ENFORCED, AGENT_ENROL, RULE_LIFT, SOURCE_REPORT};
 use cybermesh_proto::genesis::{Reach, RegisteredKey, Role};
 use cybermesh_proto::keys::{Algorithm, KeyList, SignatureCheck};
 use cybermesh_proto::message::pb::control::v1 as pb;
@@ -28,9 +28,9 @@ use crate::context::state::State;
 use crate::context::{BlockContext, Checked, Stop, ensure};
 use crate::registry;
 
-/// A report has at most 1 KiB, because no quota limits it. The longest names, device and numbers
-/// need about 800 bytes.
-const REPORT_BYTES_MAX: usize = 1024;
+/// A report has at most 1,400 bytes, because no quota limits it. The longest names, device, numbers
+/// and detail need about 1,200.
+const REPORT_BYTES_MAX: usize = 1400;
 
 /// The block in which an event would be executed.
 #[derive(Clone, Copy, Debug)]
@@ -275,13 +275,22 @@ fn check_report(state: &mut State<'_>, moment: Moment, signed: &SignedEvent) -> 
     let event = signed.event();
     let kid = signed.producer();
     let signer = state.get_required::<KeyRow>(&keys::by_kid(Space::Keys, &kid))?;
-    let owner = signer.subject.to_string();
+    let report = source_report(event, moment.chain).map_err(|_| Code::AgentRequest)?;
     let sources_max = match signer.role {
         Role::Host => HOST_SOURCES_MAX.into(),
         _ => SOURCES_MAX,
     };
+
+    // The key of a dead source is often gone with its host, so operators can retire any source.
+    let owner = if report.owner.is_empty() {
+        signer.subject.to_string()
+    } else {
+        let terms = signer.at(moment.height);
+        let may_lift = terms.is_some_and(|terms| terms.allows(RULE_LIFT));
+        ensure(may_lift && signer.role != Role::Host, Code::AgentRequest)?;
+        report.owner.clone()
+    };
     let path = source_path(&event.tenant, &owner, &event.entity_value).ok_or(Code::AgentRequest)?;
-    let report = source_report(event, moment.chain).map_err(|_| Code::AgentRequest)?;
 
     let parameters = state.parameters()?;
     let key = keys::source(&event.tenant, &owner, &event.entity_value);
@@ -291,8 +300,8 @@ fn check_report(state: &mut State<'_>, moment: Moment, signed: &SignedEvent) -> 
         at_ms: source.at_ms,
     });
     let is_new_source = before.is_none();
-    let watch = match before {
-        Some(source) => source.watch,
+    let watch = match &before {
+        Some(source) => source.watch.clone(),
         None => Watch {
             path,
             reachability: Reachability::Absent,
@@ -320,14 +329,35 @@ fn check_report(state: &mut State<'_>, moment: Moment, signed: &SignedEvent) -> 
         ensure(usize::from(count.rows) < sources_max, Code::SourceTooMany)?;
     }
 
+    // A restart must not take away the proof that these settings work.
+    let last_event_ms = match before {
+        Some(before) if report.last_event_ms == 0 && report.settings == before.settings => {
+            before.funnel.last_event_ms
+        }
+        _ => report.last_event_ms,
+    };
+    let problem = u8::try_from(report.problem).ok();
     let source = Box::new(SourceRow {
         watch,
         kid,
         signed_ms: event.created_at_ms,
         at_ms: moment.now_ms,
-        counts: (report.read, report.filtered, report.refused, report.dropped),
+        funnel: Funnel {
+            read: report.read,
+            filtered: report.filtered,
+            refused: report.refused,
+            dropped: report.dropped,
+            events: report.events,
+            last_read_ms: report.last_read_ms,
+            last_event_ms,
+            last_refused_ms: report.last_refused_ms,
+        },
         unread_age_ms: report.unread_age_ms,
         is_behind: report.unread_age_ms > parameters.max_age_ms,
+        settings: report.settings,
+        problem: problem.and_then(|number| SourceProblem::try_from(number).ok()),
+        detail: Text::new(&report.detail).ok_or(Code::AgentRequest)?,
+        is_passive: report.passive,
     });
     Ok(Accepted::Report {
         key,

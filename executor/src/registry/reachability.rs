@@ -7,7 +7,7 @@
 
 use cybermesh_model::parameters::Parameters;
 use cybermesh_model::rows::{
-    AgentClock, AgentDue, AgentRow, SourceCount, SourceRow, Space, Watch, keys,
+    AgentClock, AgentDue, AgentRow, KeyRow, SourceCount, SourceRow, Space, Watch, keys,
 };
 use cybermesh_model::view::Result;
 use cybermesh_proto::audit::{AgentChange, AuditEntry, Reachability};
@@ -19,8 +19,7 @@ use crate::context::{BlockContext, outbound};
 pub const STALE_PERIODS: u64 = 2;
 /// An agent is unreachable after 6 quiet periods without an acknowledgement.
 pub const UNREACHABLE_PERIODS: u64 = 6;
-/// A source is forgotten after it has been unreachable for a week, because its key may be gone with
-/// its host.
+/// The row of an unreachable source comes up once a week, and is deleted if its key has ended.
 const UNREACHABLE_SOURCE_MS: u64 = 7 * 24 * 3_600_000;
 /// One block advances the clock by at most 30 s.
 const TICK_MS_MAX: u64 = 30_000;
@@ -114,7 +113,8 @@ fn expire_agent(ctx: &mut BlockContext<'_>, path: &str, clock_ms: u64) -> Result
     store(ctx, agent, watch)
 }
 
-/// Handles a source's entry in the queue. Unlike an agent, a source is deleted in the end.
+/// Handles a source's entry in the queue. A dead source stays until it is retired or its key ends,
+/// because forgetting it would make a cluster without input look healthy.
 fn expire_source(
     ctx: &mut BlockContext<'_>,
     tenant: &str,
@@ -125,6 +125,13 @@ fn expire_source(
     let key = keys::source(tenant, owner, name);
     let mut source = ctx.state.get_required::<SourceRow>(&key)?.clone();
     let is_due = source.watch.deadline_ms <= clock_ms;
+    if is_due && source.watch.reachability == Reachability::Unreachable {
+        let signer = keys::by_kid(Space::Keys, &source.kid);
+        let end = ctx.state.get_required::<KeyRow>(&signer)?.end;
+        if end.is_some_and(|end| end <= ctx.height) {
+            change(ctx, &mut source.watch, None, Reachability::Absent);
+        }
+    }
     worsen(ctx, &mut source.watch, None, clock_ms)?;
 
     // A retired source is absent from the start, but its row must stay until its deadline.
@@ -158,8 +165,10 @@ fn worsen(
             Reachability::Stale if agent.is_some() => {
                 (Reachability::Unreachable, until_unreachable_ms)
             }
-            Reachability::Stale => (Reachability::Unreachable, UNREACHABLE_SOURCE_MS),
-            Reachability::Unreachable | Reachability::Absent => (Reachability::Absent, 0),
+            Reachability::Stale | Reachability::Unreachable => {
+                (Reachability::Unreachable, UNREACHABLE_SOURCE_MS)
+            }
+            Reachability::Absent => (Reachability::Absent, 0),
         };
         change(ctx, watch, agent, to);
         watch.deadline_ms = clock_ms.saturating_add(slack_ms);

@@ -179,7 +179,12 @@ impl Driver {
                     self.on_assigned(partitions);
                 }
                 self.tell(MemberEvent::Reached(self.guard.positions()));
-                match self.commit() {
+                let committed = self.commit();
+                if self.direction == Direction::In && self.held.is_some() {
+                    let result = committed.as_ref().map_err(ToString::to_string);
+                    self.metrics.note_contact(result.copied());
+                }
+                match committed {
                     // A rebalance or a new coordinator refuses commits for a moment.
                     Err(Interruption::Kafka(error)) => {
                         tracing::warn!(event = "bridge_commit", %error)

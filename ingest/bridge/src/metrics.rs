@@ -1,11 +1,16 @@
-//! The metrics of a bridge.
+//! The metrics of a bridge, and its evidence that it reaches Kafka.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use cybermesh_forward::SinkMetrics;
 use cybermesh_forward::sinks::control::CONTROL;
+use cybermesh_service::process::lock;
 use prometheus::Registry;
+
+/// A bridge checks its offsets every second, and reaches Kafka for 10 s after each success.
+const CONTACT_LASTS: Duration = Duration::from_secs(10);
 
 /// One of the two halves of a bridge, each with its own group.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -43,6 +48,8 @@ pub(crate) struct Metrics {
     pub(crate) values: Values,
     pub(crate) sink: SinkMetrics,
     joined: Mutex<BTreeSet<Direction>>,
+    /// The time at which the inbound group last worked, and the problem since then.
+    contact: Mutex<(Option<Instant>, Option<String>)>,
 }
 
 impl Metrics {
@@ -52,6 +59,7 @@ impl Metrics {
             values: Values::new(registry),
             sink,
             joined: Mutex::default(),
+            contact: Mutex::default(),
         }
     }
 
@@ -70,6 +78,26 @@ impl Metrics {
             Direction::Out => {
                 self.values.writer.set(0);
                 self.sink.set_standing_by(false);
+            }
+        }
+    }
+
+    /// Notes that the inbound group's coordinator has answered, or why the bridge can't read.
+    pub(crate) fn note_contact(&self, result: Result<(), impl ToString>) {
+        let mut contact = lock(&self.contact);
+        match result {
+            Ok(()) => *contact = (Some(Instant::now()), None),
+            Err(problem) => contact.1 = Some(problem.to_string()),
+        }
+    }
+
+    /// Returns the reason why the bridge reads no events, or an empty text if it does.
+    pub(crate) fn problem(&self) -> String {
+        match &*lock(&self.contact) {
+            (Some(at), _) if at.elapsed() < CONTACT_LASTS => String::new(),
+            (_, Some(problem)) => problem.clone(),
+            (_, None) => {
+                "Kafka doesn't answer, or the consumer group doesn't admit the bridge".into()
             }
         }
     }

@@ -25,6 +25,8 @@ const PROOF_INTERVAL: Duration = Duration::from_millis(100);
 /// 15 s.
 const CONTACT_INTERVAL: Duration = Duration::from_secs(2);
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(9);
+/// The bridge tells the nodes every 5 s whether it reaches Kafka. They wait for a minute.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// A stopping bridge has 3 s to commit and to leave its groups. A broker that is away only causes
 /// repeats.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -108,6 +110,7 @@ async fn while_connected(bridge: &Bridge<'_>) {
 
     tokio::select! {
         never = work => match never {},
+        () = bridge.cluster.report_bridge(REPORT_INTERVAL, || bridge.metrics.problem()) => {}
         () = contact_lost => tracing::error!(
             event = "bridge_disconnected",
             error = "too few nodes answer, so the bridge stays out of its groups",
@@ -142,6 +145,9 @@ async fn keep_up(bridge: &Bridge<'_>, direction: Direction, specs: Vec<TopicSpec
         };
 
         let Err(error): Result<Infallible, Interruption> = attempt.await;
+        if direction == Direction::In {
+            bridge.metrics.note_contact(Err(&error));
+        }
         if logged != error.to_string() {
             logged = error.to_string();
             tracing::error!(event = "bridge_interrupted", group, %error);

@@ -120,7 +120,11 @@ impl TopicCheck {
             return Err(Interruption::Topics(vec![problem.into()]));
         }
 
-        let missing = self.ask(missing_topics).await?;
+        let missing = self.ask(|connection, specs| {
+            let missing = missing_topics(connection, specs.iter().map(|spec| spec.name.as_str()))?;
+            Ok(missing.into_iter().map(str::to_owned).collect::<Vec<_>>())
+        });
+        let missing = missing.await?;
         if self.was_safe && !missing.is_empty() {
             let remedy =
                 "after a topic of control.* is recreated, run `cybermesh forward resend control`";

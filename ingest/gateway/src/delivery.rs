@@ -76,6 +76,12 @@ pub(crate) trait Feed {
     /// Stores the position after the finished records.
     async fn finish(&mut self, cursor: &Cursor, finished: &Finished) -> Result<(), Self::Error>;
 
+    /// Stores the dead letters of refused records beside their source, if it can. Returns the
+    /// records whose dead letters belong in the file.
+    fn keep_refused<'a>(&self, items: Vec<&'a WindowItem>) -> Vec<&'a WindowItem> {
+        items
+    }
+
     /// Names the place of an unfinished record, for its dead letter.
     fn place(&self, item: &WindowItem) -> String;
 
@@ -140,6 +146,7 @@ impl Delivery {
         feed: &mut F,
         window: &mut Window,
     ) -> Result<(), F::Error> {
+        let tally = self.mapping.tally();
         let mut pipeline = Pipeline::default();
         let mut progress = Instant::now();
         loop {
@@ -148,17 +155,20 @@ impl Delivery {
                 let newest = window.newest();
                 let items = feed.read(&mut window.cursor, newest).await?;
                 has_read = !items.is_empty();
-                for mapped in items.iter().filter_map(|item| item.mapped.as_ref()) {
-                    self.mapping
-                        .tally()
-                        .count(mapped.as_ref().ok().map(Vec::len));
+                for item in &items {
+                    match &item.mapped {
+                        Some(Ok(events)) => tally.count(events.len()),
+                        Some(Err(refusal)) => tally.count_refused(&item.record, refusal),
+                        None => {}
+                    }
                 }
                 window.push(items);
             }
             let Some(oldest_ms) = window.oldest_ms() else {
+                tally.note_idle();
                 return Ok(());
             };
-            feed.note_oldest(self.mapping.tally(), oldest_ms);
+            feed.note_oldest(tally, oldest_ms);
             window.now_ms = now_ms();
             window.is_behind = window.now_ms.saturating_sub(oldest_ms) > DROP_AFTER_MS;
 
@@ -188,6 +198,9 @@ impl Delivery {
             };
             while let Some(Some(batch)) = ended {
                 let (first, results) = batch?;
+                for result in &results {
+                    tally.note_result(result);
+                }
                 if !window.on_results(first, results) {
                     let error = "other events have used the sequence numbers; no other process may use this key";
                     tracing::warn!(
@@ -278,8 +291,9 @@ impl Delivery {
         cursor: &Cursor,
         finished: &Finished,
     ) -> Result<(), F::Error> {
+        let refused = finished.items.iter().filter(|item| item.refusal.is_some());
         let mut letters = Vec::new();
-        for item in &finished.items {
+        for item in feed.keep_refused(refused.collect()) {
             let Some(refusal) = &item.refusal else {
                 continue;
             };

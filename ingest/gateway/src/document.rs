@@ -11,7 +11,7 @@ use std::fmt;
 
 use cybermesh_kafka::source::Record;
 use cybermesh_proto::{Code, Refusal};
-use regex::Regex;
+use regex::{Regex, RegexSet};
 use serde::Deserializer as _;
 use serde::de::{IgnoredAny, MapAccess, Visitor};
 use serde_json::{Map, Value};
@@ -30,7 +30,7 @@ const DEPTH_MAX: usize = 100;
 /// The prefix of Kafka headers that carry CloudEvents attributes.
 const ATTRIBUTE_PREFIX: &str = "ce_";
 /// The field in which `journalctl -o json` has the line.
-const MESSAGE: &str = "MESSAGE";
+pub(crate) const MESSAGE: &str = "MESSAGE";
 
 /// A parsed record.
 pub(crate) struct Document<'a> {
@@ -46,6 +46,9 @@ pub(crate) struct Document<'a> {
 #[derive(Clone, Debug)]
 pub(crate) struct Parser {
     patterns: Vec<Regex>,
+    /// The patterns without their anchored start.
+    tails: RegexSet,
+    line_form: Option<Regex>,
     reads_headers: bool,
     json_hint: Option<String>,
     /// The members of a record that the mapping reads, if these are known. Skipping the others
@@ -68,9 +71,23 @@ impl Parser {
         } else {
             named_members(&rules.texts().join("\n"))
         };
+        let members = members.map(|mut members| {
+            members.extend(rules.json_member.clone());
+            members
+        });
+        let line_form = rules.line_form.as_deref().map(Regex::new).transpose();
+        let tails = rules.patterns.iter().flatten().filter_map(|pattern| {
+            let after_prefix = rules
+                .prefix
+                .as_ref()
+                .and_then(|prefix| pattern.strip_prefix(prefix));
+            after_prefix.or_else(|| pattern.strip_prefix('^'))
+        });
         let reads_headers = rules.cloudevents.unwrap_or(false);
         Ok(Self {
             patterns,
+            tails: RegexSet::new(tails).unwrap_or_default(),
+            line_form: line_form.map_err(bad_setting)?,
             reads_headers,
             json_hint: rules.json_hint.clone(),
             members,
@@ -84,19 +101,7 @@ impl Parser {
         record: &Record,
         bytes: &'a [u8],
     ) -> Result<Option<Document<'a>>, Refusal> {
-        let mut text = if bytes.len() <= RECORD_BYTES_MAX {
-            // The strict check is several times as fast as the lossy one.
-            str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Cow::Borrowed)
-        } else if let Some(shorter) = shortened_json(bytes, RECORD_BYTES_MAX) {
-            Cow::Owned(String::from_utf8_lossy(&shorter).into_owned())
-        } else {
-            let note = format!(
-                "the record has {} bytes; the limit is {RECORD_BYTES_MAX}",
-                bytes.len()
-            );
-            return Err(Refusal::new(Code::EventTooLarge, note));
-        };
-
+        let mut text = text_of(bytes)?;
         let mut attributes = if self.reads_headers {
             attributes(record)
         } else {
@@ -143,6 +148,24 @@ impl Parser {
         }))
     }
 
+    /// Returns whether a record that gave no event is a line of the expected log. Without a known
+    /// form, that is any line but JSON in which no pattern can look.
+    pub(crate) fn knows_line(&self, bytes: &[u8]) -> bool {
+        let line = String::from_utf8_lossy(bytes);
+        match &self.line_form {
+            Some(form) => form.is_match(&line),
+            None => !line.starts_with('{') || line.contains(&format!("\"{MESSAGE}\"")),
+        }
+    }
+
+    /// Returns whether a line of text that no pattern matches only has an unexpected start.
+    pub(crate) fn matches_tail(&self, bytes: &[u8]) -> bool {
+        !bytes.starts_with(b"{")
+            && self
+                .tails
+                .is_match(String::from_utf8_lossy(bytes).trim_end())
+    }
+
     /// Adds the groups of the pattern that matches an entry of the journal. No member can pass for
     /// a group.
     fn with_message(&self, mut value: Value) -> Option<Value> {
@@ -184,6 +207,28 @@ impl Parser {
                 .collect(),
         )
     }
+}
+
+fn text_of(bytes: &[u8]) -> Result<Cow<'_, str>, Refusal> {
+    if bytes.len() <= RECORD_BYTES_MAX {
+        // The strict check is several times as fast as the lossy one.
+        return Ok(
+            str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Cow::Borrowed)
+        );
+    }
+    let Some(shorter) = shortened_json(bytes, RECORD_BYTES_MAX) else {
+        let note = format!(
+            "the record has {} bytes; the limit is {RECORD_BYTES_MAX}",
+            bytes.len()
+        );
+        return Err(Refusal::new(Code::EventTooLarge, note));
+    };
+    Ok(Cow::Owned(String::from_utf8_lossy(&shorter).into_owned()))
+}
+
+/// Parses a whole record as JSON, with the usual repairs.
+pub(crate) fn whole_json(bytes: &[u8]) -> Result<Value, Refusal> {
+    json(&mut text_of(bytes)?, None)
 }
 
 /// Returns each NAME of `record.NAME` and `record.?NAME`, or `None` if the expressions use `record`

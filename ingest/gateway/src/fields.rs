@@ -9,6 +9,7 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use crate::geo::{is_geo_label, remove_geo_labels};
 use crate::jails::untrusted_jail;
 use crate::mapping::{Mapped, Mapping, invalid};
+use crate::near_miss;
 use crate::rules::Field;
 
 /// An event without its number. Only [`BatchKeys::number`](crate::BatchKeys::number) makes an event
@@ -37,17 +38,34 @@ impl Mapping {
     /// Maps a record of the running source: counts it, and warns if its time is implausible. A
     /// filtered record gives no event.
     pub fn events(&self, record: &Record) -> Result<Vec<Fields>, Refusal> {
-        let mapped = self
-            .map(record, None)
-            .inspect_err(|_| self.tally().count(None))?;
-        let Mapped::Events(events, name) = mapped else {
-            self.tally().count(Some(0));
-            return Ok(Vec::new());
+        let (events, name) = match self.map(record, None) {
+            Ok(Mapped::Events(events, name)) => (events, name),
+            Ok(Mapped::Filtered(reason)) => {
+                if reason == near_miss::TAIL_MATCHES {
+                    self.tally()
+                        .note_finding(Some(near_miss::of_tail(&self.rules)));
+                }
+                (Vec::new(), None)
+            }
+            Ok(Mapped::Unrecognized(reason)) => {
+                self.tally().count_unrecognized(record, reason);
+                return Ok(Vec::new());
+            }
+            Err(refusal) => {
+                self.tally().count_refused(record, &refusal);
+                return Err(refusal);
+            }
         };
-        self.tally().count(Some(events.len()));
+        self.tally().count(events.len());
         if let Some(first) = events.first() {
             self.tally()
-                .check_clock(first.created_at_ms, record.time_ms);
+                .note_finding(near_miss::of_event(&self.rules, first));
+            let arrived_at_ms = if self.rules.is_topic {
+                self.tally().arrival_in_topic_ms(record.time_ms)
+            } else {
+                record.time_ms
+            };
+            self.tally().check_clock(first.created_at_ms, arrived_at_ms);
             if let Some(jail) = untrusted_jail(first) {
                 self.tally().name_untrusted(jail);
             }
@@ -111,7 +129,7 @@ impl Fields {
             None => Some(self.event),
             Some((personal, index)) => match personal.mapping.map(&personal.record, pseudonym)? {
                 Mapped::Events(events, _) => events.into_iter().nth(index),
-                Mapped::Filtered(_) => None,
+                Mapped::Filtered(_) | Mapped::Unrecognized(_) => None,
             },
         };
         let mut event = event.ok_or_else(|| {

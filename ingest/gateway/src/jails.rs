@@ -103,7 +103,9 @@ pub fn jail_remedy(jail: &str) -> String {
     match known_risk(jail) {
         Some(Risk { remedy, .. }) => format!("{remedy}, which is safer than --trust-jail NAME"),
         None if is_plain(jail) => {
-            format!("add --trust-jail {jail}, if no client can make it ban another address")
+            format!(
+                "add --trust-jail {jail}, if no client can make it ban another address; with --config, use trust_jails"
+            )
         }
         // People paste this advice into a shell.
         None => "give the jail a name of letters, digits and `-`, for --trust-jail NAME".to_owned(),

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cybermesh_client::DECISION_AGE_MS_MAX;
-use cybermesh_producer::submitter::{StreamState, recent_state};
+use cybermesh_producer::submitter::{StreamState, StreamStateReader};
 use cybermesh_producer::{Counter, KeySigner, RejectClauses};
+use cybermesh_proto::genesis::Role;
 use cybermesh_proto::reader::Reader;
 use cybermesh_service::Failure;
 use cybermesh_service::time::now_ms;
@@ -32,6 +33,10 @@ cybermesh_metrics::metrics! {
 /// Sockets learn of a changed policy within 5 s. The other sources read the policies for each
 /// batch.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+/// For their reports, the other keys read the policies every 20 s.
+const REPORT_REFRESH: Duration = Duration::from_secs(20);
+/// Host keys do so every 2 minutes, because a fleet has thousands of them.
+const HOST_REFRESH: Duration = Duration::from_secs(120);
 
 /// The facts of one start that the configuration file does not contain.
 pub struct Start<'a> {
@@ -52,6 +57,7 @@ pub(crate) struct Key {
     /// The key file, beside which the files of its sources lie by default.
     pub(crate) file: PathBuf,
     pub(crate) signer: Arc<KeySigner>,
+    reader: StreamStateReader,
     /// The newest proven rights and rules.
     proven: watch::Sender<Option<Arc<StreamState>>>,
 }
@@ -89,27 +95,38 @@ impl Key {
         }
     }
 
-    /// Asks the nodes for the rules. Without an answer, the known rules stay.
-    pub(crate) async fn read_reject_clauses(&self) {
+    /// Returns the newest proven rights and policies.
+    pub(crate) fn state(&self) -> Option<Arc<StreamState>> {
+        self.proven.borrow().clone()
+    }
+
+    /// Asks the nodes for the state. Without an answer, the known state stays.
+    pub(crate) async fn read_state(&self) {
         let known_ms = || {
             self.proven
                 .borrow()
                 .as_ref()
                 .map_or(0, |known| known.decided_at_ms)
         };
-        match recent_state(&self.signer, 0).await {
+        match self.reader.read().await {
             Ok(state) if state.decided_at_ms < known_ms() => {}
             Ok(state) => drop(self.proven.send_replace(Some(Arc::new(state)))),
             Err(error) => tracing::debug!(event = "gateway_policies_unread", %error),
         }
     }
 
-    /// Keeps the rules up to date, without end.
-    pub(crate) async fn follow_reject_clauses(&self) {
+    /// Keeps the state up to date, without end.
+    pub(crate) async fn follow_state(&self, has_socket: bool) {
         let mut ticks = ticker(REFRESH_INTERVAL);
         loop {
             ticks.tick().await;
-            self.read_reject_clauses().await;
+            self.read_state().await;
+            match self.state() {
+                Some(_) if has_socket => {}
+                Some(state) if state.role == Role::Host => ticks.reset_after(HOST_REFRESH),
+                Some(_) => ticks.reset_after(REPORT_REFRESH),
+                None => {}
+            }
         }
     }
 }
@@ -152,6 +169,7 @@ impl<'a> Gateway<'a> {
                 setting.clone(),
                 Arc::new(Key {
                     file,
+                    reader: StreamStateReader::new(&signer, 0),
                     signer,
                     proven: watch::Sender::new(None),
                 }),

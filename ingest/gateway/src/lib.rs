@@ -18,10 +18,10 @@
 //! | `settings`, `source_table`, `source`, `rules` | the configuration file, the kinds of sources, and the presets |
 //! | `serve`, `keys`, `sources/direct` | the start of all sources |
 //! | `sources/` | one module for each kind of input |
-//! | `document`, `mapping`, `fields`, `times`, `geo`, `jails`, `person`, `encryption` | from a record to an event |
+//! | `wrapped`, `document`, `mapping`, `fields`, `times`, `geo`, `jails`, `person`, `encryption` | from a record to an event |
 //! | `delivery`, `window`, `cursor`, `chain` | from events to the chain, exactly once |
 //! | `dead_letters`, `dead_retry` | refused records |
-//! | `tally`, `reporter`, `survey` | counts, reports, and `cybermesh gateway check` |
+//! | `tally`, `evidence`, `audience`, `reporter`, `survey` | counts, problems, reports, and `cybermesh gateway check` |
 
 // Most numbers in this crate come from a broker, and an overflow would end the process.
 #![cfg_attr(
@@ -29,6 +29,7 @@
     deny(clippy::arithmetic_side_effects, clippy::indexing_slicing)
 )]
 
+mod audience;
 mod chain;
 mod cursor;
 mod dead_letters;
@@ -37,12 +38,14 @@ mod delivery;
 mod document;
 mod encryption;
 mod envelope;
+mod evidence;
 mod fields;
 mod geo;
 mod host;
 mod jails;
 mod keys;
 mod mapping;
+mod near_miss;
 mod person;
 mod repeats;
 mod reporter;
@@ -57,6 +60,7 @@ mod tally;
 mod texts;
 mod times;
 mod window;
+mod wrapped;
 
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::{Failure, files};
@@ -75,7 +79,7 @@ pub use serve::serve;
 pub use settings::{ServerTls, Settings, ShortOptions};
 pub use source::{DirectSource, RedisUrl, STREAMS_MAX, SocketSource, Source, StartAt, Transport};
 pub use sources::kafka::{GatewayError, Member};
-pub use survey::{Sighting, Skipped, Survey, Unmatched};
+pub use survey::{Sighting, Skipped, Survey, Unmatched, read_journal};
 pub use tally::{Counts, Tally};
 
 /// The remedy for an invalid file. The remedy of the code applies to a node's settings.

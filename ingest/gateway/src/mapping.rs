@@ -1,7 +1,7 @@
 //! Maps a record to the fields of its events, except producer, stream and sequence number.
 //!
 //! ```text
-//!   bytes ─▶ JSON or `patterns` ─▶ `when` ─▶ `require` ─▶ `each` ─▶ `person` ─▶ templates ─▶ transforms ─▶ cut to fit ─▶ geo
+//!   bytes ─▶ `unwrap` ─▶ JSON or `patterns` ─▶ `when` ─▶ `require` ─▶ `each` ─▶ `person` ─▶ templates ─▶ transforms ─▶ cut to fit ─▶ geo
 //! ```
 //!
 //! **Guarantees**: mappings with the same fingerprint give the same bytes for the same record, but
@@ -9,6 +9,7 @@
 //! would hide an attacker from all policies. A source with `format = "event"` has no templates. It
 //! refuses a record with a mistake, as `event sign` does, and changes only the geo labels.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -32,12 +33,13 @@ use tz::TimeZone;
 
 use crate::document::{Document, Parser};
 use crate::geo::Geo;
+use crate::near_miss::TAIL_MATCHES;
 use crate::person::PersonPaths;
 use crate::rules::{Field, MappingRules};
 use crate::tally::Tally;
 use crate::texts::{cleaned, escaped, fitted};
 use crate::times::{Guesses, parse_time};
-use crate::{bad_setting, envelope};
+use crate::{bad_setting, envelope, wrapped};
 
 /// Increase this version when a code change makes the same rules map a record to a different event.
 const VERSION: u8 = 1;
@@ -70,13 +72,15 @@ pub enum Mapped {
     Events(Vec<Event>, Option<String>),
     /// The record gives no event for this reason, and uses no sequence number.
     Filtered(&'static str),
+    /// The same, but the record doesn't even have the form of the detector's records.
+    Unrecognized(&'static str),
 }
 
 /// The rules that turn the records of one source into events.
 #[derive(Clone, Debug)]
 pub struct Mapping {
     site: Arc<Site>,
-    rules: Arc<MappingRules>,
+    pub(crate) rules: Arc<MappingRules>,
     parser: Arc<Parser>,
     person: Arc<PersonPaths>,
     fingerprint: String,
@@ -160,12 +164,7 @@ impl Mapping {
     /// Maps a record without counting it, with this pseudonym or an example. Producer, stream and
     /// sequence number are left unset, and the payload is not encrypted.
     pub fn map(&self, record: &Record, pseudonym: Option<&str>) -> Result<Mapped, Refusal> {
-        let value = record.value.as_deref().unwrap_or_default();
-        let bytes = if self.rules.is_topic {
-            envelope::open(value)?
-        } else {
-            value.into()
-        };
+        let bytes = self.open(record)?;
         if let Some(types) = &self.rules.event_types {
             let event = self
                 .read_event(&bytes, types, record)
@@ -174,7 +173,12 @@ impl Mapping {
         }
 
         let Some(document) = self.parser.parse(record, &bytes)? else {
-            return Ok(Mapped::Filtered("no pattern matches"));
+            let reason = if self.parser.matches_tail(&bytes) {
+                TAIL_MATCHES
+            } else {
+                "no pattern matches"
+            };
+            return Ok(self.skipped(reason, &bytes, None));
         };
 
         let home_networks = self.site.home_networks.as_slice();
@@ -185,9 +189,8 @@ impl Mapping {
         if let Some(when) = &self.rules.when
             && !when.holds(&scope).map_err(|error| failed("when", &error))?
         {
-            return Ok(Mapped::Filtered(
-                "not a record that the preset or `when` selects",
-            ));
+            let reason = "not a record that the preset or `when` selects";
+            return Ok(self.skipped(reason, &bytes, Some(&document)));
         }
 
         if let Some(require) = &self.rules.require
@@ -240,10 +243,54 @@ impl Mapping {
         }
 
         if events.is_empty() {
-            return Ok(Mapped::Filtered("the record has no subject"));
+            let reason = "the record has no subject";
+            // Without a known form, only the subject shows that the templates fit the records.
+            let is_known = self.rules.json_member.is_some() || self.rules.patterns.is_some();
+            if !is_known && (self.rules.each.is_none() || !items.is_empty()) {
+                return Ok(Mapped::Unrecognized(reason));
+            }
+            return Ok(self.skipped(reason, &bytes, Some(&document)));
         }
         self.person.check(&document.value)?;
         Ok(Mapped::Events(events, name))
+    }
+
+    /// Returns the bytes inside a record's envelope and its shipper's wrapper.
+    pub(crate) fn open<'a>(&self, record: &'a Record) -> Result<Cow<'a, [u8]>, Refusal> {
+        let value = record.value.as_deref().unwrap_or_default();
+        let bytes = if self.rules.is_topic {
+            envelope::open(value)?
+        } else {
+            value.into()
+        };
+        match &self.rules.unwrap {
+            Some(member) => {
+                wrapped::unwrap(&bytes, member, self.rules.patterns.is_some()).map(Cow::Owned)
+            }
+            None => Ok(bytes),
+        }
+    }
+
+    /// Tells a record that is no finding from one that the detector can't have written.
+    fn skipped(&self, reason: &'static str, bytes: &[u8], document: Option<&Document>) -> Mapped {
+        let is_known = match (&self.rules.json_member, document) {
+            (Some(member), Some(document)) => document.value.get(member).is_some(),
+            _ => self.rules.patterns.is_none() || self.parser.knows_line(bytes),
+        };
+        if is_known {
+            Mapped::Filtered(reason)
+        } else {
+            Mapped::Unrecognized(reason)
+        }
+    }
+
+    /// Returns the mapping that makes an event of each successful login, if the preset knows them.
+    pub(crate) fn of_logins(&self) -> Option<Self> {
+        let rules = MappingRules {
+            patterns: Some(vec![self.rules.logins.clone()?]),
+            ..MappingRules::clone(&self.rules)
+        };
+        Self::new(Arc::clone(&self.site), rules, &self.tally.source).ok()
     }
 
     /// Reads a record in the JSON form of an event. Its sender chooses the type, so the source

@@ -91,13 +91,24 @@ impl Preset {
     }
 
     pub(crate) fn rules(self) -> Result<MappingRules, Refusal> {
-        toml::from_str(self.text).map_err(|error| {
+        let mut rules: MappingRules = toml::from_str(self.text).map_err(|error| {
             bad_setting(format!(
                 "the preset {}, {}",
                 self.name,
                 toml_error(self.text, &error)
             ))
-        })
+        })?;
+        let prefix = rules.prefix.clone().unwrap_or_default();
+        for pattern in rules.patterns.iter_mut().flatten().chain(&mut rules.logins) {
+            pattern.insert_str(0, &prefix);
+        }
+        Ok(rules)
+    }
+
+    /// Returns whether a built-in policy and a group of keys have the preset's name. The others are
+    /// generic formats.
+    pub(crate) fn has_policy(name: &str) -> bool {
+        !["ocsf", "cloudevents"].contains(&name)
     }
 }
 
@@ -161,7 +172,28 @@ pub(crate) struct MappingRules {
     /// The name of the preset from which the rules derive.
     #[serde(skip)]
     pub(crate) preset: Option<&'static str>,
+    /// The member of a shipper's JSON that holds the record.
+    #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+    pub(crate) unwrap: Option<String>,
     pub(crate) patterns: Option<Vec<String>>,
+    /// The start that a preset's patterns share.
+    #[serde(skip_serializing)]
+    pub(crate) prefix: Option<String>,
+    /// The jails that get the label `trusted`.
+    #[serde(skip)]
+    pub(crate) trusted_jails: Vec<String>,
+    /// The pattern of a successful login, which only `gateway check` reads.
+    #[serde(skip_serializing)]
+    pub(crate) logins: Option<String>,
+    /// The pattern that every line of the detector's log matches, also one that is no finding.
+    #[serde(skip_serializing)]
+    pub(crate) line_form: Option<String>,
+    /// The member that each of the detector's JSON records has.
+    #[serde(skip_serializing)]
+    pub(crate) json_member: Option<String>,
+    /// The advice for records that lack that form or that member.
+    #[serde(skip_serializing)]
+    pub(crate) form_hint: Option<String>,
     /// The setting that makes the detector write JSON, for the refusal of a record that is none.
     #[serde(skip_serializing)]
     pub(crate) json_hint: Option<String>,
@@ -209,7 +241,17 @@ impl MappingRules {
         // A preset widens IPv6 addresses, unless it or the source says otherwise.
         let widen_ipv6 = self.widen_ipv6.or(base.widen_ipv6).unwrap_or(true);
 
+        // A source that selects records in its own way may read another format.
+        let keeps_form = self.patterns.is_none() && self.when.is_none();
+
         Ok(Self {
+            unwrap: self.unwrap,
+            prefix: base.prefix,
+            trusted_jails: self.trusted_jails,
+            logins: base.logins.filter(|_| keeps_form),
+            line_form: base.line_form.filter(|_| keeps_form),
+            json_member: base.json_member.filter(|_| keeps_form),
+            form_hint: base.form_hint.filter(|_| keeps_form),
             event_types: self.event_types,
             clearance_max: self.clearance_max,
             is_topic: self.is_topic,
@@ -245,6 +287,7 @@ impl MappingRules {
 
     /// Gives the events of these jails the label `trusted`.
     pub(crate) fn trust(&mut self, jails: &[String]) -> Result<(), Refusal> {
+        jails.clone_into(&mut self.trusted_jails);
         if !jails.is_empty()
             && self
                 .labels

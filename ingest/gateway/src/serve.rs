@@ -97,9 +97,13 @@ fn run_sources(
         tracing::warn!(event = "gateway_jail_risky", note);
     }
 
-    let mut following = gateway.keys.clone();
-    following.retain(|key, _| settings.sockets.iter().any(|socket| socket.key == *key));
-    let first_reads = join_all(following.values().map(|key| key.read_reject_clauses()));
+    // Only sockets need the policies before their first event.
+    let has_socket = |setting: &_| settings.sockets.iter().any(|socket| socket.key == *setting);
+    let of_sockets = gateway
+        .keys
+        .iter()
+        .filter(|(setting, _)| has_socket(setting));
+    let first_reads = join_all(of_sockets.map(|(_, key)| key.read_state()));
     if runtime
         .block_on(async { timeout(FIRST_READ_TIMEOUT, first_reads).await })
         .is_err()
@@ -113,7 +117,12 @@ fn run_sources(
     let reporters = Reporter::all(gateway)?;
     let upkeep = futures::future::join4(
         join_all(reporters.iter().map(|reporter| reporter.run(unreported))),
-        join_all(following.values().map(|key| key.follow_reject_clauses())),
+        join_all(
+            gateway
+                .keys
+                .iter()
+                .map(|(setting, key)| key.follow_state(has_socket(setting))),
+        ),
         keep_logging_counts(settings),
         dead_retry::serve(gateway),
     );
@@ -173,7 +182,10 @@ fn run_topics(
     ready: &IntGauge,
     shutdown: &Receiver<()>,
 ) -> Result<(), Failure> {
-    let session = || -> Result<(), GatewayError> {
+    let session = |was_compressed: bool| -> Result<(), GatewayError> {
+        if was_compressed {
+            Member::check_topics(connection, gateway.settings)?;
+        }
         let mut member = Member::join(connection, gateway.settings, |source, stream| {
             gateway.delivery(&source.topic, stream)
         })?;
@@ -185,12 +197,17 @@ fn run_topics(
     };
 
     let mut warned: Option<(String, Instant)> = None;
+    let mut was_compressed = false;
     loop {
-        match session() {
+        match session(was_compressed) {
             Ok(()) => return Ok(()),
             Err(GatewayError::Fatal(failure)) => return Err(failure),
             Err(error) => {
+                was_compressed = matches!(error, GatewayError::Compression(_));
                 let error = error.to_string();
+                for source in &gateway.settings.sources {
+                    source.mapping.tally().note_error(&error);
+                }
                 let is_repeat = matches!(&warned, Some((last, at)) if *last == error && at.elapsed() < REPEAT_INTERVAL);
                 if !is_repeat {
                     tracing::warn!(event = "gateway_retry", error);

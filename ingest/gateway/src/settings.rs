@@ -180,8 +180,7 @@ impl Settings {
     }
 
     /// Builds the settings of options such as `--suricata FILE`, from the name and the place of
-    /// each preset. A place is the path of a log, for `sshd` also `journal`, or for `crowdsec` the
-    /// address at which the gateway listens.
+    /// each preset. A place is the path of a log, or for `sshd` also `journal`.
     pub fn from_presets(
         network: &str,
         tenant: &str,
@@ -213,14 +212,6 @@ impl Settings {
                 table.trust_jails = options.trust_jails.to_vec();
             }
             match (name, place) {
-                ("crowdsec", _) => {
-                    let why = format!(
-                        "{place} is not IP:PORT; `gateway check` takes a file after the address"
-                    );
-                    file.listen = Some(place.parse().map_err(|_| bad_setting(why))?);
-                    table.http = Some("/crowdsec".to_owned());
-                    table.watcher = Some(true);
-                }
                 ("sshd", "journal") => table.journal = Some(SSHD_MATCHES.map(str::to_owned).into()),
                 _ => table.file = Some(place.to_owned()),
             }
@@ -297,21 +288,8 @@ impl Settings {
                 )));
             }
 
-            let device = table.event.get(&Field::DeviceId).map(Template::to_string);
-            let device_id = device
-                .filter(|text| !text.contains("${"))
-                .unwrap_or_default();
-            let report_name = table.report_name();
-            let key = table.key.clone();
             let added = settings.add_source(name.clone(), table, &site, file.redis.as_ref());
-            let tally =
-                added.map_err(|refusal| bad_setting(format!("source {name}: {}", refusal.note)))?;
-            settings.reported.push(Reported {
-                name: report_name,
-                device_id,
-                key,
-                tally,
-            });
+            added.map_err(|refusal| bad_setting(format!("source {name}: {}", refusal.note)))?;
         }
 
         settings.check_transports()?;
@@ -350,7 +328,7 @@ impl Settings {
         mut table: SourceTable,
         site: &Arc<Site>,
         url: Option<&RedisUrl>,
-    ) -> Result<Arc<Tally>, Refusal> {
+    ) -> Result<(), Refusal> {
         table.check()?;
         let number = table.number;
         let key = table.key.take();
@@ -358,8 +336,20 @@ impl Settings {
         let stream = number.saturating_mul(STREAMS_MAX);
 
         let types = table.take_types()?;
+        let device = table.event.get(&Field::DeviceId).map(Template::to_string);
+        let reported = Reported {
+            name: table.report_name(),
+            device_id: device
+                .filter(|text| !text.contains("${"))
+                .unwrap_or_default(),
+            key: key.clone(),
+            tally: Arc::new(Tally::new(&name)),
+            mapping: None,
+            types: types.clone(),
+            is_for_bans: table.bans.unwrap_or(true),
+        };
+
         if table.socket.is_some() {
-            let tally = Arc::new(Tally::new(&name));
             self.sockets.push(SocketSource {
                 path: name.into(),
                 stream,
@@ -370,15 +360,17 @@ impl Settings {
                 group_access: table.group_access.unwrap_or(false),
                 counter: table.counter,
                 key,
-                tally: Arc::clone(&tally),
+                tally: Arc::clone(&reported.tally),
             });
-            return Ok(tally);
+            self.reported.push(reported);
+            return Ok(());
         }
 
         let mut rules = MappingRules {
             event_types: table.format.map(|Format::Event| types),
             clearance_max: table.clearance_max,
             is_topic: table.topic.is_some(),
+            unwrap: table.unwrap.take(),
             patterns: table.patterns.take(),
             when: table.when.take(),
             require: table.require.take(),
@@ -402,7 +394,12 @@ impl Settings {
         self.trusted_jails.extend(table.trust_jails.iter().cloned());
 
         let mapping = Mapping::new(Arc::clone(site), rules, &name)?;
-        let tally = Arc::clone(mapping.tally());
+        self.reported.push(Reported {
+            tally: Arc::clone(mapping.tally()),
+            mapping: Some(mapping.clone()),
+            ..reported
+        });
+
         let begin = table.begin.unwrap_or_default();
         if table.topic.is_some() {
             check_topic(&name)?;
@@ -429,7 +426,7 @@ impl Settings {
                 key,
             });
         }
-        Ok(tally)
+        Ok(())
     }
 
     fn check_transports(&self) -> Result<(), Refusal> {
@@ -444,12 +441,7 @@ impl Settings {
                     .check_tls("Redis", url.0.starts_with("rediss://"))
                     .map_err(bad_setting)?;
             }
-            let Transport::Http {
-                token_file,
-                watcher,
-                ..
-            } = transport
-            else {
+            let Transport::Http { token_file, .. } = transport else {
                 continue;
             };
             self.pqc
@@ -461,7 +453,7 @@ impl Settings {
                     "source {name} needs `listen = \"IP:PORT\"` at the top of the file"
                 )));
             }
-            if admits_all && token_file.is_none() && !watcher {
+            if admits_all && token_file.is_none() {
                 return Err(bad_setting(format!(
                     "source {name} needs a `token_file`, because `tls` has no `client_ca`"
                 )));
@@ -502,9 +494,13 @@ fn home_network(text: &str) -> Result<IpNet, Refusal> {
     let network = text
         .parse()
         .or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-    network.map_err(|_| {
-        bad_setting(format!(
+    match network {
+        Ok(network) if network.prefix_len() > 0 => Ok(network),
+        Ok(_) => Err(bad_setting(format!(
+            "`home_networks` has {text}, so every attacker would be at home; name only your own networks"
+        ))),
+        Err(_) => Err(bad_setting(format!(
             "`home_networks` has {text}, which is no prefix such as 192.168.0.0/16"
-        ))
-    })
+        ))),
+    }
 }

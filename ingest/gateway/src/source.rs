@@ -34,6 +34,12 @@ pub(crate) struct Reported {
     pub(crate) device_id: String,
     pub(crate) key: Option<PathBuf>,
     pub(crate) tally: Arc<Tally>,
+    /// A socket has no mapping.
+    pub(crate) mapping: Option<Mapping>,
+    /// The value of `types`.
+    pub(crate) types: Vec<String>,
+    /// The value of `bans`.
+    pub(crate) is_for_bans: bool,
 }
 
 /// A topic of unsigned records.
@@ -130,8 +136,6 @@ pub enum Transport {
         counter: Option<PathBuf>,
         /// The file with the bearer token that clients must send.
         token_file: Option<PathBuf>,
-        /// Whether the source serves CrowdSec's routes for watchers.
-        watcher: bool,
     },
 }
 

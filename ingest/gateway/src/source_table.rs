@@ -64,11 +64,14 @@ pub(crate) struct SourceTable {
     pub(crate) state: Option<PathBuf>,
     /// The Redis consumer group through which several gateways divide a stream.
     pub(crate) consumer_group: Option<String>,
-    /// The file with the bearer token of an HTTP source, which the gateway reads at its start. For
-    /// a `watcher`, it is CrowdSec's credentials file.
+    /// The file with the bearer token of an HTTP source, which the gateway reads at its start.
     pub(crate) token_file: Option<PathBuf>,
-    /// Whether an HTTP source takes the place of CrowdSec's Local API.
-    pub(crate) watcher: Option<bool>,
+    /// The member of a shipper's JSON that holds the line, such as `"log"` for Fluent Bit, or
+    /// `"message"` for Vector and Filebeat. A record without that string is refused.
+    pub(crate) unwrap: Option<String>,
+    /// With `false`, the source is only for evidence, a trial or forwarding. It then needs no
+    /// policy, and doesn't count when `status` decides whether the cluster can block.
+    pub(crate) bans: Option<bool>,
     /// A built-in mapping, such as `suricata`. Each key, field and label of the source replaces
     /// that of the preset.
     pub(crate) preset: Option<String>,
@@ -194,6 +197,10 @@ impl SourceTable {
                 "`counter` applies only to an HTTP path or a socket",
             ),
             (
+                self.file.as_ref().is_some_and(|path| path.contains('*')),
+                "`file` takes no wildcards; give each log a [[source]] of its own",
+            ),
+            (
                 self.state.is_some() && !is_log,
                 "`state` applies only to a file or the journal",
             ),
@@ -210,8 +217,8 @@ impl SourceTable {
                 "`token_file` applies only to an HTTP path",
             ),
             (
-                self.watcher.is_some() && !is_http,
-                "`watcher` applies only to an HTTP path",
+                self.unwrap.is_some() && is_socket,
+                "`unwrap` does not apply to a socket",
             ),
             (
                 (maps || self.format.is_some() || self.widen_ipv6.is_some()) && is_socket,
@@ -297,7 +304,6 @@ impl SourceTable {
         Ok(Transport::Http {
             counter,
             token_file,
-            watcher: self.watcher.unwrap_or(false),
         })
     }
 }

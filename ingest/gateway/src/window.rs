@@ -271,7 +271,7 @@ impl Window {
                         slots.push((item.position, index));
                     }
                     Err(refused) => {
-                        mapping.tally().refuse_event();
+                        mapping.tally().refuse_event(&refused);
                         refusal.get_or_insert(refused);
                     }
                 }

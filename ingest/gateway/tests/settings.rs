@@ -114,18 +114,7 @@ fn options_of_all_detectors_fit_into_one_gateway() {
         .iter()
         .map(|preset| preset.name)
         .filter(|name| *name != "cloudevents");
-    let sources: Vec<_> = names
-        .map(|name| {
-            (
-                name,
-                if name == "crowdsec" {
-                    "127.0.0.1:1"
-                } else {
-                    name
-                },
-            )
-        })
-        .collect();
+    let sources: Vec<_> = names.map(|name| (name, name)).collect();
     assert_eq!(
         Settings::from_presets("n", "t", &Default::default(), &sources)
             .unwrap()

@@ -19,8 +19,21 @@ pub const INBOUND_DLQ_TOPICS: [&str; 3] = [
     "ai.evidence.v1.dlq",
     "ai.policy.v1.dlq",
 ];
+/// The dead-letter topics of the usual JSON topics, which a gateway writes.
+pub const JSON_DLQ_TOPICS: [&str; 3] = [
+    "ai.anomalies.json.dlq",
+    "ai.evidence.json.dlq",
+    "ai.policy.json.dlq",
+];
 /// The dead-letter topic for events that a block rejected.
 pub const REJECTED_TOPIC: &str = "control.dlq.v1";
+
+/// Returns whether a gateway writes this dead-letter topic. Its records are unsigned, so nothing
+/// but their place identifies them.
+#[must_use]
+pub fn is_gateway_topic(topic: &str) -> bool {
+    topic.ends_with(".dlq") && !INBOUND_DLQ_TOPICS.contains(&topic)
+}
 
 /// A dead letter.
 pub struct DlqEntry {
@@ -82,9 +95,10 @@ impl DlqEntry {
                 return None;
             }
 
-            let events = decode_bundle(&dead_letter.record)
-                .map(|bundle| bundle.events().to_vec())
-                .unwrap_or_default();
+            let events = match decode_bundle(&dead_letter.record) {
+                Ok(bundle) if !is_gateway_topic(&queue) => bundle.events().to_vec(),
+                _ => Vec::new(),
+            };
             let origin = TopicPartition {
                 topic: dead_letter.topic,
                 partition: dead_letter.partition,
@@ -154,6 +168,11 @@ impl DlqEntry {
             events: Vec::new(),
             original,
         }
+    }
+
+    /// Returns whether the original is the record of a gateway's source, and not a bundle.
+    pub fn is_unsigned(&self) -> bool {
+        matches!(self.original, Original::File { .. }) || is_gateway_topic(&self.queue)
     }
 
     /// Returns whether the sequence numbers are used or skipped, so that only redrives can apply

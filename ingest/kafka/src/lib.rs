@@ -35,7 +35,7 @@ pub use guard::{Guard, Guarded};
 pub use producer::Sender;
 pub use reader::{PartitionReader, Polled};
 pub use retention::Retention;
-pub use scan::{purge, read_at, scan};
+pub use scan::{purge, read_at, read_each, scan};
 pub use text::is_decoding_broker_text;
 pub use topics::{TopicSpec, missing_topics, review_compression, review_topics};
 

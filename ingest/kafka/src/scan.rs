@@ -1,6 +1,6 @@
 //! Reads and purges whole topics, for commands such as `cybermesh dlq`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode};
@@ -13,6 +13,8 @@ use crate::{Connection, KafkaError, PartitionReader, Polled, REQUEST_TIMEOUT, To
 const GROUP: &str = "cybermesh-cli";
 /// The poll timeout, and the interval between checks of the reader's progress.
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
+/// A reader seeks to a record that is over 10,000 offsets ahead, and reads its way to a nearer one.
+const SEEK_DISTANCE: u64 = 10_000;
 
 /// Calls `on_record` for every committed record now in `topics`, in order within each partition. A
 /// missing topic counts as empty.
@@ -66,20 +68,46 @@ pub fn read_at(
     tp: &TopicPartition,
     offset: u64,
 ) -> Result<Option<Record>, KafkaError> {
+    let mut found = None;
+    read_each(connection, tp, &[offset].into(), |record| {
+        found = Some(record)
+    })?;
+    Ok(found)
+}
+
+/// Calls `on_record` for each of these offsets that has a committed record.
+pub fn read_each(
+    connection: &Connection,
+    tp: &TopicPartition,
+    offsets: &BTreeSet<u64>,
+    mut on_record: impl FnMut(Record),
+) -> Result<(), KafkaError> {
     let reader = PartitionReader::new(connection, GROUP, true)?;
     let (low, high) = reader.watermarks(tp)?;
-    if !(low..high).contains(&offset) {
-        return Ok(None);
-    }
+    let mut wanted = offsets.range(low..high.max(low)).copied().peekable();
 
-    reader.assign(tp, offset)?;
-    let started = Instant::now();
-    while started.elapsed() < REQUEST_TIMEOUT {
-        if let Polled::Record(_, record) = reader.poll(POLL_TIMEOUT)? {
-            return Ok(Some(record).filter(|record| record.offset == offset));
+    let mut next = None;
+    let mut last_record = Instant::now();
+    while let Some(&offset) = wanted.peek() {
+        if next.is_none_or(|next| offset.saturating_sub(next) > SEEK_DISTANCE) {
+            reader.assign(tp, offset)?;
+            next = Some(offset);
+        }
+        match reader.poll(POLL_TIMEOUT)? {
+            Polled::Record(_, record) => {
+                last_record = Instant::now();
+                next = Some(record.offset.saturating_add(1));
+                while wanted.next_if(|offset| *offset < record.offset).is_some() {}
+                if wanted.next_if_eq(&record.offset).is_some() {
+                    on_record(record);
+                }
+            }
+            // The last offsets may be transaction markers, which the client never delivers.
+            _ if last_record.elapsed() > REQUEST_TIMEOUT => break,
+            _ => {}
         }
     }
-    Ok(None)
+    Ok(())
 }
 
 /// Deletes the records older than `before_ms`, and returns the number of deleted offsets.

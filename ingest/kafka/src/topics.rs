@@ -35,16 +35,15 @@ pub struct TopicSpec {
     pub retention: Retention,
 }
 
-/// Returns the names of the topics that do not exist.
-pub fn missing_topics(
+/// Returns those of these topics that do not exist.
+pub fn missing_topics<'a>(
     connection: &Connection,
-    specs: &[TopicSpec],
-) -> Result<Vec<String>, KafkaError> {
+    names: impl IntoIterator<Item = &'a str>,
+) -> Result<Vec<&'a str>, KafkaError> {
     let found = partitions(&connection.admin()?.0)?;
-    Ok(specs
-        .iter()
-        .map(|spec| spec.name.clone())
-        .filter(|name| !found.contains_key(name))
+    Ok(names
+        .into_iter()
+        .filter(|name| !found.contains_key(*name))
         .collect())
 }
 

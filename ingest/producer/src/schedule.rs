@@ -167,9 +167,6 @@ pub trait Statement: PartialEq {
     }
 }
 
-/// A source states whether it is behind.
-impl Statement for bool {}
-
 impl Statement for Enforcement {
     /// A newer proof of the same rules is no change. Nor are further dropped packets, or an
     /// attacker could make a whole fleet send events.

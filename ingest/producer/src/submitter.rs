@@ -19,8 +19,7 @@ use cybermesh_service::time::{now_ms, now_us};
 use cybermesh_service::{Failure, traces};
 use futures::future::join_all;
 
-use self::state::StreamStateReader;
-pub use self::state::{Assessment, StreamState, recent_state};
+pub use self::state::{Assessment, StreamState, StreamStateReader, recent_state};
 use crate::{BundlePosition, BundleSize, KeySigner, UnsignedEvent};
 
 /// An attempt sends at most 2 MiB of events, so that a slow link can finish a batch of large events

@@ -18,6 +18,7 @@ import { barChart, ring } from './charts.js';
 import { h, isolated } from './dom.js';
 import { MINUTE_MS, clock, duration, listed, now, number, plural, sentence } from './format.js';
 import {
+  ago,
   card,
   empty,
   figure,
@@ -52,7 +53,7 @@ const LOAD_SPAN_MS = 10 * MINUTE_MS;
 /** The page Now shows at most 16 checks, so that a lying node cannot bury the other troubles. */
 const CHECKS_MAX = 16;
 /** The page Now has lines of its own for these checks. */
-const SHOWN_WITH_PROOF = /^(peer |agents$|sources$|source lag$)/;
+const SHOWN_WITH_PROOF = /^(peer |agents$|sources$|source )/;
 /** By default, an event counts as late after five minutes. */
 const AHEAD_MS = 5 * MINUTE_MS;
 
@@ -160,8 +161,8 @@ function checkTroubles(health) {
     });
 }
 
-/** @param {number | null} height @param {Health['current']} load */
-function figures(height, load) {
+/** @param {number | null} height @param {Health} health */
+function figures(height, { current: load, newest_finding_ms, newest_ban_ms }) {
   const idle = load.finality_p50_ms === null && load.events_per_s === 0;
   return h(
     'dl',
@@ -178,6 +179,8 @@ function figures(height, load) {
       number(load.waiting),
       load.waiting ? `oldest ${duration(load.oldest_waiting_ms)}` : 'items',
     ),
+    figure('Newest finding', newest_finding_ms ? ago(newest_finding_ms) : 'none seen', 'from any detector'),
+    figure('Newest ban', newest_ban_ms ? ago(newest_ban_ms) : 'none seen', 'by a policy'),
   );
 }
 
@@ -212,7 +215,7 @@ function summary(cluster) {
         'div',
         { class: 'quorum' },
         ring(validators, quorum),
-        !(health instanceof ApiError) && figures(result.height, health.current),
+        !(health instanceof ApiError) && figures(result.height, health),
       ),
       validatorsTable(validators),
       note('Heartbeats and heights are signed. The load, the links and the builds are reported by the node.'),
@@ -276,16 +279,10 @@ function loadChart({ rows }) {
   return [barChart(label, range, bars), note(label)];
 }
 
-function outsideCard() {
+function receiptsCard() {
   return card(
-    'Outside the nodes',
-    h(
-      'div',
-      {},
-      h('h3', {}, 'Bridges and Kafka'),
-      note('A bridge is a client, so no node knows its state. Watch the metrics of each bridge.'),
-    ),
-    h('div', {}, h('h3', {}, 'Receipts'), note('One file checks a saved receipt, without any node.')),
+    'Receipts',
+    note('One file checks a saved receipt, without any node.'),
     h('div', { class: 'actions' }, linkButton('Check a receipt', 'verify.html')),
   );
 }
@@ -308,7 +305,7 @@ export function clusterPage(view) {
         'div',
         { class: 'columns even', 'data-key': 'load' },
         !isForbidden(history.value) && panel('Load', reportedList(), whenLoaded(history.value, loadChart)),
-        outsideCard(),
+        receiptsCard(),
       ),
       valueOf(cluster.value.validators) && card('Epochs', whenProven(epochs.value, epochsTable)),
     ];

@@ -54,7 +54,18 @@ const WORST_FIRST = Object.keys(STATES);
 const KINDS = {
   source: {
     title: 'Sources',
-    columns: ['Source', 'State', 'Last report', 'Read', 'Filtered', 'Refused', 'Dropped', 'Lag', 'Detector'],
+    columns: [
+      'Source',
+      'State',
+      'Last report',
+      'Read',
+      'Events',
+      'Filtered',
+      'Refused',
+      'Dropped',
+      'Lag',
+      'Detector',
+    ],
     none: ['No source reports.', 'Start a gateway beside the logs of your detectors.'],
     remedy: 'Attacks may go unseen. Check the gateway and the input of each source that is not healthy.',
   },
@@ -154,9 +165,9 @@ export function troubles({ keys, hosts }) {
   const known = groups.flatMap(({ noun, members, open }) => {
     const page = href(['fleet', `${noun}s`]);
     if (open.length <= NAMED_MAX)
-      return open.map(({ name, state }) => ({
+      return open.map(({ name, state, problem }) => ({
         tone: STATES[state],
-        text: `${KINDS[noun].columns[0]} ${name} ${state === 'never reported' ? 'has' : 'is'} ${state}.`,
+        text: `${KINDS[noun].columns[0]} ${name} ${state === 'never reported' ? 'has' : 'is'} ${state}. ${problem ?? ''}`.trim(),
         href: page,
       }));
     const states = [...new Set(open.map(({ state }) => state))];
@@ -247,6 +258,7 @@ function groupCard(route, { noun, result, members, open }, isAlone, footer) {
       title,
       [note(counts.join(' · ')), proven(known)],
       open.length > 0 && h('p', { class: 'notice warning' }, remedy),
+      shown.map(({ name, problem }) => problem && note(h('strong', {}, clipped(name)), ': ', problem)),
       rows.length > 0 ? h('div', { class: 'members' }, table(columns, rows)) : nothing,
       links,
       list.next_page_token && note(toned('warning', `Further ${noun}s exist.`)),

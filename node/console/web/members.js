@@ -2,9 +2,10 @@
 //
 // States are proven. The events and verdicts of a detector are reported by the node, and not verified.
 
+import { withoutCommands } from './api.js';
 import { acknowledged, failures, liveness, outputs } from './coverage.js';
 import { clipped, h } from './dom.js';
-import { clock, duration, msOf, number, percent, plural } from './format.js';
+import { clock, duration, msOf, number, percent, plural, sentence } from './format.js';
 import { ago, folded, note, nowrap } from './parts.js';
 import { href } from './routes.js';
 
@@ -19,6 +20,7 @@ import { href } from './routes.js';
  * @typedef {object} Member
  * @property {string} name
  * @property {string} state A key of `STATES`.
+ * @property {string} [problem] Sentences with the cause of the state, and the fix.
  * @property {string[]} words Further texts that the filter searches.
  * @property {() => Content[]} cells The cells after the name and the state.
  */
@@ -35,6 +37,7 @@ export const STATES = {
   'in quarantine': 'failed',
   stale: 'warning',
   'never reported': 'warning',
+  degraded: 'warning',
   behind: 'warning',
   paused: 'warning',
   doubted: 'warning',
@@ -93,18 +96,35 @@ export async function readActivities({ api, route: { query }, signal }, { since,
 /** @param {DetectorList} list @returns {Member[]} */
 export function sources({ detectors }) {
   return detectors.flatMap(({ name: owner, tenant, sources }) =>
-    sources.map(({ name, state, reported_at, read, filtered, refused, dropped, unread_age_ms }) => ({
-      name,
-      state,
+    sources.map((source) => ({
+      name: source.name,
+      state: source.state,
+      problem: problemOf(source),
       words: [owner, tenant],
       cells: () => [
-        ago(reported_at),
-        ...[read, filtered, refused, dropped].map(number),
-        unread_age_ms > 0 ? nowrap(duration(unread_age_ms)) : 'none',
+        ago(source.reported_at),
+        counted(source.read, source.last_read_at),
+        counted(source.events, source.last_event_at),
+        number(source.filtered),
+        counted(source.refused, source.last_refused_at),
+        number(source.dropped),
+        source.unread_age_ms > 0 ? nowrap(duration(source.unread_age_ms)) : 'none',
         clipped(`${owner} (${tenant})`),
       ],
     })),
   );
+}
+
+/** @param {number} count @param {string | null} [last] @returns {Content} */
+function counted(count, last) {
+  return [number(count), last && note(nowrap(ago(last)))];
+}
+
+/** A hostile host chooses the detail, so that is only quoted. @param {Detector['sources'][number]} source */
+function problemOf({ problem, state }) {
+  if (!problem || (state !== 'failing' && state !== 'degraded')) return undefined;
+  const detail = withoutCommands(problem.detail).replaceAll('"', "'");
+  return `It ${problem.cause}, and says: “${detail}” ${sentence(problem.remedy)}`;
 }
 
 /** @param {Detector} detector @param {Activity} [activity] */
@@ -130,11 +150,11 @@ function verdicts({ confirmed, refuted, false_positives }) {
 
 /** @param {DetectorList} list @param {Activities} [activities] @param {Record<string, string | null>} [range] The parameters of links. @returns {Member[]} */
 export function detectors(list, activities, range) {
-  const counted = new Map(activities?.detectors.map(({ id, activity }) => [id, activity]));
+  const byKey = new Map(activities?.detectors.map(({ id, activity }) => [id, activity]));
   const current = list.detectors.filter(({ ended, sources }) => !ended || sources.length > 0);
   return current.map((detector) => {
     const { id, name, tenant, conduct_bp, quota } = detector;
-    const activity = counted.get(id);
+    const activity = byKey.get(id);
     const last = activity?.last_event_at ?? activities?.earlier.get(id);
     const cells = () => [
       last ? ago(last) : h('span', { class: 'muted' }, last === null ? 'never, or pruned' : 'unknown'),

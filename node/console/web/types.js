@@ -132,7 +132,8 @@
  */
 /**
  * @typedef {{node: string|null, time_ms: number, state: string, checks: Check[],
- *   current: Load & {oldest_waiting_ms: number|null}}} Health
+ *   current: Load & {oldest_waiting_ms: number|null}, newest_finding_ms: number|null,
+ *   newest_ban_ms: number|null}} Health
  */
 /** @typedef {{rows: (Load & {time_ms: number, height: number|null})[]}} History */
 /**

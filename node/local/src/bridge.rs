@@ -7,11 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
 use cybermesh_client::Endpoints;
+use cybermesh_proto::access::BRIDGE_ROLE;
 use cybermesh_server::home::{ClientPlan, NodePlan};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// The role of a bridge's credential.
-pub const BRIDGE_ROLE: &str = "bridge";
 /// The file in a bridge's directory that receives the bridge's output.
 const LOG_FILE: &str = "bridge.log";
 

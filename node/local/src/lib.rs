@@ -27,7 +27,7 @@ pub mod presets;
 pub mod produce;
 
 pub use bench::processor_us;
-pub use bridge::{BRIDGE_ROLE, LocalBridge, bridge_clients};
+pub use bridge::{LocalBridge, bridge_clients};
 pub use cluster::{
     AGENT_HOME, AGENT_TICKET, GATEWAY_KEY, GATEWAY_PRODUCER, LocalCluster, LocalNode, SERVICE_KEY,
     free_ports,

@@ -9,15 +9,17 @@ use cybermesh_client::{
 };
 use cybermesh_keys::{KeySet, Signer as _};
 use cybermesh_model::parameters::Parameters;
-use cybermesh_model::rows::{KeyRow, Marks, ProducerId, Space, Stream, keys};
+use cybermesh_model::rows::{KeyRow, Marks, ProducerId, SourceRow, Space, Stream, keys};
 use cybermesh_producer::sign_bundle;
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::event::Bundle;
+use cybermesh_proto::event_type::RULE_LIFT;
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::limits::BUNDLE_EVENTS_MAX;
 use cybermesh_proto::message::pb::event::v1::{Event, SourceReport};
 use cybermesh_proto::message::source_event;
 use cybermesh_proto::protocol::Protocol;
+use cybermesh_proto::scope::source_of;
 use cybermesh_proto::{Code, ItemId, Kid, Outcome};
 use cybermesh_service::{Exit, Failure};
 use futures::StreamExt as _;
@@ -166,34 +168,17 @@ impl Session {
         })
     }
 
-    /// Sends the last report of a source of the key's owner.
+    /// Retires a source. The key's own sources come first, and an operator can retire any other of
+    /// the tenant.
     pub async fn retire(&mut self, source: &str) -> Result<ProvenItem, Failure> {
         // A mistyped source is caught here. The nodes' refusal could also mean that they are
         // behind, so the client would repeat the report until its time is over.
-        if let Some(KeyRow {
-            tenant,
-            subject: owner,
-            ..
-        }) = self
-            .cluster
-            .get(keys::by_kid(Space::Keys, &self.kid))
-            .await?
-            && let Ok(row) = self
-                .cluster
-                .row(keys::source(tenant.as_str(), owner.as_str(), source))
-                .await
-            && row.proof.value.is_none()
-        {
-            let remedy = "pass the gateway's key with --key; `cybermesh gateway list` names the producer of each source";
-            return Err(
-                Failure::not_found(format!("{owner} has no source {source}")).with_remedy(remedy),
-            );
-        }
-
+        let owner = self.other_owner(source).await?;
         let chain = self.cluster.chain.0.as_bytes().to_vec();
         let last = SourceReport {
             chain,
             retired: true,
+            owner: owner.unwrap_or_default(),
             ..SourceReport::default()
         };
         let event = source_event(
@@ -206,6 +191,44 @@ impl Session {
         );
         let bytes = sign_bundle(&self.keys, [event.encode_to_vec()])?;
         self.submit(bytes).await
+    }
+
+    /// Returns the owner of a source, unless that is the owner of this key.
+    async fn other_owner(&self, source: &str) -> Result<Option<String>, Failure> {
+        let registration = keys::by_kid(Space::Keys, &self.kid);
+        let Some(key) = self.cluster.get::<KeyRow>(registration).await? else {
+            return Ok(None);
+        };
+        // A gateway's own credential may lack the right to list sources.
+        let listed = self
+            .cluster
+            .state(|state| state.rows::<SourceRow>(&self.tenant));
+        let Ok(rows) = listed.await else {
+            return Ok(None);
+        };
+
+        let listed = rows.iter().filter(|row| row.state().is_some());
+        let owners: Vec<_> = listed
+            .filter_map(|row| source_of(row.watch.path.as_str()))
+            .filter(|(_, name)| *name == source)
+            .map(|(owner, _)| owner)
+            .collect();
+        let may_lift = key
+            .terms
+            .last()
+            .is_some_and(|terms| terms.allows(RULE_LIFT));
+        match owners.first() {
+            _ if owners.contains(&key.subject.as_str()) => Ok(None),
+            Some(owner) if may_lift => Ok(Some((*owner).to_owned())),
+            Some(owner) => Err(Failure::usage(
+                format!("the source {source} belongs to {owner}"),
+                "pass that owner's key with --key, or an operator's",
+            )),
+            None => Err(
+                Failure::not_found(format!("{} has no source {source}", self.tenant))
+                    .with_remedy("`cybermesh gateway list` names all sources"),
+            ),
+        }
     }
 
     /// Sends an event until it has an outcome.

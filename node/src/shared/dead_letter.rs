@@ -13,7 +13,7 @@ pub(crate) fn describe(answer: Answer, entry: &DlqEntry) -> Answer {
         .copied()
         .find(|code| code.name() == entry.code);
     let (meaning, remedy) = match code {
-        Some(Code::EventMalformed) if matches!(entry.original, Original::File { .. }) => (
+        Some(Code::EventMalformed) if entry.is_unsigned() => (
             "the source cannot parse the record",
             "check the application that wrote the record",
         ),

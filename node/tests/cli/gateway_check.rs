@@ -247,23 +247,6 @@ fn invalid_file_ends_with_the_code_that_systemd_does_not_restart() {
 }
 
 #[test]
-fn journal_without_piped_records_names_the_command_that_prints_them() {
-    assert_snapshot!(report("--sshd journal", &[]), @"
-    read 0 records
-      events    0
-      filtered  0
-      refused   0
-      policies  defaults, suricata, zeek, wazuh, falco, sshd, fail2ban, crowdsec, ocsf, anomalies, score
-      note      name a file, or pipe records in, such as those of `journalctl -o json`
-
-      log    problem   likely cause
-      stdin  no event  the log is empty
-
-    the policies would block 0 subjects, and propose 0
-    ");
-}
-
-#[test]
 fn event_that_a_policy_rejects_is_reported_as_rejected() {
     let policy = "policy: {name: none, version: 1, tenant: acme, \
         rules: [{name: all, condition: 'true', action: reject}]}";

@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod gateway_check;
 pub mod gateway_socket;
 pub mod gateway_trial;
+pub mod gateway_wrapped;
 pub mod hosts;
 pub mod offline;
 pub mod policies;

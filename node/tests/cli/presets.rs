@@ -470,7 +470,7 @@ fn range_is_only_proposed_and_only_without_a_home_address() {
     let ban = "2026-03-01 10:00:00,000 fail2ban.actions [7]: NOTICE  [shop] Ban 203.0.113.0/24";
     for (source, log) in [
         ("--fail2ban log --trust-jail shop", ban.to_owned()),
-        ("--crowdsec 127.0.0.1:1 log", alert.to_string()),
+        ("--crowdsec log", alert.to_string()),
     ] {
         for (home, pending) in [("203.0.113.9/32", 0), ("203.0.114.9/32", 1)] {
             let answer = check(&format!("{source} --home-network {home}"), &[("log", &log)]);
@@ -507,7 +507,7 @@ fn crowdsec_blocks_bans_but_no_simulation_captcha_or_user() {
         alert("Country", "AQ", json!({})),
     ]);
     let answer = check(
-        "--crowdsec 127.0.0.1:1 --home-network 198.18.0.0/16 log",
+        "--crowdsec log --home-network 198.18.0.0/16",
         &[("log", &format!("{alerts:#}"))],
     );
     assert_eq!(

@@ -301,7 +301,7 @@ fn fail2ban_offers_the_option_only_with_its_condition_and_for_a_plain_name() {
     for (jail, expected) in [
         (
             "shop",
-            "add --trust-jail shop, if no client can make it ban another address",
+            "add --trust-jail shop, if no client can make it ban another address; with --config, use trust_jails",
         ),
         (
             "ssh-iptables",

@@ -284,6 +284,7 @@ async fn status_does_not_wait_for_a_frozen_node() {
       warning  endpoints: this computer has no address of node-3, node-4
       do  add each validator's `name` and its `grpc` address to endpoints.json
       chain  [ID]
+      newest  finding: none seen; automatic ban: none seen
       disk  no ready node has measured its rate yet
 
       node  state  certified  applied  epoch  view  waiting  links  build  supports  note

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use cybermesh_forward::sinks::System;
 use cybermesh_forward::{EnvelopeSetting, parse_settings};
-use cybermesh_gateway::{Settings, StartAt, Transport};
+use cybermesh_gateway::{Settings, StartAt};
 use cybermesh_harness::cli;
 use cybermesh_proto::limits::EVENT_BYTES_MAX;
 use cybermesh_server::config::{KEYS, Setting as _};
@@ -245,16 +245,13 @@ fn gateway_defaults() -> Value {
     let text = "network = 'n'\ntenant = 't'\nlisten = '127.0.0.1:1'\n\
         source = [{ number = 1, http = '/h', preset = 'falco' }, { number = 2, socket = 's' }]";
     let settings = Settings::parse(text).unwrap();
-    let Transport::Http { watcher, .. } = settings.direct[0].transport else {
-        panic!("the source is not HTTP")
-    };
 
     json!({
         "group": settings.group,
         "event_bytes": EVENT_BYTES_MAX,
         "linger_ms": cybermesh_producer::LingerMs::default().period().as_millis() as u64,
         "source.begin": snake_case(&format!("{:?}", StartAt::default())),
-        "source.watcher": watcher,
+        "source.bans": true,
         "source.types": settings.sockets[0].types,
         "source.group_access": settings.sockets[0].group_access,
     })

@@ -170,7 +170,10 @@ impl Client {
     pub async fn status(&mut self) -> Result<(pb::Status, Option<Decision>)> {
         let status = self.reply_of(
             self.queries()
-                .get_status(pb::GetStatusRequest { proof: true })
+                .get_status(pb::GetStatusRequest {
+                    proof: true,
+                    bridge_problem: None,
+                })
                 .await,
         )?;
         let newest = match &status.proof {

@@ -23,8 +23,8 @@
 pub use prometheus;
 use prometheus::core::Collector;
 use prometheus::{
-    Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge,
-    IntGaugeVec, Registry,
+    Counter, CounterVec, Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter,
+    IntCounterVec, IntGauge, IntGaugeVec, Registry,
 };
 
 /// Declares a struct of metrics, whose function `new` registers them. Clones update the same
@@ -90,6 +90,7 @@ macro_rules! kind {
 
 kind!(IntCounter, IntCounterVec, common_opts);
 kind!(IntGauge, IntGaugeVec, common_opts);
+kind!(Counter, CounterVec, common_opts);
 kind!(Gauge, GaugeVec, common_opts);
 kind!(Histogram, HistogramVec);
 

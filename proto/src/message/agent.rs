@@ -37,6 +37,8 @@ pub const ATTRIBUTES_MAX: usize = 16;
 pub const FAILURES_MAX: usize = 16;
 /// The cause of a failure has at most 128 bytes.
 pub const REASON_BYTES_MAX: usize = 128;
+/// A source describes its problem in at most 240 bytes.
+pub const DETAIL_BYTES_MAX: usize = 240;
 
 const CODES: StrictCodes = StrictCodes {
     name: "an agent's message",
@@ -235,10 +237,27 @@ pub fn source_report(event: &pb::Event, chain: ChainId) -> Result<pb::SourceRepo
         report.refused,
         report.dropped,
         report.unread_age_ms,
+        report.events,
+        report.last_read_ms,
+        report.last_event_ms,
+        report.last_refused_ms,
+        report.settings,
     ];
     field(
         numbers.into_iter().all(number_is_valid),
-        "a count or the age",
+        "a count or a time",
+    )?;
+    field(
+        pb::SourceProblem::try_from(report.problem).is_ok(),
+        "problem",
+    )?;
+    field(
+        Text::<DETAIL_BYTES_MAX>::new(&report.detail).is_some(),
+        "detail",
+    )?;
+    field(
+        report.owner.is_empty() || (report.retired && name_is_valid(&report.owner)),
+        "owner",
     )?;
     Ok(report)
 }

@@ -9,8 +9,8 @@ mod rule;
 
 pub use agent::{
     AGENT_EVENT_BYTES_MAX, AGENT_KIND, AGENT_PAYLOAD_TYPE, ATTRIBUTES_MAX, AgentEvent, Attributes,
-    Enforcement, EnforcementFailure, Enrolment, FAILURES_MAX, REASON_BYTES_MAX, TICKET_AGENTS_MAX,
-    agent_event, agent_login, login_signing_bytes, source_event, source_report,
+    DETAIL_BYTES_MAX, Enforcement, EnforcementFailure, Enrolment, FAILURES_MAX, REASON_BYTES_MAX,
+    TICKET_AGENTS_MAX, agent_event, agent_login, login_signing_bytes, source_event, source_report,
 };
 pub use governance::{Administrators, SignedGovernance};
 pub use record::{

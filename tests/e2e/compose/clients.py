@@ -182,8 +182,13 @@ def a_registered_directory_suffices_to_sign_and_send() -> None:
 
 def the_gateway_names_a_missing_policy_and_a_wrong_token() -> None:
     run([*COMPOSE, "run", "cli", "policy", "disable", "crowdsec", *ADMINISTRATORS])
+    Path("crowdsec.token").write_text("0123456789abcdef")
+    Path("crowdsec.toml").write_text(
+        'network = "cybermesh"\ntenant = "acme"\nlisten = "127.0.0.1:8080"\n'
+        '[[source]]\nhttp = "/crowdsec"\nnumber = 9\npreset = "crowdsec"\ntoken_file = "crowdsec.token"\n'
+    )
     with Process(
-        log := Path("gateway.log"), ["cybermesh", "gateway", "--crowdsec", "127.0.0.1:8080"]
+        log := Path("gateway.log"), ["cybermesh", "gateway", "--config", "crowdsec.toml"]
     ) as gateway:
         gateway.until(
             "the warning",
@@ -196,7 +201,7 @@ def the_gateway_names_a_missing_policy_and_a_wrong_token() -> None:
                 "authorization: Bearer wrong",
                 "-d",
                 "[]",
-                "http://127.0.0.1:8080/crowdsec/v1/alerts",
+                "http://127.0.0.1:8080/crowdsec",
             ]
         )
         gateway.until("the refusal", lambda: re.search("gateway_denied.*127.0.0.1", log.read_text()))

@@ -594,8 +594,5 @@ fn detectors() -> Vec<Test> {
         scenario(&[Detectors], "trusted-jail", async |plan| {
             enforce::fail2ban::trusted_jail(&plan).await
         }),
-        scenario(&[Detectors], "crowdsec", async |plan| {
-            detectors::crowdsec(&plan).await
-        }),
     ]
 }

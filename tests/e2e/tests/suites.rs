@@ -6,7 +6,7 @@ use cybermesh_support::{Need, size};
 
 use crate::registry::Tag::{
     self, Api, Conformance, Console, Deploy, Detectors, Forward, Go, Kit, Long, Namespaces,
-    Release, Root, Sim, Softhsm, Stores, Timed,
+    Release, Root, Sim, Softhsm, Stock, Stores, Timed,
 };
 use crate::registry::{Test, suite};
 
@@ -244,6 +244,17 @@ fn detectors() -> Vec<Test> {
             r#""$PY" tests/e2e/many_hosts.py "$BINARY""#,
         )
         .needing(&[Need::Python]),
+        suite(&[Detectors, Root, Stock], "recipes", script("recipes"))
+            .needing(&[Need::Python, Need::Kafka]),
+        suite(
+            &[Console],
+            "inputs",
+            format!(
+                r#""$PY" tests/e2e/inputs.py "$BINARY" {}"#,
+                size("--short-periods", "")
+            ),
+        )
+        .needing(&[Need::Kafka]),
         suite(&[Detectors, Root, Timed], "hosts", script("hosts"))
             .needing(&[Need::Python, Need::Detectors]),
     ]

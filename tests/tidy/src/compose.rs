@@ -102,7 +102,12 @@ fn the_volume_of_a_node_or_bridge_is_mounted_only_by_that_service_and_by_init() 
                     || ["gateway", "forward", "console"].contains(&name)
             };
             let has_keys = |name: &str| is_single(name) || name == "cli";
+            // `cli` has the administrators' keys anyway, and lists these services' dead letters.
+            let reads_letters = service == "cli"
+                && ["gateway", "forward"].contains(&volume)
+                && mount.ends_with(":ro");
             if (has_keys(volume) || is_single(&service))
+                && !reads_letters
                 && volume != service
                 && mount != "settings:/srv/settings:ro"
             {

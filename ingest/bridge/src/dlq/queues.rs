@@ -6,12 +6,16 @@ use std::path::{Path, PathBuf};
 use cybermesh_client::Cluster;
 use cybermesh_client::prefix::Prefix;
 use cybermesh_kafka::dlq_entry::{DlqEntry, REJECTED_TOPIC};
-use cybermesh_kafka::{Connection, TopicPartition, is_embedded, purge, read_at, scan};
+use cybermesh_kafka::{
+    Connection, TopicPartition, is_embedded, missing_topics, purge, read_at, scan,
+};
 use cybermesh_proto::hash::sha256;
 use cybermesh_proto::{ItemId, Outcome};
 use cybermesh_service::Failure;
 use cybermesh_service::process::block_on;
 use cybermesh_stores::dead_file::DeadFile;
+
+use super::unsigned;
 
 /// The outcomes that the nodes report, by event.
 pub type Outcomes = BTreeMap<ItemId, Outcome>;
@@ -32,13 +36,22 @@ pub struct Queues {
 }
 
 impl Queues {
-    /// Keeps only the topics and files with these names.
+    /// Keeps only the topics and files with these names. A name may also be that of any gateway's
+    /// topic.
     pub fn select(&mut self, names: &[String]) -> Result<(), Failure> {
         let is_named =
             |topic: &str, name: &str| topic == name || topic.strip_suffix(".dlq") == Some(name);
         for name in names {
             let is_file = self.files.iter().any(|path| path.ends_with(name));
-            if !is_file && !self.topics.iter().any(|topic| is_named(topic, name)) {
+            if is_file || self.topics.iter().any(|topic| is_named(topic, name)) {
+                continue;
+            }
+            let topic = format!("{}.dlq", name.strip_suffix(".dlq").unwrap_or(name));
+            if let Some(connection) = &self.connection
+                && missing_topics(connection, [topic.as_str()])?.is_empty()
+            {
+                self.topics.push(topic);
+            } else {
                 return Err(Failure::usage(
                     format!("--topic {name} matches no topic or file with dead letters"),
                     "use a name that `cybermesh dlq stats` prints, with the same --config or --data",
@@ -67,6 +80,8 @@ impl Queues {
     pub fn for_each(&self, mut take: impl FnMut(DlqEntry)) -> Result<(), Failure> {
         if let Some(connection) = &self.connection {
             let mut seen_rejections = BTreeSet::new();
+            // A gateway repeats its dead letters after a crash, and a retry ends them all.
+            let mut seen_places = unsigned::retried(connection, &self.topics)?;
             scan(connection, &self.topics, |partition, record| {
                 // Bridges repeat the records of `control.*` after a takeover, and when they run in
                 // different groups. Only the first copy counts.
@@ -80,6 +95,7 @@ impl Queues {
 
                 if let Some(entry) = DlqEntry::read(partition, record)
                     && self.has_selected_code(&entry)
+                    && unsigned::place_of(&entry).is_none_or(|place| seen_places.insert(place))
                 {
                     take(entry);
                 }

@@ -17,13 +17,11 @@ use cybermesh_proto::{Code, Digest, ItemId};
 use cybermesh_service::{Exit, Failure};
 use cybermesh_stores::dead_file::{DeadFile, LetterStage};
 
+use super::attempts::{ATTEMPTS_MAX, attempts_of, with_next_attempt};
 use super::files::{FileRetry, KEPT, REQUESTED, Reason};
 use super::queues::Queues;
+use super::unsigned::{Copies, EXPIRED, GONE};
 
-/// The Kafka header that counts the retries of a record.
-const ATTEMPT_HEADER: &str = "cybermesh.attempt";
-/// Maximum number of retries of a record, the same limit as for redrives.
-pub const ATTEMPTS_MAX: u32 = 5;
 /// The pause between two looks at the events of a full window doubles from 1 s to 4 s.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(4);
@@ -59,7 +57,7 @@ const DECIDED: Reason = (
 );
 
 /// Returns the names of the newest dead letter of each distinct refused record, unless all its
-/// events have outcomes. Each distinct rejected event, and each dead letter of a file, goes to
+/// events have outcomes. Each distinct rejected event, and each unsigned record, goes to
 /// `take`, so that it is read only once.
 fn open_dead_letters(
     queues: &Queues,
@@ -73,7 +71,7 @@ fn open_dead_letters(
                 take(entry);
             }
         }
-        Original::Record { .. } => {
+        Original::Record { .. } if !entry.is_unsigned() => {
             let attempts = attempts(&entry);
             let events = entry.ids().collect();
             by_attempts
@@ -81,7 +79,7 @@ fn open_dead_letters(
                 .or_default()
                 .insert(attempts, (entry.name, events));
         }
-        Original::File { .. } => take(entry),
+        Original::Record { .. } | Original::File { .. } => take(entry),
     })?;
 
     // Each retry counts one up, so a count after a jump may be forged.
@@ -131,17 +129,10 @@ fn likeness(entry: &DlqEntry) -> (Digest, Option<String>, bool) {
 
 /// Returns the number of earlier retries of a record.
 fn attempts(entry: &DlqEntry) -> u32 {
-    let Original::Record { record, .. } = &entry.original else {
-        return 0;
-    };
-    let header = record
-        .headers
-        .iter()
-        .find(|(name, _)| name == ATTEMPT_HEADER);
-    let value = header.and_then(|(_, value)| value.as_deref());
-    value
-        .and_then(|value| std::str::from_utf8(value).ok()?.parse().ok())
-        .unwrap_or(0)
+    match &entry.original {
+        Original::Record { record, .. } => attempts_of(record),
+        _ => 0,
+    }
 }
 
 /// Returns whether a record has used all its retries.
@@ -174,6 +165,8 @@ pub struct Retries {
     skipped: Vec<SignedEvent>,
     /// The names of the dead letters whose records have used all attempts.
     pub given_up: Vec<String>,
+    /// The records of gateways' topics.
+    copies: Copies,
     /// The IDs of the dead letters to retry in each file.
     of_files: BTreeMap<PathBuf, BTreeSet<String>>,
     /// The numbers of the dead letters that stay, by reason.
@@ -267,24 +260,20 @@ impl Retries {
             return;
         }
 
-        let next = attempts(&entry).saturating_add(1);
+        let is_unsigned = entry.is_unsigned();
         match entry.original {
             Original::Rejected(_) => self.leave(UNREADABLE),
             Original::File { path, id, .. } => self.of_files.entry(path).or_default().extend([id]),
+            Original::Record { origin, record, .. } if is_unsigned => {
+                self.copies.add(origin, record)
+            }
             Original::Record {
                 full_length: Some(_),
                 ..
             } => self.leave(TRUNCATED),
             Original::Record { .. } if is_expired(&entry) => self.given_up.push(entry.name),
-            Original::Record {
-                origin, mut record, ..
-            } => {
-                record.headers.retain(|(name, _)| name != ATTEMPT_HEADER);
-                record.headers.push((
-                    ATTEMPT_HEADER.to_owned(),
-                    Some(next.to_string().into_bytes()),
-                ));
-                self.send(&origin.topic, &record);
+            Original::Record { origin, record, .. } => {
+                self.send(&origin.topic, &with_next_attempt(record));
             }
         }
     }
@@ -295,6 +284,14 @@ impl Retries {
         let mut done = self.written()?;
         for _ in done..self.sent {
             self.leave(LATE);
+        }
+
+        if let Some(connection) = &queues.connection {
+            let (written, left) = std::mem::take(&mut self.copies).write(connection)?;
+            done = done.saturating_add(written);
+            for reason in left {
+                self.leave(reason);
+            }
         }
 
         for (path, ids) in std::mem::take(&mut self.of_files) {
@@ -356,7 +353,7 @@ impl Retries {
     pub fn has_failed(&self) -> bool {
         let applied = [Code::RedriveApplied.name(), NOT_NEEDED];
         !self.given_up.is_empty()
-            || [KEPT, REQUESTED, LATE, NO_KEY]
+            || [KEPT, REQUESTED, LATE, NO_KEY, GONE, EXPIRED]
                 .iter()
                 .any(|reason| self.left.contains_key(reason))
             || self
@@ -436,6 +433,7 @@ fn explain(candidate: &Candidate, denial: Option<Code>) -> (&'static str, String
 
 #[cfg(test)]
 mod tests {
+    use super::super::attempts::ATTEMPT_HEADER;
     use cybermesh_kafka::TopicPartition;
     use cybermesh_kafka::source::dead_letter;
     use cybermesh_proto::Refusal;

@@ -152,21 +152,13 @@ fn start_source(
         Transport::Http {
             counter,
             token_file,
-            watcher,
         } => {
-            let token_file = token_file.as_ref().map(|file| directory.join(file));
-            let credential = if *watcher {
-                // A CrowdSec watcher always logs in. The gateway creates a missing file.
-                let file =
-                    token_file.unwrap_or_else(|| beside_key(key, source.stream, "crowdsec.yaml"));
-                Credential::watcher(&file, &url(settings, &source.name))?
-            } else if let Some(file) = token_file {
-                Credential::token(&file)?
-            } else {
-                Credential::None
+            let credential = match token_file {
+                Some(file) => Credential::token(&directory.join(file))?,
+                None => Credential::None,
             };
-
-            let requests = http.add_path(&source.name, credential);
+            let tally = Arc::clone(source.mapping.tally());
+            let requests = http.add_path(&source.name, credential, tally);
             let path = key.counter_path(counter.as_deref(), directory, source.stream);
             let counter = open_counter(&path, key.signer.kid(), source.stream)?;
             let submitter = Submitter::new(Arc::clone(&key.signer), &source.name, source.stream);
@@ -275,20 +267,6 @@ fn bind(settings: &Settings, directory: &Path) -> Result<Option<StandaloneServer
     server
         .map(Some)
         .map_err(|refusal| Failure::failed_check(what, refusal).with_remedy(LISTEN_REMEDY))
-}
-
-/// Returns the URL below which a source has its routes.
-fn url(settings: &Settings, path: &str) -> String {
-    let scheme = if settings.tls.is_some() {
-        "https"
-    } else {
-        "http"
-    };
-    let address = settings
-        .listen
-        .map(|listen| listen.to_string())
-        .unwrap_or_default();
-    format!("{scheme}://{address}{}/", path.trim_end_matches('/'))
 }
 
 fn redis_access(settings: &Settings, directory: &Path) -> Access {

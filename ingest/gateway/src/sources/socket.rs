@@ -21,6 +21,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
+use cybermesh_kafka::source::Record;
 use cybermesh_producer::{Counter, DRAFT_BYTES_MAX, Draft};
 use cybermesh_proto::event::{Bundle, SignedEvent};
 use cybermesh_proto::event_type::is_covered;
@@ -229,10 +230,19 @@ async fn sign(State(signer): State<Arc<Mutex<StreamSigner>>>, body: Body) -> Res
     let signing = spawn_blocking(move || {
         let mut signer = signer.lock().unwrap_or_else(PoisonError::into_inner);
         let signed = signer.sign(&json);
-        signer
-            .source
-            .tally
-            .count(signed.as_ref().ok().map(|bundle| bundle.events().len()));
+        let tally = &signer.source.tally;
+        match &signed {
+            // The client delivers the events, so the source never sees their outcomes.
+            Ok(bundle) => {
+                tally.count(bundle.events().len());
+                tally.accept_event(true);
+                tally.note_idle();
+            }
+            Err(failure) => {
+                let refusal = Refusal::new(Code::EventField, failure.to_string());
+                tally.count_refused(&Record::default(), &refusal);
+            }
+        }
         signed
     });
     let Ok(signed) = signing.await else {

@@ -2,8 +2,9 @@
 
 use cybermesh_kafka::source::Record;
 
-use crate::mapping::Mapped;
+use crate::mapping::{Mapped, Mapping};
 use crate::settings::{Settings, ShortOptions};
+use crate::wrapped::guess_member;
 
 /// The diagnosis sees the first 256 KiB of a log, which are about 2,000 lines of syslog.
 const SAMPLE_BYTES_MAX: usize = 256 * 1024;
@@ -29,25 +30,17 @@ impl Sample {
 
     /// Returns the likely cause, and what to do. `reason` is what the mapping has said about the
     /// first record.
-    pub(super) fn likely_cause(&self, preset: Option<&str>, reason: &str) -> String {
+    pub(super) fn likely_cause(&self, mapping: &Mapping, reason: &str) -> String {
         let Some(first) = self.records.first().map(bytes_of) else {
             return "the log is empty".into();
         };
-        if first.starts_with(b"LPKSHHRH") {
-            return "it is a file of the journal; pipe in `journalctl -o json --file FILE`".into();
-        }
-        if first.contains(&0) {
-            return "it is no text; unpack an archive first, and convert UTF-16 with `iconv`"
-                .into();
-        }
-        if let Some(other) = PRESETS_FOR_FILES
-            .into_iter()
-            .find(|other| Some(*other) != preset && self.suits(other))
-        {
-            return format!("it looks like a log for --{other}");
+        if let Some(cause) = self.other_format(mapping) {
+            return cause;
         }
 
+        let preset = mapping.preset();
         let cause = match preset {
+            _ if mapping.rules.unwrap.is_some() && mapping.open(&self.first()).is_err() => reason,
             Some("sshd") if self.mentions("Failed password") || self.mentions("Invalid user") => {
                 "its failed logins lack syslog's `TIME HOST sshd[PID]:`, or an address; use auth.log, or `journalctl -o json`"
             }
@@ -74,6 +67,44 @@ impl Sample {
         cause.to_owned()
     }
 
+    fn first(&self) -> Record {
+        self.records.first().cloned().unwrap_or_default()
+    }
+
+    /// Says what the records are, if they are something else than the source expects.
+    fn other_format(&self, mapping: &Mapping) -> Option<String> {
+        let first = self.first();
+        let bytes = mapping.open(&first).ok()?;
+        if bytes.starts_with(b"LPKSHHRH") {
+            return Some(
+                "it is a file of the journal; pipe in `journalctl -o json --file FILE`".into(),
+            );
+        }
+        if bytes.contains(&0) {
+            return Some(
+                "it is no text; unpack an archive first, and convert UTF-16 with `iconv`".into(),
+            );
+        }
+
+        // Many detectors have a member `message` of their own.
+        let is_foreign = matches!(
+            mapping.map(&first, None),
+            Ok(Mapped::Unrecognized(_)) | Err(_)
+        );
+        if let Some(member) =
+            guess_member(&bytes).filter(|_| is_foreign && mapping.rules.unwrap.is_none())
+        {
+            return Some(format!(
+                "a shipper has wrapped its lines in JSON; set unwrap = \"{member}\" in the [[source]] of --config"
+            ));
+        }
+
+        let other = PRESETS_FOR_FILES
+            .into_iter()
+            .find(|other| Some(*other) != mapping.preset() && self.suits(other))?;
+        Some(format!("it looks like a log for --{other}"))
+    }
+
     /// Returns whether a preset makes an event of one of the records.
     fn suits(&self, preset: &str) -> bool {
         let Ok(settings) =
@@ -93,6 +124,26 @@ impl Sample {
         self.records
             .iter()
             .any(|record| String::from_utf8_lossy(bytes_of(record)).contains(words))
+    }
+}
+
+/// Says why a running source doesn't recognize a record. `reason` is what the mapping has said.
+pub(crate) fn format_cause(mapping: &Mapping, record: Record, reason: &str) -> String {
+    let is_refused = record.value.is_none() || mapping.map(&record, None).is_err();
+    let mut sample = Sample::default();
+    sample.add(record);
+
+    let rules = &mapping.rules;
+    match (
+        sample.other_format(mapping),
+        &rules.form_hint,
+        &rules.json_member,
+    ) {
+        (Some(cause), ..) => cause,
+        _ if is_refused => reason.to_owned(),
+        (_, Some(hint), _) => hint.clone(),
+        (_, _, Some(member)) => format!("a record lacks the member `{member}`"),
+        _ => reason.to_owned(),
     }
 }
 

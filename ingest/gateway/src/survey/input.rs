@@ -15,7 +15,7 @@ use serde::de::IgnoredAny;
 use crate::cursor::Location;
 use crate::document::RECORD_BYTES_MAX;
 use crate::sources::http::body;
-use crate::sources::log::Line;
+use crate::sources::log::{Line, journalctl};
 
 /// A log that is one JSON value has at most 16 MiB, because it stays in memory.
 const DOCUMENT_BYTES_MAX: u64 = 16 << 20;
@@ -66,6 +66,14 @@ pub(super) fn records(path: &Path, input: Box<dyn Read + Send>) -> io::Result<Re
     })))
 }
 
+/// Returns the entries of the journal that match.
+pub fn read_journal(matches: &[String]) -> io::Result<Box<dyn Read + Send>> {
+    // journalctl's own messages say what this user may not read.
+    let mut command = journalctl(matches);
+    command.stdin(Stdio::null());
+    Ok(Box::new(Unpacker::run("journalctl", command)?))
+}
+
 fn may_begin_document(first_line: &[u8]) -> bool {
     match first_line.first() {
         Some(b'[') => true,
@@ -96,7 +104,7 @@ fn unpacked(path: &Path, mut input: Box<dyn Read + Send>) -> io::Result<Box<dyn 
     }
 }
 
-/// The output of a tool that unpacks a file.
+/// The output of a tool that unpacks a file or the journal.
 struct Unpacker {
     tool: &'static str,
     child: Child,
@@ -116,8 +124,12 @@ impl Unpacker {
         command
             .arg("-dc")
             .stdin(File::open(path)?)
-            .stdout(Stdio::piped())
             .stderr(Stdio::null());
+        Self::run(tool, command)
+    }
+
+    fn run(tool: &'static str, mut command: Command) -> io::Result<Self> {
+        command.stdout(Stdio::piped());
         let missing =
             |error| io::Error::other(format!("it needs the tool {tool} ({error}); install that"));
         let mut child = command.spawn().map_err(missing)?;

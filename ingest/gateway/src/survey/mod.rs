@@ -22,7 +22,9 @@ use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_proto::{Code, Digest, Kid, Refusal};
 
 use self::diagnosis::Sample;
+pub(crate) use self::diagnosis::format_cause;
 use self::hosts::{Hosts, without_rotation};
+pub use self::input::read_journal;
 use self::input::{Records, records};
 use crate::geo::GEO_LABELS;
 use crate::jails::{JAILS_MAX, untrusted_jail, watches_sshd};
@@ -31,10 +33,14 @@ use crate::texts::{cleaned, label};
 
 /// At most 100,000 events wait to be sorted, which take about 150 MB.
 const WINDOW_MAX: usize = 100_000;
+/// The survey counts the logins of a million addresses, which take about 100 MB.
+const LOGINS_MAX: usize = 1_000_000;
 
 struct Log<'a> {
     path: PathBuf,
     mapping: &'a Mapping,
+    /// The mapping for successful logins.
+    logins: Option<Arc<Mapping>>,
     records: Records,
     /// The host of the records that name none.
     host: Arc<str>,
@@ -99,6 +105,8 @@ pub struct Survey<'a> {
     pub unmatched: Vec<Unmatched>,
     /// The number of bans that block nothing, for each jail of fail2ban that has a record.
     pub untrusted_bans: BTreeMap<String, u64>,
+    /// The number of successful logins, by address.
+    pub logins: BTreeMap<Subject, u64>,
     /// The first event, with its payload.
     pub first: Option<Event>,
     /// The number of events that still show their person's name, by field.
@@ -135,11 +143,21 @@ impl<'a> Survey<'a> {
         if !mapping.reads_device() {
             self.hosts.note_unnamed(&path);
         }
+        // Thousands of logs can share a mapping, whose patterns are slow to compile.
+        let same = self
+            .logs
+            .iter()
+            .find(|log| std::ptr::eq(log.mapping, mapping));
+        let logins = same.map_or_else(
+            || mapping.of_logins().map(Arc::new),
+            |log| log.logins.clone(),
+        );
         self.logs.push(Log {
             host: without_rotation(&path).into(),
             reads_device: mapping.reads_device(),
             path,
             mapping,
+            logins,
             records,
             number: 0,
             time_ms: None,
@@ -236,9 +254,7 @@ impl<'a> Survey<'a> {
                 });
             }
             None if log.time_ms.is_none() => {
-                let cause = log
-                    .sample
-                    .likely_cause(log.mapping.preset(), &log.first_reason);
+                let cause = log.sample.likely_cause(log.mapping, &log.first_reason);
                 self.unmatched.push(Unmatched {
                     path: log.path,
                     cause,
@@ -264,7 +280,10 @@ impl<'a> Survey<'a> {
         };
         let (reasons, reason) = match log.mapping.map(&record, None).and_then(checked) {
             Err(refusal) => (&mut self.refused, refusal.note.into_owned()),
-            Ok(Mapped::Filtered(reason)) => (&mut self.filtered, reason.to_owned()),
+            Ok(Mapped::Filtered(reason) | Mapped::Unrecognized(reason)) => {
+                self.count_login(log, &record);
+                (&mut self.filtered, reason.to_owned())
+            }
             Ok(Mapped::Events(events, name)) => {
                 log.sample = Sample::default();
                 for event in events {
@@ -334,6 +353,21 @@ impl<'a> Survey<'a> {
                 is_echo,
             },
         );
+    }
+
+    fn count_login(&mut self, log: &Log<'_>, record: &Record) {
+        // The search spares nearly all lines a second mapping.
+        let line = record.value.as_deref().unwrap_or_default();
+        if let Some(logins) = &log.logins
+            && String::from_utf8_lossy(line).contains("Accepted ")
+            && let Ok(Mapped::Events(events, _)) = logins.map(record, None)
+            && let Some(event) = events.first()
+            && let Some(subject) = Subject::parse(&event.entity_kind, &event.entity_value)
+            && (self.logins.len() < LOGINS_MAX || self.logins.contains_key(&subject))
+        {
+            let count = self.logins.entry(subject).or_default();
+            *count = count.saturating_add(1);
+        }
     }
 
     fn count_geo(&mut self, event: &Event) {

@@ -43,10 +43,14 @@ pub struct StreamState {
     /// The used sequence numbers.
     pub stream: Stream,
 
-    pub(super) terms: Terms,
-    pub(super) owner: String,
-    pub(super) role: Role,
-    pub(super) policies: ActivePolicies,
+    /// The key's terms.
+    pub terms: Terms,
+    /// The name of the key's owner.
+    pub owner: String,
+    /// The key's role.
+    pub role: Role,
+    /// The policies of the key's tenant.
+    pub policies: ActivePolicies,
     /// The chain's limit for an event, which may be below the protocol's.
     pub(super) event_bytes_max: usize,
     /// The clauses that reject events of this key.
@@ -146,7 +150,7 @@ pub async fn recent_state(signer: &KeySigner, stream: u32) -> Result<StreamState
 }
 
 /// Reads the state of one stream.
-pub(super) struct StreamStateReader {
+pub struct StreamStateReader {
     pub(super) cluster: Cluster,
     kid: Kid,
     stream: u32,
@@ -156,7 +160,8 @@ pub(super) struct StreamStateReader {
 }
 
 impl StreamStateReader {
-    pub(super) fn new(signer: &KeySigner, stream: u32) -> Self {
+    /// Creates a reader, which connects when it is first used and keeps its connection.
+    pub fn new(signer: &KeySigner, stream: u32) -> Self {
         let first = usize::from(signer.kid().0.as_bytes()[0]).wrapping_add(stream as usize);
         Self {
             cluster: signer.cluster.rotated(first),
@@ -169,7 +174,7 @@ impl StreamStateReader {
 
     /// Reads the state. The rows of the key, the stream, the policies and the wanted
     /// readers are proven at one recent height.
-    pub(super) async fn read(&self) -> Result<StreamState, Failure> {
+    pub async fn read(&self) -> Result<StreamState, Failure> {
         let tenant = self.tenant().await?;
         let registration_key = RowName::Key(self.kid).key();
         let stream_key = keys::stream(

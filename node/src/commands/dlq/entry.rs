@@ -1,16 +1,21 @@
 //! The options that find and select the dead letters of topics and files.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use clap::Args;
 use cybermesh_bridge::dlq::Queues;
-use cybermesh_gateway::{DeadLetters, read_config};
-use cybermesh_kafka::dlq_entry::{INBOUND_DLQ_TOPICS, REJECTED_TOPIC};
+use cybermesh_gateway::{DeadLetters, Settings, read_config};
+use cybermesh_kafka::dlq_entry::{INBOUND_DLQ_TOPICS, JSON_DLQ_TOPICS, REJECTED_TOPIC};
 use cybermesh_local::GATEWAY_KEY;
 use cybermesh_service::Failure;
 
 use crate::shared::nodes::{BrokerArgs, NodeArgs};
+
+/// Compose mounts the directories of its gateway and its forwarder here, beside endpoints.json, and
+/// only for reading.
+const MOUNTED: [&str; 2] = ["gateway/producers", "forward/data"];
 
 /// Options that say where dead letters are.
 #[derive(Args)]
@@ -46,23 +51,44 @@ pub(super) struct Filter {
 }
 
 impl Places {
+    /// Finds the dead letters that the command can change.
     pub(super) fn open(&self) -> Result<Queues, Failure> {
+        self.find(&[])
+    }
+
+    /// Finds all dead letters.
+    pub(super) fn open_to_read(&self) -> Result<Queues, Failure> {
+        self.find(&MOUNTED)
+    }
+
+    fn find(&self, mounted: &[&str]) -> Result<Queues, Failure> {
         let mut queues = Queues::default();
         if let Some(directory) = &self.data {
             queues.files =
                 dead_files(directory).map_err(|error| Failure::file(directory, &error))?;
         } else {
             let cluster = self.nodes.find()?;
-            queues.files = self.gateway_files(&cluster.directory.join(GATEWAY_KEY))?;
+            let settings = self.config.as_deref().map(read_config).transpose()?;
+            queues.files =
+                self.gateway_files(settings.as_ref(), &cluster.directory.join(GATEWAY_KEY));
+            for directory in mounted {
+                let directory = cluster.directory.join(directory);
+                match dead_files(&directory) {
+                    Ok(files) => queues.files.extend(files),
+                    Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                    Err(error) => return Err(Failure::file(&directory, &error)),
+                }
+            }
             if self.brokers.are_known(&cluster)
                 || (self.config.is_none() && queues.files.is_empty())
             {
                 queues.connection = Some(self.brokers.find(&cluster)?);
-                queues.topics = INBOUND_DLQ_TOPICS
-                    .into_iter()
-                    .chain([REJECTED_TOPIC])
-                    .map(str::to_owned)
-                    .collect();
+                let usual = INBOUND_DLQ_TOPICS.into_iter().chain(JSON_DLQ_TOPICS);
+                let mut topics: BTreeSet<_> =
+                    usual.chain([REJECTED_TOPIC]).map(str::to_owned).collect();
+                let sources = settings.iter().flat_map(|settings| &settings.sources);
+                topics.extend(sources.map(|source| format!("{}.dlq", source.topic)));
+                queues.topics = topics.into_iter().collect();
             }
             queues.cluster = Some(cluster);
         }
@@ -74,14 +100,10 @@ impl Places {
     }
 
     /// Returns the files beside `default_key`, and the existing files of the sources in `--config`.
-    fn gateway_files(&self, default_key: &Path) -> Result<Vec<PathBuf>, Failure> {
+    fn gateway_files(&self, settings: Option<&Settings>, default_key: &Path) -> Vec<PathBuf> {
         let mut files = dead_files(&default_key.with_file_name("")).unwrap_or_default();
-        if let Some(config) = &self.config {
-            let sources = DeadLetters::all(
-                &read_config(config)?,
-                &config.with_file_name(""),
-                default_key,
-            );
+        if let Some((config, settings)) = self.config.as_ref().zip(settings) {
+            let sources = DeadLetters::all(settings, &config.with_file_name(""), default_key);
             files.extend(sources.into_iter().map(|dead| dead.path));
         }
 
@@ -91,7 +113,7 @@ impl Places {
             .collect();
         files.sort();
         files.dedup();
-        Ok(files)
+        files
     }
 }
 
@@ -107,9 +129,17 @@ fn dead_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
 
 impl Filter {
     pub(super) fn open(&self) -> Result<Queues, Failure> {
-        Ok(Queues {
+        self.places.open().map(|queues| self.select(queues))
+    }
+
+    pub(super) fn open_to_read(&self) -> Result<Queues, Failure> {
+        self.places.open_to_read().map(|queues| self.select(queues))
+    }
+
+    fn select(&self, queues: Queues) -> Queues {
+        Queues {
             codes: self.code.clone(),
-            ..self.places.open()?
-        })
+            ..queues
+        }
     }
 }

@@ -1,7 +1,8 @@
 //! `cybermesh dlq`: lists, shows, retries and purges dead letters.
 //!
-//! The topics have the records that a bridge refused and the events that a block rejected. `.dead`
-//! files have the records of gateways and forwarders. The commands read dead letters without proof;
+//! The topics have the records that a bridge or a gateway refused, and the events that a block
+//! rejected. `.dead` files have the other records of gateways, and those of forwarders.
+//! The commands read dead letters without proof;
 //! [`show`] asks a node for the proven outcome.
 
 // This module computes with numbers from a broker, and an overflow would end the process.
@@ -16,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::{Args, Subcommand, ValueEnum};
 use cybermesh_answers::plural;
 use cybermesh_bridge::dlq::{Outcomes, is_expired, is_retrying};
-use cybermesh_kafka::dlq_entry::{DlqEntry, Original};
+use cybermesh_kafka::dlq_entry::DlqEntry;
 use cybermesh_proto::Code;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_service::time::{duration_ms, now_ms, utc_from_ms};
@@ -49,7 +50,8 @@ enum Command {
     /// with a service key (--key). An event that arrived after its stream had skipped its sequence
     /// number also needs a redrive.
     ///
-    /// The running gateway maps its records again. The records of a forwarder's sink need --data
+    /// A gateway's record in Kafka is read again at its offset, and written to its topic again. The
+    /// running gateway maps the records of its files again. The records of a forwarder's sink need --data
     /// and --sinks.
     ///
     /// With --migrate-to, a redrive also replaces the schema version, the labels and the payload of
@@ -109,7 +111,7 @@ pub(crate) fn run(arguments: Arguments, _format: Format) -> Result<Answer, Failu
 
 fn stats(filter: &Filter) -> Result<Answer, Failure> {
     let mut counts: BTreeMap<_, (u64, u64)> = BTreeMap::new();
-    filter.open()?.for_each(|entry| {
+    filter.open_to_read()?.for_each(|entry| {
         let (count, newest) = counts
             .entry((entry.queue, printable(&entry.code)))
             .or_default();
@@ -126,7 +128,7 @@ fn stats(filter: &Filter) -> Result<Answer, Failure> {
 }
 
 fn list(arguments: &List) -> Result<Answer, Failure> {
-    let queues = arguments.filter.open()?;
+    let queues = arguments.filter.open_to_read()?;
     let mut events = BTreeSet::new();
     if arguments.status.is_some() {
         queues.for_each(|entry| events.extend(entry.ids()))?;
@@ -204,8 +206,7 @@ fn row(entry: &DlqEntry, outcomes: Option<&Outcomes>) -> Vec<String> {
     let subject = format!("{}{more}", event.map(show::subject).unwrap_or_default());
 
     // The note of a bundle names the event at fault, which need not be the event of this row.
-    let is_in_file = matches!(entry.original, Original::File { .. });
-    let has_message = entry.code == Code::PolicyDenied.name() || others > 0 || is_in_file;
+    let has_message = entry.code == Code::PolicyDenied.name() || others > 0 || entry.is_unsigned();
     let message = if has_message {
         printable(&entry.note)
     } else {

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use clap::Args;
 use cybermesh_bridge::dlq::{Outcomes, Queues};
-use cybermesh_kafka::dlq_entry::Original;
 use cybermesh_proto::Code;
 use cybermesh_proto::event::SignedEvent;
 use cybermesh_service::process::block_on;
@@ -30,14 +29,13 @@ pub(super) struct Show {
 }
 
 pub(super) fn show(arguments: &Show) -> Result<Answer, Failure> {
-    let queues = arguments.places.open()?;
+    let queues = arguments.places.open_to_read()?;
     let entry = queues.read_by_name(&arguments.dead_letter)?;
     let answer = describe(
         Answer::new(format!("dead letter {} (not proven)", entry.name)),
         &entry,
     );
 
-    let is_in_file = matches!(entry.original, Original::File { .. });
     let answer = match entry.events.as_slice() {
         [event] => {
             let id = event.id();
@@ -49,10 +47,10 @@ pub(super) fn show(arguments: &Show) -> Result<Answer, Failure> {
                 .field("producer", event.producer().to_string())
                 .field("current outcome", proven_outcome(&queues, event)?)
         }
-        [] if is_in_file && entry.content().is_empty() => {
+        [] if entry.is_unsigned() && entry.content().is_empty() => {
             answer.field("record", "empty, or left out because the source encrypts")
         }
-        [] if is_in_file => {
+        [] if entry.is_unsigned() => {
             let record = String::from_utf8_lossy(entry.content());
             answer.field("record", printable(&format!("{record:.SHOWN_CHARS_MAX$}")))
         }

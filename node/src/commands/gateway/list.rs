@@ -34,16 +34,18 @@ const COLUMNS: [&str; 11] = [
     "conduct",
     "quota used",
 ];
-const SOURCE_COLUMNS: [&str; 10] = [
+const SOURCE_COLUMNS: [&str; 12] = [
     "source",
     "producer",
     "tenant",
     "state",
     "last report",
     "read",
+    "events",
     "filtered",
     "refused",
     "dropped",
+    "last event",
     "lag",
 ];
 
@@ -119,6 +121,7 @@ pub(super) async fn list(arguments: &List, format: Format) -> Result<Answer, Fai
     let mut list = pb::DetectorList::default();
     let mut range = 0..0;
     let mut sources = Vec::new();
+    let mut problems = Vec::new();
 
     let page = async |page_token, page_size| {
         let question = pb::ListDetectorsRequest {
@@ -140,6 +143,7 @@ pub(super) async fn list(arguments: &List, format: Format) -> Result<Answer, Fai
                     .iter()
                     .map(|source| source_row(detector, source, range.end)),
             );
+            problems.extend(detector.sources.iter().filter_map(problem));
         }
         let rows = list
             .detectors
@@ -170,6 +174,10 @@ pub(super) async fn list(arguments: &List, format: Format) -> Result<Answer, Fai
             "verdicts",
             (!list.verdicts_complete).then_some("only the newest count; shorten --since"),
         );
+    // A table would cut the sentences.
+    let answer = problems
+        .iter()
+        .fold(answer, |answer, text| answer.text_field("problem", text));
     let answer = with_completeness(answer, &nodes, list.as_of.as_ref());
     let answer = with_next(answer, optional(&next).as_ref()).list(table);
     Ok(answer.table("sources", &SOURCE_COLUMNS, sources).of(&list))
@@ -183,7 +191,15 @@ fn row(detector: &pb::Detector, range_ms: &std::ops::Range<u64>) -> Vec<Value> {
         refuted,
         false_positives,
     } = detector.activity.unwrap_or_default();
-    let mut worst_first = ["unreachable", "stale", "behind", "healthy"].into_iter();
+    let mut worst_first = [
+        "unreachable",
+        "failing",
+        "stale",
+        "degraded",
+        "behind",
+        "healthy",
+    ]
+    .into_iter();
     let of_sources =
         worst_first.find(|state| detector.sources.iter().any(|source| source.state == *state));
     let state = match (of_sources, events) {
@@ -243,11 +259,31 @@ fn source_row(detector: &pb::Detector, source: &pb::DetectorSource, now_ms: u64)
         format_duration(now_ms.saturating_sub(ms(source.reported_at)))
     ));
     row.extend(
-        [source.read, source.filtered, source.refused, source.dropped]
-            .map(|count| count.to_string()),
+        [
+            source.read,
+            source.events,
+            source.filtered,
+            source.refused,
+            source.dropped,
+        ]
+        .map(|count| count.to_string()),
     );
+    row.push(match source.last_event_at {
+        None => "none".into(),
+        time => format!("{} ago", format_duration(now_ms.saturating_sub(ms(time)))),
+    });
     row.push(format_duration(source.unread_age_ms));
     row
+}
+
+fn problem(source: &pb::DetectorSource) -> Option<String> {
+    let pb::ReportedProblem {
+        cause,
+        detail,
+        remedy,
+        ..
+    } = source.problem.as_ref()?;
+    Some(format!("{} {cause}: \"{detail}\"; {remedy}", source.name))
 }
 
 /// Returns a rate to one decimal. The function rounds up, so that only a silent producer has the

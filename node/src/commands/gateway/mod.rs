@@ -6,7 +6,6 @@ mod erase;
 mod list;
 mod quota;
 mod sources;
-mod unheard;
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -14,8 +13,8 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use cybermesh_client::{Backoff, Cluster, tenant_of_key};
-use cybermesh_gateway::{Settings, Start, read_config};
-use cybermesh_keys::{KeyRole, KeySet, Signer as _};
+use cybermesh_gateway::{Start, read_config};
+use cybermesh_keys::{KeyRole, KeySet};
 use cybermesh_local::GATEWAY_KEY;
 use cybermesh_producer::KeySigner;
 use cybermesh_service::process::block_on;
@@ -85,11 +84,12 @@ enum Command {
     /// that were not refuted, once 10 were. Below two thirds, the producer is doubted, and the
     /// built-in policies only propose for it. The quota is the producer's fullest one.
     ///
-    /// A second table has each source of a gateway: healthy, behind, stale or unreachable.
+    /// A second table has each source of a gateway: healthy, behind, degraded, failing, stale or
+    /// unreachable. A degraded source has a problem, but can still cause bans.
     List(Box<list::List>),
     /// Forget a source that is shut down for good, so that it raises no alert.
     ///
-    /// Pass the gateway's key, or another key of the same owner. A source that still runs returns
+    /// An operator can forget any source of the tenant, and a gateway's key its own. A source that still runs returns
     /// with its next report.
     Forget(Box<list::Forget>),
     /// Destroy a person's secret for ever, and record the erasure without the name.
@@ -167,13 +167,6 @@ fn serve(arguments: &Arguments) -> Result<Answer, Failure> {
             None => open_key(arguments, &cluster, file)?,
         };
 
-        // The warning about a key on which no policy acts needs the nodes. It runs on its own
-        // thread, because silent nodes must not delay the start.
-        let presets = presets_signed_with(file, &settings, directory, &key_file);
-        let nodes = arguments.nodes.clone();
-        let kid = keys.key_list().kid();
-        std::thread::spawn(move || block_on(unheard::warn(&nodes, kid, presets)));
-
         Ok(KeySigner {
             keys,
             cluster: cluster.clone(),
@@ -207,26 +200,6 @@ fn default_key_file(arguments: &Arguments, cluster: &Cluster) -> Result<PathBuf,
         Some(producer) if !usual_file.exists() => Ok(cluster.directory.join(producer.key)),
         _ => Ok(usual_file),
     }
-}
-
-/// Returns the presets of the sources that sign with `file`. A source may have no preset.
-fn presets_signed_with(
-    file: &Path,
-    settings: &Settings,
-    directory: &Path,
-    default_key_file: &Path,
-) -> Vec<Option<String>> {
-    let mut presets = Vec::new();
-    for (preset, key) in &settings.presets {
-        let uses_file = match key {
-            Some(key) => file == directory.join(key),
-            None => file == default_key_file,
-        };
-        if uses_file {
-            presets.push(preset.clone());
-        }
-    }
-    presets
 }
 
 fn open_key(arguments: &Arguments, cluster: &Cluster, file: &Path) -> Result<KeySet, Failure> {

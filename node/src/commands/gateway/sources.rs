@@ -49,8 +49,10 @@ pub(super) struct SourceArgs {
     /// Read OCSF findings, one on each line.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"], hide_short_help = true)]
     ocsf: Vec<String>,
-    /// Listen here for CrowdSec, which logs in as a watcher.
-    #[arg(long, value_name = "IP:PORT", groups = ["source_options", "presets"])]
+    /// Read CrowdSec's alerts, as `cscli alerts list -o json` prints them.
+    ///
+    /// A running CrowdSec sends its alerts to an HTTP source; see docs/guides/web-and-mail.md.
+    #[arg(long, value_name = "FILE", groups = ["source_options", "presets"], hide_short_help = true)]
     crowdsec: Vec<String>,
     /// Your own network, which presets never blame (repeatable).
     ///

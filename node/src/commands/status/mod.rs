@@ -256,7 +256,7 @@ fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
     // The nodes withhold their disk capacity together with their checks.
     let has_answer = facts.replies.iter().any(|(_, reply)| reply.is_ok());
     if has_answer && !facts.is_partial() {
-        answer = answer.text_field("disk", capacity::sentence(&facts.replies));
+        answer = with_newest(answer, &facts).text_field("disk", capacity::sentence(&facts.replies));
     }
     let removed = &overview.removed;
     if !removed.is_empty() {
@@ -277,6 +277,26 @@ fn status(nodes: &NodeArgs) -> Result<Answer, Failure> {
         answer = answer.with_exit(exit);
     }
     Ok(answer)
+}
+
+/// Adds the ages of the newest finding and the newest automatic ban.
+fn with_newest(answer: Answer, facts: &StatusFacts<'_>) -> Answer {
+    let finding_ms = facts.newest(|status| status.newest_finding_ms);
+    let ban_ms = facts.newest(|status| status.newest_ban_ms);
+    let [finding, ban] = [finding_ms, ban_ms].map(|time_ms| match time_ms {
+        Some(time_ms) => format!(
+            "{} ago",
+            format_duration(facts.now_ms.saturating_sub(time_ms))
+        ),
+        None => "none seen".to_owned(),
+    });
+    answer
+        .text_field(
+            "newest",
+            format!("finding: {finding}; automatic ban: {ban}"),
+        )
+        .json_field("newest_finding_ms", finding_ms)
+        .json_field("newest_ban_ms", ban_ms)
 }
 
 /// Adds a line for each trouble. A table would cut the sentences.

@@ -16,10 +16,10 @@ use serde::Serialize;
 const AHEAD_MS_MAX: u64 = 300_000;
 /// An idle chain decides a block within a minute, whatever its settings.
 const AGE_MS_MAX: u64 = 90_000;
-/// One node adds at most 16 troubles, each with texts of 240 characters, so that a liar cannot bury
+/// One node adds at most 16 troubles, each with texts of 600 characters, so that a liar cannot bury
 /// those of the others.
 const REPORTED_MAX: usize = 16;
-const TEXT_CHARS_MAX: usize = 240;
+const TEXT_CHARS_MAX: usize = 600;
 /// The check that fails when no node gives any answer.
 const NO_ANSWER: &str = "connection";
 const RUNBOOKS: &str = "docs/operating/runbooks.md";
@@ -124,6 +124,14 @@ impl StatusFacts<'_> {
             Some(_) => "the cluster can block, but needs attention".into(),
             None => "the cluster can block".into(),
         }
+    }
+
+    /// Returns the newest time that an honest node has reported, or may have.
+    pub(super) fn newest(&self, time_ms: impl Fn(&pb::Status) -> Option<u64>) -> Option<u64> {
+        let answers = self.replies.iter().flat_map(|(_, reply)| reply);
+        let mut times: Vec<_> = answers.map(|status| time_ms(status)).collect();
+        times.sort_unstable();
+        times.into_iter().nth_back(self.witnesses() - 1).flatten()
     }
 
     /// Returns the number of nodes among which one is honest. A user who asks fewer nodes trusts
@@ -480,6 +488,21 @@ mod tests {
             troubles(&[ready(&[]), waiting, None, None], NOW_MS),
             ["! node-2, node-3, node-4 are not ready; no answer from node-3, node-4"]
         );
+    }
+
+    #[test]
+    fn one_liar_can_neither_invent_nor_hide_a_recent_ban() {
+        let newest = |times: [Option<u64>; 4]| {
+            let nodes = times.map(|newest_ban_ms| {
+                Some(pb::Status {
+                    newest_ban_ms,
+                    ..Default::default()
+                })
+            });
+            facts(&nodes).newest(|status| status.newest_ban_ms)
+        };
+        assert_eq!(newest([Some(9), None, None, None]), None);
+        assert_eq!(newest([Some(9), Some(5), Some(5), None]), Some(5));
     }
 
     #[test]

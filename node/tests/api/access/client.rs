@@ -157,7 +157,10 @@ impl Client {
         };
         answer(
             &QueryClient::new(self.over(channel))
-                .get_status(pb::GetStatusRequest { proof: true })
+                .get_status(pb::GetStatusRequest {
+                    proof: true,
+                    bridge_problem: None,
+                })
                 .await,
         )
     }

@@ -106,7 +106,10 @@ async fn requests_on_one_connection_inherit_no_credential() {
         (&reader, OK),
     ] {
         let found = QueryClient::new(client.over(channel.clone()))
-            .get_status(pb::GetStatusRequest { proof: true })
+            .get_status(pb::GetStatusRequest {
+                proof: true,
+                bridge_problem: None,
+            })
             .await;
         assert_eq!(answer(&found), expected);
     }

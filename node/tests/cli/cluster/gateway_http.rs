@@ -29,13 +29,6 @@ http = '/private'
 number = 2
 token_file = 'token'
 preset = 'sshd'
-
-[[source]]
-http = '/crowdsec'
-number = 3
-watcher = true
-token_file = 'crowdsec.yaml'
-preset = 'crowdsec'
 "#;
 const TOKEN: &str = "0123456789abcdef";
 const GATEWAY: &str = "gateway --config gateway.toml --key producers/edge-2.key";
@@ -182,7 +175,6 @@ fn posted_records_become_events_and_no_number_is_used_twice() {
 
     bad_records_leave_the_rest_of_a_batch_alone(&dev, &gateway);
     only_the_token_of_a_source_admits(&gateway);
-    watcher_logs_in_with_the_written_credentials(&dev, &gateway);
 
     dev.process.stop(Signal::KILL);
     // The nodes follow their parent a moment later, so the first requests may still be accepted.
@@ -323,45 +315,6 @@ fn only_the_token_of_a_source_admits(gateway: &Gateway) {
     assert_eq!(
         send(&format!("Bearer {TOKEN}")).json()["outcomes"],
         json!({ "event.applied": 1 })
-    );
-}
-
-fn watcher_logs_in_with_the_written_credentials(dev: &Dev, gateway: &Gateway) {
-    let credentials = fs::read_to_string(dev.path("crowdsec.yaml")).unwrap();
-    let login = |password: &str| {
-        gateway.deliver(&Request::post_json(
-            "/crowdsec/v1/watchers/login",
-            &json!({ "password": password }),
-        ))
-    };
-    let refused = login(TOKEN);
-    assert!(
-        refused.status == 401 && refused.json()["message"].is_string(),
-        "{refused:?}"
-    );
-
-    let token = login(credentials.split('"').nth(1).unwrap()).json()["token"]
-        .as_str()
-        .unwrap()
-        .to_owned();
-    let send = |route: &str, token: &str| {
-        let alerts =
-            json!([{ "scenario": "ssh-bf", "source": { "scope": "Ip", "value": "203.0.113.9" } }]);
-        let request = Request::post_json(format!("/crowdsec/v1/{route}"), &alerts);
-        gateway.deliver(&request.header("authorization", format!("Bearer {token}")))
-    };
-    assert_eq!(
-        [
-            send("alerts", TOKEN).status,
-            send("heartbeat", TOKEN).status,
-            send("heartbeat", &token).status
-        ],
-        [401, 401, 200]
-    );
-    let accepted = send("alerts", &token);
-    assert!(
-        accepted.status == 201 && accepted.json()[0].is_string(),
-        "{accepted:?}"
     );
 }
 

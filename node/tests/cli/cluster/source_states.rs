@@ -1,4 +1,4 @@
-//! The list of detectors and the metrics show each source, until its owner forgets it.
+//! The list of detectors and the metrics show each source, until its owner or an operator forgets it.
 
 use cybermesh_harness::Dev;
 use cybermesh_keys::Signer as _;
@@ -69,13 +69,15 @@ fn each_source_shows_its_state_until_it_is_forgotten() {
         f64::eq,
     );
 
-    assert_snapshot!(dev.cli("gateway forget web/zeek").run().masked(), @"
+    assert_snapshot!(dev.cli("gateway forget web/zeke").run().masked(), @"
     --- stderr
-    error: operator has no source web/zeek
-      do  pass the gateway's key with --key; `cybermesh gateway list` names the producer of each source
+    error: acme has no source web/zeke
+      do  `cybermesh gateway list` names all sources
     --- exit code 5
     ");
-    dev.cli(format!("gateway forget web/zeek --key {KEY}")).ok();
-    until_sources(&dev, &all[..2]);
+    dev.cli("gateway forget web/zeek").ok();
+    dev.cli(format!("gateway forget web/suricata --key {KEY}"))
+        .ok();
+    until_sources(&dev, &all[..1]);
     until_all(&dev, &[("sources_silent", 0.0)], f64::eq);
 }

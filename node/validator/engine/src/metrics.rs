@@ -34,6 +34,9 @@ cybermesh_metrics::metrics! {
         oldest_waiting: Gauge = "oldest_waiting_seconds",
             "Age of the oldest item in the mempool, or 0 without items";
         pace: Gauge = "pace_seconds", "Time that this node leaves between blocks; grows with the load";
+        leader_views: IntCounterVec = "leader_views_total" by ["leader"], "Views that this node has seen end, by their leader";
+        leader_seconds: CounterVec = "leader_seconds_total" by ["leader"], "Time that this node has spent in these views";
+        leader_timeouts: IntCounterVec = "leader_timeouts_total" by ["leader"], "Views that have ended without a QC";
         record_sync: Histogram = "record_sync_seconds" in SECONDS, "Time to write and sync the safety record";
         payload_sync: Histogram = "payload_sync_seconds" in SECONDS,
             "Time to write and sync blocks and batches";

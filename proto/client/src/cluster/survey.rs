@@ -7,8 +7,9 @@ use cybermesh_api::pb;
 use cybermesh_proto::consensus::{Decision, ValidatorSet};
 use cybermesh_proto::{Code, ItemId, Outcome};
 use futures::StreamExt as _;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use super::Cluster;
 use super::quorums::Quorums;
@@ -57,6 +58,34 @@ impl Cluster {
     /// Returns the status of each node.
     pub async fn survey(&self) -> Vec<Result<NodeStatus>> {
         self.ask_each(status_of).await
+    }
+
+    /// Tells every node at this interval whether this bridge reaches Kafka, without end. `problem`
+    /// returns an empty text while it does. No node waits for another.
+    pub async fn report_bridge(&self, period: Duration, problem: impl Fn() -> String) {
+        let to_node = async |node| {
+            let mut client: Option<Client> = None;
+            let mut ticks = interval(period);
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            loop {
+                ticks.tick().await;
+                let attempt = async {
+                    let kept = match client.take() {
+                        Some(kept) => kept,
+                        None => self.connection(node, &Traffic::default()).await.ok()?,
+                    };
+                    let request = pb::GetStatusRequest {
+                        proof: false,
+                        bridge_problem: Some(problem()),
+                    };
+                    kept.queries().get_status(request).await.ok()?;
+                    Some(kept)
+                };
+                // The bridge's other requests log the nodes that fail.
+                client = timeout(FIRST_ANSWER_MAX, attempt).await.ok().flatten();
+            }
+        };
+        join_all((0..self.nodes.len()).map(to_node)).await;
     }
 
     /// Returns the outcomes that so many nodes report that one of them is honest. The other items

@@ -106,16 +106,29 @@ fn sources(
 }
 
 fn source(row: &SourceRow) -> Option<pb::DetectorSource> {
-    let (read, filtered, refused, dropped) = row.counts;
+    let funnel = row.funnel;
+    let unless_never = |time_ms| if time_ms == 0 { None } else { at(time_ms) };
+    let problem = row.problem.map(|problem| pb::ReportedProblem {
+        kind: problem.name().into(),
+        cause: problem.cause().into(),
+        detail: row.detail.to_string(),
+        remedy: problem.remedy().into(),
+    });
     Some(pb::DetectorSource {
         name: source_of(row.watch.path.as_str())?.1.into(),
         state: row.state()?.into(),
         reported_at: at(row.at_ms),
-        read,
-        filtered,
-        refused,
-        dropped,
+        read: funnel.read,
+        filtered: funnel.filtered,
+        refused: funnel.refused,
+        dropped: funnel.dropped,
         unread_age_ms: row.unread_age_ms,
+        events: funnel.events,
+        last_read_at: unless_never(funnel.last_read_ms),
+        last_event_at: unless_never(funnel.last_event_ms),
+        last_refused_at: unless_never(funnel.last_refused_ms),
+        problem,
+        passive: row.is_passive,
     })
 }
 

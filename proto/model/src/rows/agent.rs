@@ -1,4 +1,4 @@
-//! The rows for tickets, agents and sources, and for the clock that measures their silence.
+//! The rows for tickets and agents, and for the clock that measures their silence.
 
 use cybermesh_proto::audit::Reachability;
 use cybermesh_proto::message::{Attributes, Enforcement};
@@ -11,8 +11,6 @@ use super::{Groups, row};
 
 /// An agent's row remembers when it acknowledged its last 16 changes.
 pub const STEPS_MAX: usize = 16;
-/// The owner of a key has at most 256 sources, because no quota limits reports.
-pub const SOURCES_MAX: usize = 256;
 
 /// A ticket. The row stays after the ticket ends, so that a refusal can name the reason.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
@@ -98,44 +96,6 @@ pub struct Watch {
     pub queued_ms: Option<u64>,
 }
 
-/// A source of a gateway, with its newest report.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
-pub struct SourceRow {
-    /// The source's path and silence.
-    pub watch: Watch,
-    /// The key that signed the report.
-    pub kid: Kid,
-    /// The time at which the key signed, in ms.
-    pub signed_ms: u64,
-    /// The block time, in ms.
-    pub at_ms: u64,
-    /// The numbers of records that were read, filtered, refused and dropped.
-    pub counts: (u64, u64, u64, u64),
-    /// The age of the oldest unread record, in ms.
-    pub unread_age_ms: u64,
-    /// Whether that age exceeded the parameter `max_age_ms`.
-    pub is_behind: bool,
-}
-
-impl SourceRow {
-    /// Returns `healthy`, `behind`, `stale` or `unreachable`, or `None` for a retired source.
-    #[must_use]
-    pub fn state(&self) -> Option<&'static str> {
-        match self.watch.reachability {
-            Reachability::Absent => None,
-            Reachability::Healthy if self.is_behind => Some("behind"),
-            reachability => Some(reachability.name()),
-        }
-    }
-}
-
-/// The number of an owner's sources, with which admission refuses a further one in a single read.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize_tuple, Deserialize_tuple)]
-pub struct SourceCount {
-    /// The number of rows, including those of retired sources.
-    pub rows: u16,
-}
-
 /// An entry of the queue of deadlines.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize_tuple, Deserialize_tuple)]
 pub struct AgentDue {
@@ -162,7 +122,5 @@ pub const PEER_BYTES_MAX: usize = 6 * 1024;
 row!(TicketRow, Tickets, "ticket row");
 row!(PeerRow, Peers, "peer row");
 row!(AgentRow, Agents, "agent row");
-row!(SourceRow, Sources, "source row");
-row!(SourceCount, SourceCounts, "source count row");
 row!(AgentDue, AgentDue, "agent due row");
 row!(AgentClock, AgentClock, "agent clock row");

@@ -15,12 +15,13 @@ mod name;
 mod policy;
 mod registry;
 mod rule;
+mod source;
 mod stream;
 
 pub use access::{PrincipalRow, RightsRevision, RoleRow, effective_permissions};
 pub use agent::{
-    Acknowledgement, AgentClock, AgentDue, AgentRow, PEER_BYTES_MAX, PeerRow, SOURCES_MAX,
-    STEPS_MAX, SourceCount, SourceRow, TicketRow, Watch,
+    Acknowledgement, AgentClock, AgentDue, AgentRow, PEER_BYTES_MAX, PeerRow, STEPS_MAX, TicketRow,
+    Watch,
 };
 pub use cybermesh_proto::genesis::Groups;
 pub use frozen_rule::{Effect, FrozenRule, RULE_BYTES_MAX, Rule};
@@ -41,6 +42,7 @@ pub use rule::{
     CAUSE_KEYS_MAX, Cause, Due, Held, ListName, Marker, Offer, Origin, PendingRule, RuleAction,
     RuleCounts, RuleRow, SCOPES_MAX, ScopeRow,
 };
+pub use source::{Funnel, SOURCES_MAX, SourceCount, SourceProblem, SourceRow};
 pub use stream::{
     CHUNK_SEQS, Chunk, FIRST_RESERVED_STREAM, GROUP_SEQS, GROUPS_KEPT, Marks, STREAMS_MAX, Stream,
     StreamLimits, USERS_MAX,

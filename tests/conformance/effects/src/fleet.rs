@@ -232,13 +232,27 @@ fn report(rng: &mut Rng, chain: &TestChain, accounts: &[Account], now_ms: u64) -
     } else {
         *rng.pick(&["edge/a", "web-1/sshd"])
     };
+    let owner = if among > 2 && rng.once_in(3) {
+        accounts[rng.index(2)].key.subject.to_string()
+    } else {
+        String::new()
+    };
     let report = SourceReport {
         read: rng.below(1000),
         filtered: rng.below(100),
         refused: rng.below(10),
         dropped: rng.below(10),
         unread_age_ms: *rng.pick(&[0, 300_000, 300_001]),
-        retired: rng.once_in(5),
+        retired: rng.once_in(if owner.is_empty() { 5 } else { 2 }),
+        events: rng.below(100),
+        last_read_ms: now_ms,
+        last_event_ms: *rng.pick(&[0, now_ms]),
+        last_refused_ms: rng.below(10),
+        settings: rng.below(2),
+        problem: *rng.pick(&[0, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7]),
+        detail: (*rng.pick(&["", "", "", "", "", "no such file", "no such file", "a\nb"])).into(),
+        passive: rng.once_in(4),
+        owner,
         ..SourceReport::default()
     };
     let age_ms = if rng.once_in(15) {

@@ -81,7 +81,7 @@ class Fleet:
         self.tickets, self.agents = {}, {}
         # The time at which each removed host loses its subject rows, with its path, by the key of its row.
         self.removed = {}
-        self.silence = Silence(self.agents, state.parameters)
+        self.silence = Silence(self.agents, state.parameters, lambda kid: state.keys[kid].ended)
 
     def any_within(self, scope: str) -> bool:
         """Returns whether a scope other than `*` binds an agent."""

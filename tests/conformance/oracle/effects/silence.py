@@ -11,8 +11,10 @@ WEEK_MS = 7 * 86_400_000
 class Silence:
     """Measures how long each agent has been silent. The queue of deadlines is the `queued_ms` of all agents."""
 
-    def __init__(self, agents: dict, parameters: dict):
+    def __init__(self, agents: dict, parameters: dict, has_ended):
         self.agents, self.parameters = agents, parameters
+        # Tells by its id whether a key has ended.
+        self.has_ended = has_ended
         # The sources by path, and each (tenant, owner) that has ever had one.
         self.sources, self.owners = {}, set()
         # The time on the clock, and the time of the newest block in which the clock ran.
@@ -47,10 +49,10 @@ class Silence:
 
     def _expire_source(self, source) -> None:
         if source.deadline_ms <= self.now_ms:
-            if source.reachability != ABSENT:
-                self.change(
-                    source, {HEALTHY: STALE, STALE: UNREACHABLE, UNREACHABLE: ABSENT}[source.reachability]
-                )
+            if source.reachability in (HEALTHY, STALE):
+                self.change(source, STALE if source.reachability == HEALTHY else UNREACHABLE)
+            elif source.reachability == UNREACHABLE and self.has_ended(source.last.kid):
+                self.change(source, ABSENT)
             rest_ms = (UNREACHABLE_PERIODS - STALE_PERIODS) * self._quiet_ms()
             source.deadline_ms = self.now_ms + (rest_ms if source.reachability == STALE else WEEK_MS)
             if source.reachability == ABSENT:

@@ -120,7 +120,7 @@ def a_standstill_counts_as_30_seconds():
     assert_equal(found, [(DAY + 2 * QUIET - 30_000, "stale")])
 
 
-def a_silent_source_is_forgotten_after_a_week():
+def a_silent_source_stays_until_its_key_has_ended():
     fixture = Fixture().at(0)
     report = fields(REPORT, b"", "web-1/sshd", SourceReport(chain=CHAIN, read=1).SerializeToString())
     del report["producer"]
@@ -130,7 +130,10 @@ def a_silent_source_is_forgotten_after_a_week():
     assert_equal(outcomes, ["agent.request", "agent.applied", "agent.repeated"])
     assert_equal(sum(key[0] == SOURCES for key in exact_rows(fixture.state)), 1)
     found = transitions(fixture, range(0, 8 * DAY, 30_000))
-    assert_equal(found, [(2 * QUIET, "stale"), (6 * QUIET, "unreachable"), (6 * QUIET + 7 * DAY, "absent")])
+    assert_equal(found, [(2 * QUIET, "stale"), (6 * QUIET, "unreachable")])
+    [source] = fixture.state.fleet.silence.sources.values()
+    fixture.state.keys[source.last.kid].ended = True
+    assert_equal(transitions(fixture, range(8 * DAY, 15 * DAY, 30_000)), [(6 * QUIET + 14 * DAY, "absent")])
     assert_equal(fixture.state.due_ms(), None)
 
 

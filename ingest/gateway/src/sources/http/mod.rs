@@ -6,7 +6,6 @@
 pub(crate) mod body;
 pub(crate) mod queue;
 mod rejection;
-mod watcher;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -23,7 +22,7 @@ use axum::http::{HeaderMap, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use cybermesh_kafka::source::Record;
 use cybermesh_producer::BATCH_EVENTS_MAX;
-use cybermesh_proto::Code;
+use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::Failure;
 use cybermesh_service::credentials::{Secret, read_text};
 use cybermesh_service::host::{check_host, check_site};
@@ -38,6 +37,7 @@ use self::body::{Records, attributes, inflate, receive};
 use self::queue::{Report, Request};
 use self::rejection::Rejection;
 use crate::keys::HttpMetrics;
+use crate::tally::Tally;
 
 /// A body has at most 16 MiB, before and after inflating. Vector fills a batch to an estimated 10
 /// MB.
@@ -57,8 +57,6 @@ const TOKEN_CHARS_MIN: usize = 16;
 pub(crate) enum Credential {
     None,
     Token(Secret),
-    /// The password of CrowdSec's watchers, which is also their token.
-    Watcher(Secret),
 }
 
 impl Credential {
@@ -66,12 +64,8 @@ impl Credential {
         checked(read_text(file)?.trim(), file).map(Self::Token)
     }
 
-    pub(crate) fn watcher(file: &Path, url: &str) -> Result<Self, Failure> {
-        checked(&watcher::password(file, url)?, file).map(Self::Watcher)
-    }
-
     fn check(&self, head: &Parts) -> Result<(), Rejection> {
-        let (Self::Token(secret) | Self::Watcher(secret)) = self else {
+        let Self::Token(secret) = self else {
             return Ok(());
         };
         let value = head
@@ -115,6 +109,7 @@ fn checked(token: &str, file: &Path) -> Result<Secret, Failure> {
 /// The listener's side of one source.
 struct Endpoint {
     credential: Credential,
+    tally: Arc<Tally>,
     /// One permit for each byte of a body.
     memory: Arc<Semaphore>,
     queue: mpsc::Sender<Request>,
@@ -141,6 +136,7 @@ impl HttpSources {
         &mut self,
         path: &str,
         credential: Credential,
+        tally: Arc<Tally>,
     ) -> mpsc::Receiver<Request> {
         let (queue, requests) = mpsc::channel(BATCH_EVENTS_MAX);
         let memory = Arc::new(Semaphore::new(SOURCE_BYTES_MAX));
@@ -148,6 +144,7 @@ impl HttpSources {
             path.to_owned(),
             Endpoint {
                 credential,
+                tally,
                 memory,
                 queue,
             },
@@ -165,6 +162,16 @@ impl HttpSources {
         Router::new().fallback(answer).with_state(Arc::new(self))
     }
 
+    /// Charges a POST to an unknown path to the sources that would have admitted its sender.
+    fn note_wrong_path(&self, head: &Parts) {
+        for (path, endpoint) in &self.paths {
+            if head.method == Method::POST && endpoint.credential.check(head).is_ok() {
+                let note = format!("a client posts to {}, and not to {path}", head.uri.path());
+                endpoint.note(&Refusal::new(Code::ApiNotFound, note));
+            }
+        }
+    }
+
     async fn respond(&self, head: Parts, body: Body) -> Result<(StatusCode, Value), Rejection> {
         let host = if self.has_tls {
             Ok(())
@@ -177,32 +184,21 @@ impl HttpSources {
             refusal,
         })?;
 
-        let path = head.uri.path();
-        if let Some((base, route)) = path.rsplit_once("/v1/")
-            && let Some(endpoint) = self.paths.get(if base.is_empty() { "/" } else { base })
-            && let Credential::Watcher(password) = &endpoint.credential
-        {
-            if route == "watchers/login" {
-                return Ok((
-                    StatusCode::OK,
-                    watcher::login(password, &head.headers, body).await?,
-                ));
-            }
+        let Some(endpoint) = self.paths.get(head.uri.path()) else {
+            self.note_wrong_path(&head);
+            return Err(not_found());
+        };
+        // A health check is no record.
+        let is_post = head.method == Method::POST;
+        let submitted = async {
             endpoint.credential.check(&head)?;
-            if route != "alerts" {
-                return watcher::fixed_answer(route).ok_or_else(not_found);
+            endpoint.submit(head, body).await
+        };
+        let report = submitted.await.inspect_err(|rejection| {
+            if is_post && rejection.status.is_client_error() {
+                endpoint.note(&rejection.refusal);
             }
-            // CrowdSec would repeat refused alerts without end.
-            let report = endpoint.submit(head, body).await?;
-            return Ok((
-                StatusCode::CREATED,
-                report.events.into_iter().map(|event| event.id).collect(),
-            ));
-        }
-
-        let endpoint = self.paths.get(path).ok_or_else(not_found)?;
-        endpoint.credential.check(&head)?;
-        let report = endpoint.submit(head, body).await?;
+        })?;
         match report.refusals.first() {
             _ if report.pending > 0 => Ok((StatusCode::ACCEPTED, json!(report))),
             Some(first) if report.filtered == 0 && report.outcomes.is_empty() => Err(
@@ -268,6 +264,11 @@ fn bytes_needed(headers: &HeaderMap, body: &Body) -> u32 {
 }
 
 impl Endpoint {
+    /// Counts a rejected request as one refused record, so that a misconfigured sender shows.
+    fn note(&self, refusal: &Refusal) {
+        self.tally.count_refused(&Record::default(), refusal);
+    }
+
     /// Reads a request, queues it, and waits for its report.
     async fn submit(&self, head: Parts, body: Body) -> Result<Report, Rejection> {
         let Parts {

@@ -65,7 +65,7 @@ pub(crate) struct Report {
 #[derive(Clone, Serialize)]
 pub(crate) struct Decided {
     record: usize,
-    pub(crate) id: String,
+    id: String,
     outcome: String,
     height: u64,
 }
@@ -126,8 +126,7 @@ struct Unnumbered {
 }
 
 impl Unnumbered {
-    fn refuse(&self, source: &DirectSource, refusal: &Refusal) {
-        source.mapping.tally().refuse_event();
+    fn refuse(&self, refusal: &Refusal) {
         self.report
             .send_modify(|report| report.add_refused(self.record, refusal));
     }
@@ -214,7 +213,10 @@ impl Backlog {
                     events.push(event);
                     batch.push(mapped);
                 }
-                Err(refusal) => mapped.refuse(&self.source, &refusal),
+                Err(refusal) => {
+                    self.source.mapping.tally().refuse_event(&refusal);
+                    mapped.refuse(&refusal);
+                }
             }
         }
         (events, batch)
@@ -329,6 +331,7 @@ fn report_results(
 ) -> Vec<Unnumbered> {
     let mut to_renumber = Vec::new();
     for ((mapped, event), result) in batch.into_iter().zip(events).zip(results) {
+        source.mapping.tally().note_result(&result);
         match result {
             SubmitResult::Decided { outcome, height } => {
                 let id = event.id.to_string();
@@ -342,7 +345,7 @@ fn report_results(
                     .report
                     .send_modify(|report| report.add_decided(decided));
             }
-            SubmitResult::Refused(refusal) => mapped.refuse(source, &refusal),
+            SubmitResult::Refused(refusal) => mapped.refuse(&refusal),
             SubmitResult::NumberTaken => to_renumber.push(mapped),
         }
     }

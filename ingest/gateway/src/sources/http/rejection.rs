@@ -49,7 +49,6 @@ impl IntoResponse for Rejection {
     fn into_response(self) -> Response {
         let status = self.status;
         let remedy = self.remedy();
-        let note = self.refusal.note.to_string();
         let mut body = Problem::from(self.refusal).document();
         if let Some(members) = body.as_object_mut() {
             members.insert("status".into(), status.as_u16().into());
@@ -58,8 +57,6 @@ impl IntoResponse for Rejection {
                 status.canonical_reason().unwrap_or_default().into(),
             );
             members.insert("remedy".into(), remedy.into());
-            // CrowdSec reads this member of every error.
-            members.insert("message".into(), note.into());
         }
 
         let advice = match status {

@@ -4,6 +4,7 @@
 //! Only the polling thread commits, and it stops all partitions at each rebalance. The broker would
 //! otherwise accept a late commit for a partition that has moved.
 
+mod letters;
 mod numbers;
 mod partition;
 
@@ -20,9 +21,11 @@ use cybermesh_service::process::block_on;
 use cybermesh_service::time::now_ms;
 use futures::FutureExt as _;
 
+use self::letters::LetterTopic;
 use self::partition::{Assignment, Mailbox, follow};
 use crate::cursor::Location;
 use crate::delivery::{Delivery, Running, spawn};
+use crate::tally::Tally;
 use crate::window::WindowItem;
 use crate::{STREAMS_MAX, Settings, Source};
 
@@ -37,6 +40,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A member without a partition of a topic asks every 30 s whether the topic exists. The question
 /// blocks the member.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+/// A new member waits 10 s for its group before it asks for the first time.
+const FIRST_PROBE: Duration = Duration::from_secs(10);
 
 /// An error that ends a [`Member`]. A new member resumes at the last commit.
 #[derive(Debug, thiserror::Error)]
@@ -72,6 +77,8 @@ struct Partition {
     mailbox: Arc<Mailbox>,
     /// The offset of the next record to fetch, once the thread has committed its start.
     next_offset: Option<u64>,
+    /// The offset after the last record at the time of the assignment.
+    backlog_end: u64,
 }
 
 /// A member of the consumer group.
@@ -84,13 +91,45 @@ pub struct Member<'a> {
     fetched: Vec<TopicPartition>,
     checked_at: Instant,
     probed_at: Instant,
+    probe_pause: Duration,
+    /// Whether the group has admitted this member, with or without partitions.
+    is_assigned: bool,
     /// Whether the group has given all partitions to other members.
     is_standby: bool,
     group: Group,
     guard: Guard,
 }
 
+/// Fails if a writer of one of the chosen topics could exhaust the gateway's memory.
+fn check_compression(
+    connection: &Connection,
+    settings: &Settings,
+    is_chosen: impl Fn(&str) -> bool,
+) -> Result<(), GatewayError> {
+    let mut topics = Vec::new();
+    for source in &settings.sources {
+        if !source.trusts_writers && is_chosen(&source.topic) {
+            topics.push(source.topic.as_str());
+        }
+    }
+    let review = async { Ok(review_compression(connection, &topics).await) };
+    match block_on(review).map_err(GatewayError::Fatal)?? {
+        Some(problem) => Err(GatewayError::Compression(problem)),
+        None => Ok(()),
+    }
+}
+
 impl<'a> Member<'a> {
+    /// Checks the topics that exist, without joining the group. Each futile join would take their
+    /// partitions from all other members.
+    pub(crate) fn check_topics(
+        connection: &Connection,
+        settings: &Settings,
+    ) -> Result<(), GatewayError> {
+        let missing = cybermesh_kafka::missing_topics(connection, settings.topics())?;
+        check_compression(connection, settings, |topic| !missing.contains(&topic))
+    }
+
     /// Joins the group. `open` returns the delivery for one stream of a source.
     pub fn join(
         connection: &Connection,
@@ -105,6 +144,8 @@ impl<'a> Member<'a> {
             fetched: Vec::new(),
             checked_at: Instant::now(),
             probed_at: Instant::now(),
+            probe_pause: FIRST_PROBE,
+            is_assigned: false,
             is_standby: false,
             group: Group::join(connection, &settings.group, &settings.topics(), true)?,
             guard: Guard::new(connection, &settings.group, true),
@@ -291,18 +332,23 @@ impl<'a> Member<'a> {
         self.fetched.clear();
         self.guard.clear();
         self.is_standby = false;
+        self.is_assigned = false;
+        for source in &self.settings.sources {
+            source.mapping.tally().note_idle();
+        }
         let Rebalance::Assigned(tps) = rebalance else {
             return Ok(());
         };
 
         self.check_partition_count()?;
-        self.check_compression(&tps)?;
+        self.check_assignment(&tps)?;
         // A member also gets no partition if its topics do not exist.
         for topic in self.settings.topics() {
             self.is_standby |= tps.is_empty() && !self.group.partitions(topic)?.is_empty();
         }
 
         let mut offsets = self.group.committed(&tps)?;
+        let mut letter_topics = BTreeMap::new();
         for tp in tps {
             let source = self
                 .settings
@@ -315,7 +361,11 @@ impl<'a> Member<'a> {
                 .ok_or_else(too_many_partitions)?;
             let (low, high) = self.group.watermarks(&tp)?;
             let committed = offsets.remove(&tp);
+            let letters = letter_topics
+                .entry(&source.topic)
+                .or_insert_with(|| Arc::new(LetterTopic::new(&self.connection, source)));
             let assignment = Assignment {
+                letters: Arc::clone(letters),
                 tp: tp.clone(),
                 stream,
                 begin: source.begin,
@@ -336,9 +386,12 @@ impl<'a> Member<'a> {
                     thread,
                     mailbox,
                     next_offset: None,
+                    backlog_end: high,
                 },
             );
         }
+        self.is_assigned = true;
+        self.probe_pause = Duration::ZERO;
         Ok(())
     }
 
@@ -358,48 +411,59 @@ impl<'a> Member<'a> {
     /// Publishes the progress of each source whose topic the broker serves. A standby member has no
     /// unread record.
     fn note_progress(&mut self) {
-        let may_probe = self.probed_at.elapsed() >= PROBE_INTERVAL;
+        let may_probe = self.probed_at.elapsed() >= self.probe_pause;
+        let mut broker_error = None;
         for Source { topic, mapping, .. } in &self.settings.sources {
             let own = self.partitions.iter().filter(|(tp, _)| tp.topic == *topic);
             // A partition at which the client is stuck has no unfinished record, but an end that it
             // does not reach.
-            let oldest_ms = own.map(|(tp, own)| {
+            let oldest_ms = own.clone().map(|(tp, own)| {
                 let times_ms = [own.mailbox.lock().oldest_ms, self.guard.behind_since_ms(tp)];
-                times_ms.into_iter().flatten().min().unwrap_or_else(now_ms)
+                times_ms.into_iter().flatten().min().unwrap_or(u64::MAX)
             });
             if let Some(oldest_ms) = oldest_ms.min() {
                 mapping.tally().finish_until(oldest_ms.min(now_ms()));
-            } else if may_probe
-                && self
-                    .group
-                    .partitions(topic)
-                    .is_ok_and(|all| !all.is_empty())
-            {
-                mapping
-                    .tally()
-                    .finish_until(now_ms().saturating_add(PROBE_INTERVAL.as_millis() as u64));
+                let has_no_backlog =
+                    |(_, own): (_, &Partition)| own.next_offset >= Some(own.backlog_end);
+                if oldest_ms == u64::MAX && own.clone().all(has_no_backlog) {
+                    mapping.tally().note_caught_up();
+                }
+            } else if may_probe {
+                // An unreachable broker takes 10 s for each question.
+                let found = broker_error.map_or_else(|| self.group.partitions(topic), Err);
+                broker_error = found.clone().err();
+                self.note_probe(topic, mapping.tally(), found);
             }
         }
         if may_probe {
             self.probed_at = Instant::now();
+            self.probe_pause = PROBE_INTERVAL;
         }
     }
 
-    /// Fails if a writer of these partitions could exhaust the gateway's memory. Each assignment is
-    /// checked before its first fetch, because a topic may be created after the gateway's start.
-    fn check_compression(&self, tps: &[TopicPartition]) -> Result<(), GatewayError> {
-        let mut topics = Vec::new();
-        for source in &self.settings.sources {
-            if !source.trusts_writers && tps.iter().any(|tp| tp.topic == source.topic) {
-                topics.push(source.topic.as_str());
+    /// Publishes whether this member could take over a topic of which it has no partition.
+    fn note_probe(&self, topic: &str, tally: &Tally, found: Result<Vec<u32>, KafkaError>) {
+        match found {
+            Err(error) => tally.note_error(format!("no Kafka broker answers: {error}")),
+            Ok(partitions) if partitions.is_empty() => tally.note_error(format!(
+                "the topic {topic} does not exist, or the gateway lacks the ACL Read on it"
+            )),
+            Ok(_) if self.is_assigned => {
+                tally.finish_until(now_ms().saturating_add(PROBE_INTERVAL.as_millis() as u64));
             }
+            Ok(_) => tally.note_error(format!(
+                "the consumer group {} does not admit the gateway; check the ACL Read on the group",
+                self.settings.group
+            )),
         }
-        let review = async { Ok(review_compression(&self.connection, &topics).await) };
-        let reviewed = block_on(review).map_err(GatewayError::Fatal)?;
-        match reviewed? {
-            Some(problem) => Err(GatewayError::Compression(problem)),
-            None => Ok(()),
-        }
+    }
+
+    /// Each assignment is checked before its first fetch, because a topic may be created after the
+    /// gateway's start.
+    fn check_assignment(&self, tps: &[TopicPartition]) -> Result<(), GatewayError> {
+        check_compression(&self.connection, self.settings, |topic| {
+            tps.iter().any(|tp| tp.topic == topic)
+        })
     }
 
     /// Fails if the source topics have more partitions than a key has streams.

@@ -8,6 +8,7 @@ use cybermesh_kafka::{Committed, TopicPartition};
 use cybermesh_service::Failure;
 use tokio::sync::Notify;
 
+use super::letters::LetterTopic;
 use super::numbers::Numbering;
 use crate::StartAt;
 use crate::chain::Conditions;
@@ -49,6 +50,7 @@ impl Mailbox {
 /// A partition at the time of its assignment.
 pub(super) struct Assignment {
     pub(super) tp: TopicPartition,
+    pub(super) letters: Arc<LetterTopic>,
     pub(super) stream: u32,
     pub(super) begin: StartAt,
     pub(super) committed: Option<Committed>,
@@ -65,6 +67,7 @@ pub(super) async fn follow(
 ) -> Result<(), Failure> {
     let Assignment {
         tp,
+        letters,
         stream,
         begin,
         committed,
@@ -94,6 +97,7 @@ pub(super) async fn follow(
     let mut window = numbering.window(stream);
     let mut feed = KafkaFeed {
         tp,
+        letters,
         numbering,
         mailbox,
     };
@@ -116,6 +120,7 @@ pub(super) async fn follow(
 
 struct KafkaFeed {
     tp: TopicPartition,
+    letters: Arc<LetterTopic>,
     numbering: Numbering,
     mailbox: Arc<Mailbox>,
 }
@@ -192,6 +197,10 @@ impl Feed for KafkaFeed {
     /// The member combines the partitions of a source.
     fn note_oldest(&self, _: &Tally, arrived_ms: u64) {
         self.mailbox.lock().oldest_ms = Some(arrived_ms);
+    }
+
+    fn keep_refused<'a>(&self, items: Vec<&'a WindowItem>) -> Vec<&'a WindowItem> {
+        self.letters.write(&self.tp, items)
     }
 
     fn place(&self, item: &WindowItem) -> String {

@@ -55,8 +55,8 @@ struct State {
 /// A log with its locked state file.
 pub(super) struct Follower {
     pub(super) log: Box<dyn Log>,
-    /// Whether the last read has found the log.
-    pub(super) is_readable: bool,
+    /// The reason why the last read hasn't found the log.
+    pub(super) unreadable: Option<String>,
     /// The time of the last read that reached the log's end.
     caught_up_ms: u64,
     source: String,
@@ -140,7 +140,7 @@ impl Follower {
 
         let mut follower = Self {
             log,
-            is_readable: false,
+            unreadable: None,
             caught_up_ms: now_ms(),
             source: source.to_owned(),
             input,
@@ -190,7 +190,16 @@ impl Feed for Follower {
     ) -> Result<Vec<WindowItem>, Failure> {
         let open = cursor.open_until();
         let read = self.log.read(open, newest);
-        self.is_readable = read.is_ok() && self.log.is_present();
+        self.unreadable = match (&read, &self.input) {
+            (Ok(_), _) if self.log.is_present() => None,
+            (Ok(_), Input::File(path)) => Some(format!("{} does not exist", path.display())),
+            // journalctl starts again after each error, which must not hide that error.
+            (Ok(_), Input::Journal(_)) => self
+                .unreadable
+                .take()
+                .or(Some("journalctl is starting".into())),
+            (Err(error), _) => Some(format!("{}: {error}", self.source)),
+        };
         let (file, lines) = match read {
             Ok(read) => read,
             Err(error) => {

@@ -91,6 +91,16 @@ impl Journal {
     }
 }
 
+/// Returns the command that prints all matching entries.
+pub(crate) fn journalctl(matches: &[String]) -> Command {
+    let mut command = Command::new("journalctl");
+    // Without `--all`, a field beyond 4 KiB has no value, so a long user name would hide its entry.
+    command
+        .args(["--no-tail", "--all", "--output=json"])
+        .args(matches);
+    command
+}
+
 fn start(matches: &[String], bookmark: &Bookmark, is_following: bool) -> io::Result<Process> {
     // `--after-cursor` would hide that the entry is gone, and some versions then skip the next one.
     let from = match &bookmark.cursor {
@@ -101,12 +111,8 @@ fn start(matches: &[String], bookmark: &Bookmark, is_following: bool) -> io::Res
             bookmark.since_ms % 1000
         ),
     };
-    let mut command = Command::new("journalctl");
-    command.args(is_following.then_some("--follow"));
-    // Without `--all`, a field beyond 4 KiB has no value, so a long user name would hide its entry.
-    command
-        .args(["--no-tail", "--all", "--output=json", &from])
-        .args(matches);
+    let mut command = journalctl(matches);
+    command.args(is_following.then_some("--follow")).arg(from);
     let spawned = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
     let mut child =
         spawned.map_err(|error| io::Error::other(format!("cannot run journalctl: {error}")))?;

@@ -19,6 +19,7 @@ use cybermesh_service::time::now_ms;
 
 use self::follower::Follower;
 pub(crate) use self::follower::Input;
+pub(crate) use self::journal::journalctl;
 pub(crate) use self::lines::Line;
 use crate::DirectSource;
 use crate::delivery::{Delivery, POLL_INTERVAL, Running, spawn, ticker};
@@ -58,11 +59,17 @@ async fn follow(
     mut follower: Follower,
     mut window: Window,
 ) -> Result<(), Failure> {
+    let tally = delivery.mapping.tally();
+    tally.set_catching_up(true);
+
     let mut poll = ticker(POLL_INTERVAL);
     loop {
         delivery.drain(&mut follower, &mut window).await?;
-        if follower.is_readable {
-            delivery.mapping.tally().finish_until(now_ms());
+        if let Some(error) = &follower.unreadable {
+            tally.note_error(error);
+        } else {
+            tally.finish_until(now_ms());
+            tally.set_catching_up(false);
         }
         follower.save_if_due(&window.cursor)?;
         poll.tick().await;

@@ -166,6 +166,7 @@ impl RedisSource {
                 Err(error) => error.to_string(),
             };
             tracing::warn!(event = "gateway_retry", source = self.stream.as_str(), %error);
+            delivery.mapping.tally().note_error(error);
             backoff.wait().await;
         }
     }

@@ -6,7 +6,7 @@ use std::io::{self, IsTerminal as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use cybermesh_gateway::{DirectSource, Mapping, Settings, Survey, Transport};
+use cybermesh_gateway::{DirectSource, Mapping, Settings, Survey, Transport, read_journal};
 use cybermesh_service::Failure;
 
 use super::{Check, INPUT_REMEDY};
@@ -18,6 +18,14 @@ struct ChosenSource<'a> {
     mapping: &'a Mapping,
     /// The logs that the source itself names.
     files: Vec<PathBuf>,
+    /// The matches, if the source reads the journal.
+    journal: Option<&'a [String]>,
+}
+
+impl ChosenSource<'_> {
+    const fn has_log(&self) -> bool {
+        !self.files.is_empty() || self.journal.is_some()
+    }
 }
 
 /// Opens the logs of each chosen source. A source without a file reads standard input.
@@ -28,8 +36,15 @@ pub(super) fn open<'a>(arguments: &Check, settings: &'a Settings) -> Result<Surv
         name,
         mapping,
         files,
+        journal,
     } in chosen_sources(arguments, settings)?
     {
+        if let Some(matches) = journal {
+            let entries = read_journal(matches).map_err(|error| {
+                Failure::usage(format!("cannot read the journal: {error}"), INPUT_REMEDY)
+            })?;
+            survey.add("journal".into(), mapping, entries);
+        }
         for path in files {
             if path == Path::new(STDIN) {
                 if io::stdin().is_terminal() {
@@ -76,6 +91,7 @@ fn chosen_sources<'a>(
             name: &source.topic,
             mapping: &source.mapping,
             files: Vec::new(),
+            journal: None,
         });
     }
     for source in &settings.direct {
@@ -83,6 +99,10 @@ fn chosen_sources<'a>(
             name: &source.name,
             mapping: &source.mapping,
             files: own_files(arguments, source),
+            journal: match &source.transport {
+                Transport::Journal(matches) if arguments.log.is_empty() => Some(matches),
+                _ => None,
+            },
         });
     }
 
@@ -103,14 +123,11 @@ fn chosen_sources<'a>(
         [] => return Err(ambiguous("no source has this name")),
         [only] => {
             only.files.extend(arguments.log.iter().cloned());
-            if only.files.is_empty() {
+            if !only.has_log() {
                 only.files.push(STDIN.into());
             }
         }
-        several
-            if !arguments.log.is_empty()
-                || several.iter().any(|source| source.files.is_empty()) =>
-        {
+        several if !arguments.log.is_empty() || several.iter().any(|source| !source.has_log()) => {
             return Err(ambiguous("the log could belong to several sources"));
         }
         _ => {}
@@ -135,7 +152,7 @@ fn own_files(arguments: &Check, source: &DirectSource) -> Vec<PathBuf> {
     let option = presets
         .iter()
         .find(|(preset, _)| Some(*preset) == source.mapping.preset());
-    // The first value may be `journal`, or the address at which a gateway listens for CrowdSec.
+    // The first value may be `journal`.
     option
         .iter()
         .flat_map(|(_, places)| *places)

@@ -30,8 +30,8 @@ use crate::shared::nodes::NodeArgs;
 use crate::terminal::Answer;
 
 /// The options whose values are logs.
-const LOG_OPTIONS: [&str; 7] = [
-    "suricata", "zeek", "wazuh", "falco", "sshd", "fail2ban", "ocsf",
+const LOG_OPTIONS: [&str; 8] = [
+    "suricata", "zeek", "wazuh", "falco", "sshd", "fail2ban", "crowdsec", "ocsf",
 ];
 
 const INPUT_REMEDY: &str = "name a file, or pipe records in, such as those of `journalctl -o json`";
@@ -39,9 +39,9 @@ const INPUT_REMEDY: &str = "name a file, or pipe records in, such as those of `j
 #[derive(Args)]
 #[command(mut_args = takes_several_logs)]
 pub(super) struct Check {
-    /// Read these files with a source of --config or --crowdsec; `-` is stdin.
+    /// Read these files with a source of --config; `-` is stdin.
     ///
-    /// The default is the source's file, or else stdin.
+    /// The default is the source's file or journal, or else stdin.
     log: Vec<PathBuf>,
     #[command(flatten)]
     sources: SourceArgs,

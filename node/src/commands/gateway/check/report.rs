@@ -2,6 +2,7 @@
 //! block.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use cybermesh_answers::{format_bp, optional, plural};
 use cybermesh_gateway::{Settings, Survey, jail_remedy};
@@ -314,11 +315,38 @@ impl Report<'_> {
 
         let passing = self.passing_alone();
         lines.extend(self.comparison(passing.as_deref()).filter(|_| blocked > 0));
+        let logged_in = self.logged_in();
+        if !logged_in.is_empty() {
+            let names: Vec<_> = logged_in
+                .iter()
+                .map(|(address, logins)| format!("{address} ({})", plural(*logins, "login")))
+                .collect();
+            lines.push(format!(
+                "{} of these addresses also logged in successfully: {}; put your own into never_block, and \
+                 investigate the others",
+                names.len(),
+                first_names(&names)
+            ));
+        }
         answer
             .with_summary(lines.join("\n"))
+            .json_field("logged_in", json!(BTreeMap::from_iter(logged_in)))
             .json_field("attempts", attempts)
             .json_field("dropped", dropped)
             .json_field("pass_each_host_alone", passing)
+    }
+
+    /// Returns the blocked and the proposed addresses that have also logged in, those with the
+    /// most logins first.
+    fn logged_in(&self) -> Vec<(String, u64)> {
+        let mut found = Vec::new();
+        for (_, subject) in self.fleet.together.rulings.keys() {
+            let logins = self.survey.logins.get(subject);
+            found.extend(logins.map(|logins| (subject.value.to_string(), *logins)));
+        }
+        found.sort_by_key(|(address, logins)| (Reverse(*logins), address.clone()));
+        found.dedup();
+        found
     }
 
     /// Returns the blocked subjects that no single host would have stopped, those with the most

@@ -14,7 +14,7 @@ use std::time::Duration;
 use cybermesh_engine::{EngineHandle, ItemSender, NodeState};
 use cybermesh_executor::tree::TreeView;
 use cybermesh_model::rows::{RightsRevision, Row, Space, decode, keys, read};
-use cybermesh_proto::access::{Label, Permission};
+use cybermesh_proto::access::{BRIDGE_ROLE, Label, Permission};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::{Code, Digest, Height, Refusal};
 use cybermesh_service::time::now_ms;
@@ -441,7 +441,7 @@ impl Rights {
         };
         let is_bridge = decision
             .as_ref()
-            .is_ok_and(|deciding| deciding.grant.role.as_str() == "bridge");
+            .is_ok_and(|deciding| deciding.grant.role.as_str() == BRIDGE_ROLE);
         let kind = if is_bridge && self.is_poll(permission) {
             EntryKind::Poll
         } else {

@@ -151,6 +151,15 @@ impl Check {
     }
 }
 
+/// Lists the first three names, and counts the others.
+pub fn first_names(names: &[impl AsRef<str>]) -> String {
+    let first: Vec<_> = names.iter().take(3).map(AsRef::as_ref).collect();
+    match names.len() - first.len() {
+        0 => first.join(", "),
+        more => format!("{} and {more} more", first.join(", ")),
+    }
+}
+
 /// Keeps one result for each name, so that one problem has one entry. The worst result wins, and
 /// the first of equals.
 pub(crate) fn merge(results: impl IntoIterator<Item = Check>) -> Vec<Check> {

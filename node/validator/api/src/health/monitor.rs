@@ -1,5 +1,6 @@
 //! The shared memory between the tasks that measure and the handlers that answer.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -13,7 +14,8 @@ use prometheus::proto::MetricFamily;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::alerts::{QUOTA_CHECK, RETENTION_CHECK};
+use super::alerts::{QUOTA_CHECK, RETENTION_CHECK, SOURCES_CHECK};
+use super::bridges::Bridges;
 use super::checks::{self, Check, DEBUG_REPORT, Severity, merge};
 use super::sample::Sample;
 use super::tracker::{Current, HistoryRow, Tracker};
@@ -31,6 +33,42 @@ pub struct Health {
     state: Severity,
     checks: Vec<Check>,
     current: Current,
+    #[serde(flatten)]
+    newest: Newest,
+}
+
+/// The block times of the newest finding and the newest automatic ban that the node has found.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, ToSchema)]
+pub struct Newest {
+    /// The time of the finding, in ms.
+    pub newest_finding_ms: Option<u64>,
+    /// The time of the ban, in ms.
+    pub newest_ban_ms: Option<u64>,
+}
+
+/// What the chain's rows say about the inputs and the agents, beyond their metrics.
+#[derive(Clone, Debug, Default)]
+pub struct Edges {
+    /// The warnings that quote a source, or that no metric covers.
+    pub checks: Vec<Check>,
+    /// The names of the first silent sources.
+    pub silent_sources: Option<String>,
+    /// The principals with the role `bridge`.
+    pub bridges: BTreeSet<String>,
+    /// The newest results.
+    pub newest: Newest,
+}
+
+impl Edges {
+    fn name_in(&self, mut check: Check) -> Check {
+        if let Some(names) = &self.silent_sources
+            && check.name == SOURCES_CHECK
+            && check.state != Severity::Ok
+        {
+            check.seen = format!("{}; silent: {names}", check.seen);
+        }
+        check
+    }
 }
 
 /// The figures of each minute, oldest first. The last row is the running minute.
@@ -76,8 +114,16 @@ struct Measured {
     tracker: Tracker,
     home: Vec<Check>,
     busiest: BusiestKeys,
+    edges: Edges,
+    bridges: Bridges,
     /// The certificate of the API that expires first.
     certificate: Option<Loaded>,
+}
+
+impl Measured {
+    fn uptime_ms(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
 }
 
 impl Monitor {
@@ -93,6 +139,8 @@ impl Monitor {
             tracker: Tracker::default(),
             home: Vec::new(),
             busiest: BusiestKeys::default(),
+            edges: Edges::default(),
+            bridges: Bridges::default(),
             certificate: None,
         })))
     }
@@ -100,8 +148,7 @@ impl Monitor {
     /// Takes a new sample of the node's metrics.
     pub fn on_metrics(&self, families: &[MetricFamily]) {
         let mut measured = lock(&self.0);
-        let at_ms = u64::try_from(measured.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let sample = Sample::new(at_ms, families);
+        let sample = Sample::new(measured.uptime_ms(), families);
         measured.tracker.step(sample, now_ms());
         measured.sampled = Instant::now();
     }
@@ -114,6 +161,25 @@ impl Monitor {
     /// Replaces the keys that the warnings name.
     pub fn on_keys_measured(&self, busiest: BusiestKeys) {
         lock(&self.0).busiest = busiest;
+    }
+
+    /// Replaces the facts about the inputs and the agents.
+    pub fn on_edges_measured(&self, edges: Edges) {
+        let mut measured = lock(&self.0);
+        let now_ms = measured.uptime_ms();
+        measured.bridges.expect(&edges.bridges, now_ms);
+        measured.edges = edges;
+    }
+
+    /// Takes a bridge's report. `problem` is empty while the bridge reaches Kafka.
+    pub(crate) fn on_bridge_report(&self, principal: &str, problem: &str) {
+        let mut measured = lock(&self.0);
+        let now_ms = measured.uptime_ms();
+        measured.bridges.on_report(principal, problem, now_ms);
+    }
+
+    pub(crate) fn newest(&self) -> Newest {
+        lock(&self.0).edges.newest
     }
 
     /// Makes the readiness depend on the API's certificate that expires first.
@@ -167,7 +233,9 @@ impl Monitor {
         results.extend(links);
         results.extend(measured.home.iter().cloned());
         let alerts = measured.tracker.checks.iter().cloned();
-        results.extend(alerts.map(|check| measured.busiest.name_in(check)));
+        results.extend(alerts.map(|check| measured.edges.name_in(measured.busiest.name_in(check))));
+        results.extend(measured.edges.checks.iter().cloned());
+        results.extend(measured.bridges.check(measured.uptime_ms()));
 
         let age = measured.sampled.elapsed();
         let current = if age < STALE_AFTER {
@@ -197,6 +265,7 @@ impl Monitor {
             state,
             checks: results,
             current,
+            newest: measured.edges.newest,
         }
     }
 

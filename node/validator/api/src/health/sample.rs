@@ -30,10 +30,10 @@ pub(crate) const SOURCES_BEHIND: &str = r#"cybermesh_sources{state="behind"}"#;
 pub const ENDING_READERS: &str = "cybermesh_readers_ending";
 /// The metric of rules that a budget has held back.
 pub const HELD_BACK: &str = "cybermesh_rules_held_back";
-/// The gauge of the enabled policies that can make a rule.
-pub const ACTING_POLICIES: &str = "cybermesh_policies_acting";
-/// The gauge of the sources that report.
-pub const REPORTING_SOURCES: &str = "cybermesh_sources_reporting";
+/// The gauge of the sources that are meant to cause bans.
+pub const EXPECTED_SOURCES: &str = "cybermesh_sources_expected";
+/// The gauge of those among them that can.
+pub const WORKING_SOURCES: &str = "cybermesh_sources_working";
 /// The metric of keys whose conduct is too low for a policy.
 pub const DOUBTED_KEYS: &str = "cybermesh_policy_doubted_keys";
 /// The metric of the fullest quota.

@@ -15,7 +15,7 @@ use cybermesh_answers::{Question, State, TARGET_LABEL, VerifiedBlock, optional, 
 use cybermesh_engine::NodeState;
 use cybermesh_model::rows::{Space, keys};
 use cybermesh_net::PeerState;
-use cybermesh_proto::access::{ALL_TENANTS, Label, Permission};
+use cybermesh_proto::access::{ALL_TENANTS, BRIDGE_ROLE, Label, Permission};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Digest, Height, ItemId};
@@ -319,12 +319,23 @@ impl Queries {
             status.set_state(pb::NodeState::Waiting);
             status.reason = reason;
         }
+
+        let grants = rights.check().await.map(|checked| checked.grants);
+        if let (Some(problem), Ok(grants)) = (&request.bridge_problem, &grants) {
+            let as_bridge = grants
+                .0
+                .iter()
+                .filter(|active| active.grant.role.as_str() == BRIDGE_ROLE);
+            for active in as_bridge {
+                monitor.on_bridge_report(&active.principal, problem);
+            }
+        }
+
         // The checks cover the events, quotas and agents of all tenants.
-        if rights
-            .check()
-            .await
-            .is_ok_and(|checked| checked.grants.allow(Permission::Node, Label::Mixed))
-        {
+        if grants.is_ok_and(|grants| grants.allow(Permission::Node, Label::Mixed)) {
+            let newest = monitor.newest();
+            status.newest_finding_ms = newest.newest_finding_ms;
+            status.newest_ban_ms = newest.newest_ban_ms;
             status.troubles = monitor.troubles(&of_engine, peers());
             status.capacity_seconds = of_engine.capacity.map(|capacity| capacity.time.as_secs());
             status.capacity_bytes = of_engine.capacity.map(|capacity| capacity.bytes);

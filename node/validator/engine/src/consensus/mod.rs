@@ -9,6 +9,7 @@
 //! one sync covers all records since the previous sync. The thread never waits for payload or for a
 //! peer.
 
+mod leaders;
 mod status;
 mod timers;
 
@@ -30,6 +31,7 @@ use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{BlockId, Height, TimeUs};
 use cybermesh_state::{RecordFile, StateError};
 
+use self::leaders::Turn;
 use self::timers::Timers;
 use crate::committees::RemovalGrace;
 use crate::handle::{CertifiedHead, Rebuild};
@@ -72,6 +74,7 @@ pub(crate) struct ConsensusTask {
     surplus: Surplus,
     readiness: Readiness,
     load: LoadMeter,
+    turn: Turn,
     /// The pace by which the mempool packs its batches.
     pace: Duration,
     /// The time at which the validators of the previous epoch lose their links.
@@ -94,6 +97,7 @@ impl ConsensusTask {
     ) -> Self {
         Self {
             load: LoadMeter::new(shared.metrics.events.get()),
+            turn: Turn::new(&core),
             shared,
             core,
             file,
@@ -241,6 +245,7 @@ impl ConsensusTask {
 
         let effects = self.core.step(input);
         self.perform_all(effects);
+        self.turn.follow(&self.core, &self.shared.metrics);
 
         let pace = self.core.pace();
         if pace != self.pace {

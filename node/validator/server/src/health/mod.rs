@@ -13,11 +13,13 @@
 //!
 //! **Crashes.** A restart forgets the history, and the durations of the alerts begin again.
 
-mod fleet;
+mod agents;
 pub mod home;
 mod memory;
+mod newest;
 mod policies;
 mod readers;
 mod rules;
 pub(crate) mod sampler;
+mod sources;
 pub mod stopped;

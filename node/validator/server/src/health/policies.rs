@@ -1,4 +1,4 @@
-//! Turns the chain's rows about policies and quotas into metrics, for the alerts `NoPolicyActs`,
+//! Turns the chain's rows about policies and quotas into metrics, for the alerts
 //! `DetectorDoubted` and `QuotaNearlyUsed`.
 //!
 //! All nodes show the same numbers. Only the tenants of [`TenantLabels`] have series, and no label
@@ -11,16 +11,14 @@ use cybermesh_answers::DOUBTED_BELOW_BP;
 use cybermesh_executor::tree::TreeView;
 use cybermesh_metrics::clamped;
 use cybermesh_model::parameters::Parameters;
-use cybermesh_model::policy::{Action, PolicyId};
+use cybermesh_model::policy::PolicyId;
 use cybermesh_model::rows::{
     Account, Activity, Conduct, KeyRow, Meter, Mode, Policies, Revision, Space, Usage, decode,
     keys, read,
 };
 use cybermesh_model::view::{View, ViewError};
 use cybermesh_node_api::health::monitor::BusiestKeys;
-use cybermesh_node_api::health::sample::{
-    ACTING_POLICIES, DOUBTED_KEYS, QUOTA_USED, QUOTA_WARNING_PERCENT,
-};
+use cybermesh_node_api::health::sample::{DOUBTED_KEYS, QUOTA_USED, QUOTA_WARNING_PERCENT};
 use cybermesh_proto::{Digest, Kid};
 use cybermesh_state::store::Version;
 use prometheus::IntGaugeVec;
@@ -41,7 +39,6 @@ cybermesh_metrics::metrics! {
             "The usage of a quota by its busiest producer";
         usage_max: IntGauge = QUOTA_USED, "The highest usage of all quotas";
         doubted: IntGauge = DOUBTED_KEYS, "Keys with over a third of their recent rules refuted";
-        acting: IntGauge = ACTING_POLICIES, "Enabled policies with a clause that makes or proposes a rule";
     }
 }
 
@@ -209,12 +206,6 @@ impl Gauges {
                 .filter(|conduct| conduct.bp(now_ms) < DOUBTED_BELOW_BP)
                 .count() as i64,
         );
-        self.acting.set(
-            rows.policies
-                .values()
-                .filter(|revision| acts(revision))
-                .count() as i64,
-        );
         self.usage_max.set(self.set_usage(rows, now_ms));
     }
 
@@ -233,14 +224,6 @@ impl Gauges {
         }
         highest
     }
-}
-
-/// Returns whether a policy can turn a finding into a rule.
-fn acts(revision: &Revision) -> bool {
-    let mut actions = revision.policy.clauses.iter().map(|clause| clause.action);
-    revision.mode == Mode::Enabled
-        && actions
-            .any(|action| matches!(action, Action::Block | Action::Quarantine | Action::Propose))
 }
 
 #[cfg(test)]

@@ -11,9 +11,10 @@ use tokio::sync::watch;
 use tokio::task::JoinError;
 use tokio::time::timeout;
 
+use super::agents::Agents;
 use super::home::HomeChecks;
 use super::policies::{Gauges, Rows};
-use super::{fleet, readers, rules};
+use super::{newest, readers, rules, sources};
 
 /// The metrics are read once a second, which is far below the shortest duration of an alert.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,17 +54,20 @@ pub(crate) fn check_home(
     })
 }
 
-/// Registers the metrics of the chain's time, agents, rules, readers, policies and quotas, and
+/// Registers the metrics of the chain's time, agents, sources, rules, readers, policies and quotas, and
 /// returns the task that updates them.
 pub(crate) fn count_rows(
     monitor: Monitor,
     state: &StateReader,
+    is_recovered: bool,
     registry: &Registry,
     stopped: watch::Receiver<bool>,
 ) -> impl Future<Output = Result<(), JoinError>> + use<> {
     let rules = rules::Gauges::new(registry);
     let readers = readers::Gauges::new(registry);
-    let fleet = fleet::Gauges::new(registry);
+    let agents = Agents::new(registry, is_recovered);
+    let sources = sources::Gauges::new(registry);
+    let mut newest = newest::Search::default();
     let policies = Gauges::new(registry);
     let ChainTime { ahead } = ChainTime::new(registry);
 
@@ -73,7 +77,17 @@ pub(crate) fn count_rows(
     repeat(ROWS_INTERVAL, stopped, move || {
         if let Ok(time) = state.time_of(state.newest().height) {
             ahead.set((time.ms().saturating_sub(now_ms()) / 1000).cast_signed());
-            fleet.update(&state.current(), time.ms());
+            if let Err(error) = newest.update(&state, time.ms()) {
+                tracing::debug!(event = "newest_unknown", %error);
+            }
+            let version = state.current();
+            if let Ok(unheard) = agents.update(&version, time.ms())
+                && let Ok(mut edges) = sources.update(&version, now_ms())
+            {
+                edges.checks.extend(unheard);
+                edges.newest = newest.found;
+                monitor.on_edges_measured(edges);
+            }
         }
         if Instant::now() >= rules_due {
             rules_due = rules.update(&state.current());

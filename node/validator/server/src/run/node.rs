@@ -413,6 +413,7 @@ impl RunningNode {
             sampler::count_rows(
                 monitor.clone(),
                 &engine.state,
+                engine.genesis.genesis().continues.is_some(),
                 registry,
                 self.stop.subscribe(),
             )

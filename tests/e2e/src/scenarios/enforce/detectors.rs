@@ -64,23 +64,6 @@ const SSHD: &str = r#"
 const KEYS_ONLY: &str = "-o AuthenticationMethods=publickey -o AuthorizedKeysFile=\"$PWD/key-4.pub\" \
                          -o StrictModes=no -o LogLevel=VERBOSE";
 
-/// A watcher with the hub's parsers and scenario for sshd, and without a Local API of its own.
-const CROWDSEC: &str = r#"
-    hub=$1/usr/share/crowdsec/hub
-    for item in parsers/s00-raw/syslog-logs parsers/s01-parse/sshd-logs scenarios/ssh-bf; do
-        mkdir -p "crowdsec/${item%/*}"; ln -s "$hub/${item%/*}/crowdsecurity/${item##*/}.yaml" "crowdsec/$item.yaml"
-    done
-    cp -r "$1/etc/crowdsec/patterns" "$1/etc/crowdsec/simulation.yaml" crowdsec
-    echo '{filename: auth.log, labels: {type: syslog}}' >acquis.yaml
-    cat >crowdsec.yaml <<END
-common: {log_media: stdout, log_level: info}
-config_paths: {config_dir: crowdsec, data_dir: ., hub_dir: "$hub", index_path: "$hub/.index.json"}
-crowdsec_service: {acquisition_path: acquis.yaml}
-db_config: {type: sqlite, db_path: crowdsec.db}
-api: {client: {credentials_path: local_api_credentials.yaml}}
-END
-    exec crowdsec -c crowdsec.yaml -no-api"#;
-
 /// The protected host, with a cluster of `cybermesh dev`.
 struct Host {
     processes: Processes,
@@ -421,36 +404,6 @@ pub async fn sshd_keys(plan: &Plan) -> Result<Table, TestError> {
         let table = host.expect_block("sshd", "Failed SSH login").await?;
         ensure(host.offer_keys(NEIGHBOUR, 4)?, || {
             "the neighbour cannot log in".into()
-        })?;
-        Ok(table)
-    })
-    .await
-}
-
-/// CrowdSec reads sshd's log, and posts its alert to the gateway.
-pub async fn crowdsec(plan: &Plan) -> Result<Table, TestError> {
-    run(plan, async |host| {
-        host.start_sshd("").await?;
-        host.protect("--crowdsec 127.0.0.1:8080", "gateway_listening")
-            .await?;
-        let log = host.read("gateway.log");
-        let credentials = log
-            .split(['=', '"', ' '])
-            .find(|word| word.ends_with(".crowdsec.yaml"));
-        let credentials =
-            credentials.ok_or_else(|| violation("the gateway names no credentials file"))?;
-        fs::copy(
-            credentials,
-            host.directory.join("local_api_credentials.yaml"),
-        )?;
-        host.start_script("crowdsec", CROWDSEC);
-        host.await_text("crowdsec.log", "Starting processing data")
-            .await?;
-        let table = host
-            .guess_passwords("crowdsec", "crowdsecurity/ssh-bf")
-            .await?;
-        ensure(!host.read("crowdsec.log").contains("while pushing"), || {
-            "CrowdSec rejects an answer".into()
         })?;
         Ok(table)
     })

@@ -157,12 +157,7 @@ pub async fn trusted_jail(plan: &Plan) -> Result<Table, TestError> {
 
             start_gateway(site, "web-1", "untrusting", "").await?;
             provoke_ban(site, NEIGHBOUR)?;
-            await_text(
-                site,
-                "untrusting.log",
-                "block nothing on other hosts; add --trust-jail shop",
-            )
-            .await?;
+            await_text(site, "untrusting.log", "are ignored; add --trust-jail shop").await?;
             site.until("the cluster has the ban", async |site| {
                 Ok(run_cli(site.cluster, &["event", "list"])
                     .await?

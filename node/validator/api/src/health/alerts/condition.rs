@@ -1,8 +1,8 @@
 //! The conditions of the alerts, and their values on the node's own metrics.
 
 use crate::health::sample::{
-    ACTING_POLICIES, DAY_MS, ENFORCING_AGENTS, EVENTS_KEPT, FAILING_AGENTS, HEIGHT, MINUTE_MS,
-    REPORTING_SOURCES, SILENT_AGENTS, STORED, Samples, WINDOW_MS,
+    DAY_MS, ENFORCING_AGENTS, EVENTS_KEPT, EXPECTED_SOURCES, FAILING_AGENTS, HEIGHT, MINUTE_MS,
+    SILENT_AGENTS, STORED, Samples, WINDOW_MS, WORKING_SOURCES,
 };
 
 pub(super) const RECORD_SYNC: &str = "cybermesh_engine_record_sync_seconds";
@@ -29,8 +29,8 @@ pub(super) enum Condition {
     SlowSync(f64),
     /// Some agents are silent or fail, and none enforces.
     NoEnforcingAgent,
-    /// Sources report, and no policy can make a rule.
-    NoActingPolicy,
+    /// Some sources are meant to cause bans, and none of them can.
+    NoWorkingSource,
     /// The trend of the free space falls below the reserve, although the stores stop at their
     /// limit.
     FillsSoon,
@@ -66,9 +66,9 @@ impl Condition {
                 let idle = now.value(SILENT_AGENTS)? + now.value(FAILING_AGENTS)?;
                 Some((idle > 0.0 && now.value(ENFORCING_AGENTS)? == 0.0, idle))
             }
-            Self::NoActingPolicy => {
-                let sources = now.value(REPORTING_SOURCES)?;
-                Some((sources > 0.0 && now.value(ACTING_POLICIES)? == 0.0, sources))
+            Self::NoWorkingSource => {
+                let sources = now.value(EXPECTED_SOURCES)?;
+                Some((sources > 0.0 && now.value(WORKING_SOURCES)? == 0.0, sources))
             }
             Self::FillsSoon => {
                 let mut free = samples.predict_free(AHEAD_DAYS * DAY_MS)?;

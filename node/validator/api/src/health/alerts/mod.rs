@@ -30,17 +30,19 @@ struct Alert {
     command: &'static str,
 }
 
-/// The checks whose warnings name a key. No metric does, so the monitor adds the name.
+/// The checks whose warnings name a key or a source. No metric does, so the monitor adds the name.
 pub(crate) const RETENTION_CHECK: &str = "retention";
 pub(crate) const QUOTA_CHECK: &str = "quotas";
+pub(crate) const SOURCES_CHECK: &str = "sources";
 
 /// The cluster cannot block while one of these alerts fires on more than f nodes.
-const STOP_BLOCKING: [&str; 7] = [
+const STOP_BLOCKING: [&str; 8] = [
     "NothingDecided",
     "ChainAhead",
     "DiskFull",
     "DiskLow",
     "AuditLogFailing",
+    "NoSourceWorks",
     "NoAgentEnforces",
     "AllBlocksSuspended",
 ];
@@ -307,19 +309,6 @@ const ALERTS: &[Alert] = &[
         command: "cybermesh rule list --pending",
     },
     Alert {
-        name: "NoPolicyActs",
-        check: "policies",
-        condition: Condition::NoActingPolicy,
-        for_s: 0,
-        severity: Severity::Warning,
-        seen: [
-            "no source lacks a policy",
-            "no enabled policy can make a rule, so the sources' findings block nobody; sources: {}",
-        ],
-        remedy: "add or enable the policy of each source",
-        command: "cybermesh policy list",
-    },
-    Alert {
         name: "EventsMissing",
         check: "streams",
         condition: Condition::Increase("cybermesh_engine_stream_gaps_total", 0.0),
@@ -424,8 +413,21 @@ const ALERTS: &[Alert] = &[
         command: "cybermesh rule list",
     },
     Alert {
+        name: "NoSourceWorks",
+        check: SOURCES_CHECK,
+        condition: Condition::NoWorkingSource,
+        for_s: 0,
+        severity: Severity::Failed,
+        seen: [
+            "no source is silent",
+            "every source that should cause bans is silent or failing, so attacks go unseen; sources: {}",
+        ],
+        remedy: "fix the problem that each source reports, start a silent gateway, or forget a retired source",
+        command: "cybermesh gateway list",
+    },
+    Alert {
         name: "SourcesSilent",
-        check: "sources",
+        check: SOURCES_CHECK,
         condition: Condition::Above(SILENT_SOURCES, 0.0),
         for_s: 0,
         severity: Severity::Warning,
@@ -433,7 +435,7 @@ const ALERTS: &[Alert] = &[
             "no source is silent",
             "sources are stale or unreachable, so attacks go unseen; sources: {}",
         ],
-        remedy: "start the gateway, restore its log, journal or broker, or forget the source",
+        remedy: "start the gateway, check its way to the nodes, or forget the source",
         command: "cybermesh gateway list",
     },
     Alert {
@@ -446,7 +448,7 @@ const ALERTS: &[Alert] = &[
             "no source is behind",
             "sources are behind, so their findings come late; sources: {}",
         ],
-        remedy: "raise a full quota or quieten the detector; if the source has read nothing, check its input",
+        remedy: "raise a full quota, or quieten the detector",
         command: "cybermesh gateway list",
     },
     Alert {

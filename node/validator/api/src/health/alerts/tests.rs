@@ -6,8 +6,8 @@ use super::condition::{
 use super::*;
 use crate::health::checks::merge;
 use crate::health::sample::{
-    ACTING_POLICIES, DAY_MS, DISK_FREE, ENFORCING_AGENTS, EVENTS_KEPT, HEIGHT, HOUR_MS, MINUTE_MS,
-    PEAK_MS, REPORTING_SOURCES, STORED, Sample, TREND_MS, WINDOW_MS,
+    DAY_MS, DISK_FREE, ENFORCING_AGENTS, EVENTS_KEPT, EXPECTED_SOURCES, HEIGHT, HOUR_MS, MINUTE_MS,
+    PEAK_MS, STORED, Sample, TREND_MS, WINDOW_MS, WORKING_SOURCES,
 };
 
 /// The generated alerts follow this line, at the end of the file.
@@ -35,7 +35,7 @@ fn expression(condition: Condition) -> (String, bool) {
         Condition::NoEnforcingAgent => {
             format!("{SILENT_AGENTS} + {FAILING_AGENTS} > 0 and {ENFORCING_AGENTS} == 0")
         }
-        Condition::NoActingPolicy => format!("{REPORTING_SOURCES} > 0 and {ACTING_POLICIES} == 0"),
+        Condition::NoWorkingSource => format!("{EXPECTED_SOURCES} > 0 and {WORKING_SOURCES} == 0"),
         Condition::FillsSoon => {
             let trend = |gauge| {
                 format!(
@@ -270,16 +270,16 @@ fn rules_that_are_held_back_warn_for_as_long_as_they_wait() {
 }
 
 #[test]
-fn source_warns_until_a_policy_can_act_on_its_findings() {
+fn sources_fail_while_some_are_expected_and_none_works() {
     let site = |second: u64| {
         values(&[
-            (REPORTING_SOURCES, second / 100),
-            (ACTING_POLICIES, second / 200),
+            (EXPECTED_SOURCES, second / 100),
+            (WORKING_SOURCES, second / 200),
         ])
     };
     assert_eq!(
-        changes("policies", 300, site),
-        [(100, Severity::Warning), (200, Severity::Ok)]
+        changes("sources", 300, site),
+        [(100, Severity::Failed), (200, Severity::Ok)]
     );
 }
 

@@ -2,7 +2,7 @@
 
 use cybermesh_effects::{Account as Holder, Setup, TestChain};
 use cybermesh_model::condition::Condition;
-use cybermesh_model::policy::{Clause, Per, Policy, Quota, Rate};
+use cybermesh_model::policy::{Action, Clause, Per, Policy, Quota, Rate};
 use cybermesh_proto::wire::Text;
 use prometheus::Registry;
 
@@ -153,24 +153,8 @@ fn tenant_without_a_label_has_no_series_and_still_raises_the_alert() {
         .iter()
         .map(|family| family.name().to_owned())
         .collect();
-    assert_eq!(names, [ACTING_POLICIES, DOUBTED_KEYS, QUOTA_USED]);
+    assert_eq!(names, [DOUBTED_KEYS, QUOTA_USED]);
     assert_eq!(gauges.usage_max.get(), 90);
-}
-
-#[test]
-fn policy_acts_only_while_it_is_enabled_and_can_make_a_rule() {
-    let gauges = Gauges::new(&Registry::new());
-    let acting = |mode, action| {
-        let mut rows = rows(mode, RATE);
-        for revision in rows.policies.values_mut() {
-            std::sync::Arc::make_mut(&mut revision.policy).clauses[0].action = action;
-        }
-        gauges.set(&rows, 0);
-        gauges.acting.get()
-    };
-    assert_eq!(acting(Mode::Enabled, Action::Block), 1);
-    assert_eq!(acting(Mode::Disabled, Action::Block), 0);
-    assert_eq!(acting(Mode::Enabled, Action::Count), 0);
 }
 
 #[test]
