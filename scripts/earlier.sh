@@ -9,7 +9,7 @@ set -euo pipefail
 . scripts/env.sh
 
 # This commit stands in for a release until a tag exists.
-BEFORE_ANY_RELEASE=fab822ca38d24403780baa0fe9bf0901d3872619
+BEFORE_ANY_RELEASE=750844334801a22a0643f81f7194b44dd4ee4cc6
 
 fail() { echo "earlier.sh: $*" >&2; exit 1; }
 in_clone() { git -C "$CLONE" "$@"; }
