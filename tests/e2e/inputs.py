@@ -164,8 +164,8 @@ def five_mistakes_are_named_and_fail_the_verdict(site: Site) -> None:
         "source input": "compression",
         "source policy": "the key is not in the group sshd",
         "source clock": "after its arrival",
-        "source format": "use_json",
-        "source refusals": "timestamp",
+        "source format": "the record is not JSON",
+        "source refusals": "is unknown; put your own fields",
     }
     site.expect(False, causes | {"sources": "silent or failing"}, begin)
     site.console_shows("/fleet/sources", causes.values())
@@ -215,7 +215,7 @@ def each_finding_clears_with_its_cause(site: Site) -> None:
 def old_times_and_refusals_only_degrade_a_source_that_has_worked(site: Site) -> None:
     site.ban(hours_ahead=-5)
     site.produce("models", [ANOMALY | {"timestamp": 1}] * 2000)
-    causes = {"source clock": "before its arrival", "source refusals": "timestamp"}
+    causes = {"source clock": "before its arrival", "source refusals": "is unknown; put your own fields"}
     site.expect(True, causes)
     site.console_shows("/fleet/sources", [*causes.values(), "degraded"])
     site.ban(hours_ahead=0)
