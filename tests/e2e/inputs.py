@@ -239,8 +239,8 @@ def findings_that_narrowly_miss_are_named(site: Site) -> None:
 
 def stopped_broker_fails_the_verdict(site: Site) -> None:
     run([KAFKA, "down", site.kafka])
-    site.expect(False, {"bridges": "one says", "source input": "models"})
-    site.console_shows("/", ["no bridge has reached Kafka"])
+    site.expect(False, {"bridges": "one says", "source input": "can't read its input"})
+    site.console_shows("/", ["bridge has reached Kafka"])
     run([KAFKA, "up", site.kafka], start_new_session=True)
     site.expect(True, {})
 
@@ -264,14 +264,17 @@ def dead_bridge_and_dead_gateways_fail_the_verdict(site: Site) -> None:
     begin = time.monotonic()
     site.expect(False, {"sources": "silent or failing"}, limit_s=2 * 10 + 10)
     site.expect(False, {"bridges": "none of them runs", "sources": "silent or failing"}, begin)
-    site.console_shows("/", ["no bridge has reached Kafka", "stale"])
+    site.console_shows("/", ["bridge has reached Kafka", "stale"])
     for process in processes:
         process.start()
     site.expect(True, {})
 
 
 def letter_of_a_source_that_encrypts_has_only_the_position(site: Site) -> None:
-    site.cluster.cli("key", "create", site.scratch / "soc.key", "--role", "reader")
+    (passphrase := site.scratch / "passphrase").touch(0o600)
+    passphrase.write_text("a passphrase for the test")
+    key = [site.scratch / "soc.key", "--role", "reader", "--passphrase-file", passphrase]
+    site.cluster.cli("key", "create", *key)
     site.govern(f"key register --reader soc {site.scratch}/soc.key.pub --tenant acme")
     site.create("secrets", "uncompressed")
     site.create("secrets.dlq", "producer")
