@@ -221,10 +221,10 @@ services:
       - bash
       - -ec
       - >-
-        topics="/opt/kafka/bin/kafka-topics.sh --bootstrap-server kafka:19092"; known=$$($$topics --list);
+        topics() { /opt/kafka/bin/kafka-topics.sh --bootstrap-server kafka:19092 "$$@"; }; known=$$(topics --list);
         for topic in ai.anomalies.json:8 ai.{evidence,policy}.json:1 cybermesh.{events,rules}.json:1
         ai.{anomalies,evidence,policy}.{v1:4,v1.dlq:1,json.dlq:1}; do
-        grep -qxF $${topic%:*} <<<"$$known" || $$topics --create --if-not-exists --topic $${topic%:*}
+        grep -qxF $${topic%:*} <<<"$$known" || topics --create --if-not-exists --topic $${topic%:*}
         --partitions $${topic#*:} --config compression.type=uncompressed --config retention.ms=604800000; done
     tmpfs: [/var/lib/kafka/data, /mnt/shared/config, /etc/kafka/secrets]
     depends_on:

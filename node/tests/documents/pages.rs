@@ -209,7 +209,7 @@ fn guide_imports_a_list() {
 #[test]
 fn guide_protects_a_web_and_a_mail_server() {
     needs(&[Need::Namespaces, Need::Network, Need::Guides]);
-    // The tests `fail2ban` and `mail` run the page's jails, with real servers.
+    // The tests `fail2ban`, `mail` and `recipes` run the page's jails and CrowdSec, with real servers.
     let (page, mut reader) = (
         "docs/guides/web-and-mail.md",
         DocumentReader::on_own_machine(),
@@ -221,6 +221,7 @@ fn guide_protects_a_web_and_a_mail_server() {
         found nginx-login"#,
     );
     let text = read(page);
+    let (_, text) = text.split_once("## Wrong passwords").unwrap();
     let (policies, rest) = text.split_once("```toml\n").unwrap();
     let (jails, result) = rest.split_once("```\n").unwrap();
     follow_part(&mut reader, page, policies);
