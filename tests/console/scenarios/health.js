@@ -231,7 +231,7 @@ export const tests = {
       'protocol 1',
       /disk/i,
       'Time to decide',
-      'Bridges and Kafka',
+      'Newest finding',
       /Events per second since [\d-]+ \d\d:\d\d UTC/,
     );
     assert.doesNotMatch(await tab.text(), /\b(undefined|null|NaN)\b|\[object/);
