@@ -34,10 +34,12 @@ impl From<&AgentRow> for pb::Agent {
 }
 
 pub(crate) fn attributes(attributes: &Attributes) -> BTreeMap<String, String> {
-    attributes
-        .iter()
-        .map(|(name, value)| (name.to_string(), value.to_string()))
-        .collect()
+    // `collect` would sort the pairs first, which adds 5 KB to the console's verifier.
+    let mut map = BTreeMap::new();
+    for (name, value) in attributes.iter() {
+        map.insert(name.to_string(), value.to_string());
+    }
+    map
 }
 
 pub(crate) fn acknowledgement(id: ItemId, at_ms: u64, signed: &Enforcement) -> pb::Acknowledgement {

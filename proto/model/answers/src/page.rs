@@ -1,5 +1,6 @@
 //! Pages of rows. A token is the key of the next entry, so it stays valid while the state changes.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use cybermesh_model::rows::keys::Bounds;
@@ -25,6 +26,14 @@ pub fn page_size(requested: u32) -> usize {
     } else {
         requested.min(1000) as usize
     }
+}
+
+/// Puts the entries with the highest key first, and keeps the order of equal ones.
+///
+/// All callers share one sort of keys and indexes. A sort for each type of entry would add 4 KB
+/// each to the console's verifier.
+pub(crate) fn sort_descending<T>(entries: &mut [T], key: impl Fn(&T) -> u64) {
+    entries.sort_by_cached_key(|entry| Reverse(key(entry)));
 }
 
 /// A page that is being filled.

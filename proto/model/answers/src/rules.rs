@@ -1,6 +1,5 @@
 //! Rules, kill switches and pending rules, and their lists.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use cybermesh_model::history::ChangedRule;
@@ -14,10 +13,10 @@ use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::message::pb::control::v1::RuleCause;
 use cybermesh_proto::scope::binds;
 
-use crate::page::Page;
+use crate::page::{Page, sort_descending};
 use crate::state::whole;
 use crate::{
-    Error, Question, State, argument, at, page_size, parse_scope, parse_subject, pb, texts,
+    Error, Question, State, argument, at, ms, page_size, parse_scope, parse_subject, pb, texts,
 };
 
 /// An answer describes 16 kill switches, because each description passes over all rules.
@@ -534,8 +533,7 @@ impl Question for pb::ListPendingRulesRequest {
             }
         })?;
 
-        page.entries
-            .sort_by_key(|pending| Reverse(pending.expires_at));
+        sort_descending(&mut page.entries, |pending| ms(pending.expires_at));
         Ok(pb::PendingRuleList {
             pending_rules: page.entries,
             next_page_token: page.next,

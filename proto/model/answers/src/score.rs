@@ -1,6 +1,5 @@
 //! The score of a subject, with its findings, its counts and its course over time.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use cybermesh_model::active_policies::ActivePolicies;
@@ -12,6 +11,7 @@ use cybermesh_model::score::SubjectRow;
 use cybermesh_model::subject::Subject;
 use cybermesh_proto::access::ALL_TENANTS;
 
+use crate::page::sort_descending;
 use crate::{Error, State, at, pb};
 
 /// An answer has at most 100 scores.
@@ -50,7 +50,9 @@ impl State<'_> {
             let key = keys::score(&tenant, &self.scored_as(&tenant, subject)?);
             scores.extend(self.row(&key)?.map(|row| Scored { tenant, row }));
         }
-        scores.sort_by_key(|scored| Reverse(scored.row.score(self.now_ms, &parameters).bp));
+        sort_descending(&mut scores, |scored| {
+            scored.row.score(self.now_ms, &parameters).bp.into()
+        });
         scores.truncate(SCORES_MAX);
         Ok(scores)
     }
@@ -78,7 +80,7 @@ impl Scored {
                 counted: entry.counts(now_ms, &parameters),
             });
         }
-        findings.sort_by_key(|finding| Reverse(finding.current_bp));
+        sort_descending(&mut findings, |finding| finding.current_bp.into());
 
         let active = state.active_policies(&self.tenant)?;
         let score = row.score(now_ms, &parameters);
