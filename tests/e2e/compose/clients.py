@@ -93,25 +93,12 @@ def the_json_topic_drops_no_mistake_silently() -> None:
     run([*KCAT, "-P", "-t", "ai.anomalies.json"], input=lines)
 
     def dlq(*arguments) -> dict:
-        return json.loads(
-            run(
-                [
-                    *COMPOSE,
-                    "run",
-                    "--rm",
-                    "-T",
-                    "gateway",
-                    "dlq",
-                    *arguments,
-                    "--data",
-                    "/srv/client/producers",
-                    "--output",
-                    "json",
-                ]
-            )
-        )
+        return json.loads(run([*COMPOSE, "run", "--rm", "-T", "cli", "dlq", *arguments, "--output", "json"]))
 
-    letters = until("both dead letters", lambda: len(found := dlq("list")["dead_letters"]) == 2 and found)
+    def listed() -> list:
+        return dlq("list", "--topic", "ai.anomalies.json")["dead_letters"]
+
+    letters = until("both dead letters", lambda: len(found := listed()) == 2 and found)
     assert_equal(
         sorted(dlq("show", letter["name"])["record"] for letter in letters), sorted(lines.splitlines())
     )

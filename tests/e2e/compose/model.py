@@ -41,7 +41,7 @@ def await_block(address: str) -> None:
 
 
 def await_letter(text: str) -> None:
-    command = ["run", "gateway", "dlq", "list", "--data", "/srv/client/producers", "--output", "json"]
+    command = ["run", "--rm", "-T", "cli", "dlq", "list", "--output", "json"]
     until(f"the dead letter with {text}", lambda: text in run([*COMPOSE, *command]))
 
 
