@@ -44,7 +44,8 @@ impl OwnStream {
         };
 
         // A new stream has 30 random bits, and begins at the number 1.
-        let drawn = FIRST_STREAM | (getrandom::u32()? >> 2);
+        let random = getrandom::u32().map_err(io::Error::other)?;
+        let drawn = FIRST_STREAM | (random >> 2);
         let (stream, next_seq) = stored.unwrap_or((drawn, 1));
         Ok(Self {
             path,
