@@ -264,7 +264,8 @@ def dead_bridge_and_dead_gateways_fail_the_verdict(site: Site) -> None:
     begin = time.monotonic()
     site.expect(False, {"sources": "silent or failing"}, limit_s=2 * 10 + 10)
     site.expect(False, {"bridges": "none of them runs", "sources": "silent or failing"}, begin)
-    site.console_shows("/", ["bridge has reached Kafka", "stale"])
+    # The sources are stale only until the sixth period, which ends at about the same time as the bridge's minute.
+    site.console_shows("/", ["bridge has reached Kafka", "sources are unreachable"])
     for process in processes:
         process.start()
     site.expect(True, {})
