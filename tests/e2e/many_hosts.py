@@ -2,7 +2,8 @@
 
     python many_hosts.py BINARY [HOSTS [MINUTES]]
 
-Each of the 500 hosts runs the real agent and gateway, which lie beside BINARY. Together they need about 8 GB.
+Each of the 500 hosts runs the real agent and gateway, which lie beside BINARY. Together they need about 8 GB,
+and on two cores they must be release builds.
 The gateways get their lines by HTTP, because 500 that poll a file would keep two cores busy.
 """
 
@@ -22,6 +23,8 @@ from support import TIMEOUT_S, Process, assert_equal, open_url, run, until
 
 SETTINGS = 'network = "cybermesh"\ntenant = "acme"\nlisten = "{}"\n[[source]]\npreset = "sshd"\nnumber = 1\nhttp = "/sshd"\n'
 BAN_PERIOD_S = 10
+# Linux shares the cores among sessions. With one for each host, a node would get a thousandth of them when all hosts wake up.
+ONE_SESSION = {"start_new_session": False, "process_group": 0}
 
 
 def listener(home: Path) -> str:
@@ -77,8 +80,8 @@ def main(binary: str, hosts: int = 500, minutes: int = 20) -> None:
             list(pool.map(lambda home: enrol(agent, home), homes))
         for count, home in enumerate(homes, 1):
             outputs = ["--home", home / "agent", "--file", home / "denied.txt", "--format", "plain"]
-            stack.enter_context(Process(home / "agent.log", [agent, *outputs]))
-            stack.enter_context(Process(home / "gateway.log", [gateway, "--host", home]))
+            stack.enter_context(Process(home / "agent.log", [agent, *outputs], **ONE_SESSION))
+            stack.enter_context(Process(home / "gateway.log", [gateway, "--host", home], **ONE_SESSION))
             if count % 20 == 0 or count == hosts:
                 until(
                     f"{count} hosts have acknowledged and reported",

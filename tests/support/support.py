@@ -32,9 +32,8 @@ class Process:
     def start(self, *arguments):
         with self.log.open("ab") as log:
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
-            self.child = subprocess.Popen(
-                [*self.command, *arguments], start_new_session=True, **streams, **self.options
-            )
+            options = {"start_new_session": True} | streams | self.options
+            self.child = subprocess.Popen([*self.command, *arguments], **options)
         return self
 
     def stop(self, how=signal.SIGKILL) -> None:
