@@ -87,7 +87,7 @@ impl<'a> Reporter<'a> {
         let unreported = unreported.with_label_values(&[&self.source.name]);
         let started = Instant::now();
         let mut parameters = Parameters::default();
-        let mut schedule = Schedule::<Condition>::default();
+        let mut schedule = Schedule::<Condition>::staggered();
         let mut judged: Option<(Arc<StreamState>, Audience)> = None;
 
         let tally = &self.source.tally;

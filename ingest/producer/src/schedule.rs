@@ -7,6 +7,9 @@
 //!
 //! Automatic rules change all the time, and each change reaches every agent of a fleet. An agent
 //! therefore acknowledges them at most once in `agent_ack_quiet_ms`.
+//!
+//! A ban reaches a whole fleet at the same moment. Each signer therefore lengthens the quiet period
+//! by a random part of its own, or all would send at once in every period from then on.
 
 use cybermesh_model::parameters::Parameters;
 use cybermesh_proto::Height;
@@ -18,6 +21,9 @@ const RETRY_MIN_MS: u64 = 250;
 /// Repetitions are at most a minute apart, which keeps a fleet from flooding the nodes of a stalled
 /// chain.
 const RETRY_MAX_MS: u64 = 60_000;
+/// A signer adds up to half of what the quiet period has beyond a minute. It thus keeps more than
+/// half a period for retries before it counts as stale.
+const UNSTAGGERED_MS: u64 = 60_000;
 
 /// The periods of acknowledgements.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,6 +73,8 @@ pub struct Schedule<S = Enforcement> {
     failed: Option<Failures>,
     /// The time of the last receipt whose statement differed from the one before.
     changed_at_ms: Option<u64>,
+    /// The part of the longest addition to the quiet period that this signer uses, in 256ths.
+    stagger: u8,
 }
 
 /// The statement of the last receipt.
@@ -83,12 +91,29 @@ struct Failures {
 }
 
 impl<S: Statement> Schedule<S> {
+    /// Creates the schedule of a signer that has sent nothing yet. It draws its stagger at random.
+    #[must_use]
+    pub fn staggered() -> Self {
+        Self {
+            last: None,
+            failed: None,
+            changed_at_ms: None,
+            stagger: getrandom::u32().unwrap_or_default().to_le_bytes()[0],
+        }
+    }
+
+    fn quiet_ms(&self, periods: Periods) -> u64 {
+        let added_ms_max = periods.quiet_ms.saturating_sub(UNSTAGGERED_MS) / 2;
+        let added_ms = added_ms_max.saturating_mul(self.stagger.into()) / 256;
+        periods.quiet_ms.saturating_add(added_ms)
+    }
+
     /// Returns the time from which the signer should send `current`.
     pub fn due_ms(&self, current: &S, periods: Periods) -> u64 {
         let regular_ms = match &self.last {
             None => 0,
             Some(last) if last.statement.says_the_same(current) => {
-                last.at_ms.saturating_add(periods.quiet_ms)
+                last.at_ms.saturating_add(self.quiet_ms(periods))
             }
             Some(last) => last.at_ms.saturating_add(periods.min_ms),
         };
@@ -152,7 +177,7 @@ impl Schedule<Enforcement> {
         let is_automatic = last.statement.changed_height >= manual_height
             && last.statement.says_the_same(&with_acknowledged_rules);
         if is_automatic {
-            due_ms.max(changed_at_ms.saturating_add(periods.quiet_ms))
+            due_ms.max(changed_at_ms.saturating_add(self.quiet_ms(periods)))
         } else {
             due_ms
         }
@@ -216,6 +241,27 @@ mod tests {
             acknowledged_at_1000().due_ms(&same_rules_at(9), Periods::default()),
             601_000
         );
+    }
+
+    #[test]
+    fn fleet_that_acknowledged_at_one_moment_repeats_over_270_seconds() {
+        let mut per_half_minute = [0; 9];
+        for _ in 0..500 {
+            let mut schedule = Schedule::staggered();
+            schedule.applied(new_rules_at(5), 0);
+            schedule.applied(new_rules_at(6), 0);
+
+            let due_ms =
+                |current, periods| schedule.acknowledgement_due_ms(&current, Height::ZERO, periods);
+            let repeat_ms = due_ms(new_rules_at(6), Periods::default());
+            assert_eq!(due_ms(new_rules_at(7), Periods::default()), repeat_ms);
+            assert_eq!(due_ms(new_rules_at(6), Periods::new(100, 60_000)), 60_000);
+            per_half_minute[(repeat_ms as usize - 600_000) / 30_000] += 1;
+        }
+        let is_even = per_half_minute
+            .iter()
+            .all(|count| (10..120).contains(count));
+        assert!(is_even, "{per_half_minute:?}");
     }
 
     #[test]

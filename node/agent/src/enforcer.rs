@@ -86,7 +86,7 @@ impl Enforcer {
             failure_log: FailureLog::default(),
             checked: started,
             started,
-            schedule: Schedule::default(),
+            schedule: Schedule::staggered(),
             cluster,
             signed_ms: 0,
             unwritten: None,
