@@ -16,6 +16,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from datetime import datetime, timezone
 from pathlib import Path
+from statistics import median
+from urllib.error import HTTPError
 from urllib.request import Request
 
 from clusters import Nodes
@@ -42,7 +44,18 @@ def attack(home: Path, address: str) -> None:
     now = datetime.now(timezone.utc).isoformat()
     line = f"{now} {home.name} sshd[7]: Failed password for root from {address} port 4711 ssh2\n"
     request = Request(f"http://{listener(home)}/sshd", line.encode() * 5, {"Content-Type": "text/plain"})
-    open_url(request, timeout=TIMEOUT_S).close()
+
+    def is_accepted() -> bool:
+        """A sender repeats its request after 503, which means that the outcome took too long."""
+        try:
+            open_url(request, timeout=TIMEOUT_S).close()
+        except HTTPError as error:
+            if error.code != 503:
+                raise
+            return False
+        return True
+
+    until(f"{home.name} has reported {address}", is_accepted)
 
 
 def blocks(home: Path, address: str) -> bool:
@@ -90,12 +103,14 @@ def main(binary: str, hosts: int = 500, minutes: int = 20) -> None:
                 )
         print("all hosts run", flush=True)
 
-        before, begin = applied(cluster), time.monotonic()
+        before, begin, delays = applied(cluster), time.monotonic(), []
         for ban in range(minutes * 60 // BAN_PERIOD_S):
             address = f"198.18.{ban // 250}.{ban % 250 + 1}"
+            attacked_at = time.monotonic()
             for index in (2 * ban, 2 * ban + 1):
                 attack(homes[index % hosts], address)
             until(f"all hosts block {address}", lambda: all(blocks(home, address) for home in homes), 0.5)
+            delays.append(time.monotonic() - attacked_at)
             time.sleep(max(0, begin + (ban + 1) * BAN_PERIOD_S - time.monotonic()))
 
         seconds = time.monotonic() - begin
@@ -105,6 +120,7 @@ def main(binary: str, hosts: int = 500, minutes: int = 20) -> None:
         print(
             json.dumps({"seconds": round(seconds), "bookkeeping_per_s": round(rate, 2), "node_mib": memory})
         )
+        print(f"a ban reached all hosts in {median(delays):.0f} s, and the slowest in {max(delays):.0f} s")
         print(run(doctor, env=cluster.env))
         assert_equal(rate <= 2 * hosts / 500, True, "at most 2 acknowledgements and reports a second")
         assert_equal(memory <= 1536, True, "a node needs at most 1.5 GiB")
