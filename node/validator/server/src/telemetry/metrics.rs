@@ -18,7 +18,7 @@ use super::block::{Acknowledgement, CertifiedBlock, NewRule};
 use super::labels::{OTHER, TenantLabels};
 
 /// The buckets of both delays, from 50 ms to 15 minutes. Agents acknowledge automatic rules up to
-/// 10 minutes after they enforce them.
+/// 15 minutes after they enforce them.
 const DELAY_SECONDS: [f64; 15] = [
     0.05, 0.1, 0.2, 0.3, 0.5, 1.0, 2.0, 3.0, 5.0, 10.0, 30.0, 60.0, 300.0, 600.0, 900.0,
 ];

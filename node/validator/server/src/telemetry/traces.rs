@@ -19,8 +19,9 @@ use super::block::CertifiedBlock;
 /// The newest 1,024 traced events with rules wait for acknowledgements, which is 10 s of one tenant
 /// at its limit.
 const WAITING_MAX: usize = 1024;
-/// A rule waits for 10 minutes, so that a quiet chain does not extend old traces.
-const WAIT_US_MAX: u64 = 600_000_000;
+/// A rule waits for 15 minutes, which is as long as agents hold back an acknowledgement by default.
+/// The limit keeps a quiet chain from extending old traces.
+const WAIT_US_MAX: u64 = 900_000_000;
 /// A trace shows the first 16 agents, because a rule may bind thousands.
 const AGENTS_MAX: usize = 16;
 
