@@ -21,7 +21,7 @@ const DELIVERY_MS: &str = "50000";
 /// delay the records of quiet partitions.
 const PREFETCH_KIB: &str = "1024";
 /// The prefetch also stops at 64 records. librdkafka counts only the bytes of values, and a key or the
-/// headers can have 1 MB, too.
+/// headers can have 1 MB, too. The member of a group lowers this to one record.
 const PREFETCH_RECORDS: &str = "64";
 /// The fetch size for one partition. A larger producer batch is still fetched whole.
 const PARTITION_FETCH_BYTES: &str = "131072";

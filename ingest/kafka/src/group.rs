@@ -106,6 +106,9 @@ impl Group {
     ) -> Result<Self, KafkaError> {
         let mut config = connection.consumer(name, committed_only);
         config.set("partition.assignment.strategy", "range");
+        // The client fetches again only when the member has taken all records, so a member that
+        // polls less often also makes fewer and larger requests.
+        config.set("queued.min.messages", "1");
         for (property, value) in TIMING {
             if config.get(property).is_none() {
                 config.set(property, value);

@@ -8,20 +8,23 @@
 //! offset. The guard skips an offset only after a read has shown that no readable record stands
 //! there, and never because of a timeout. A skip is reported, so that the caller can write a dead
 //! letter. A poll fails if the client stays before a record that a new client can read.
+//! Partitions with a backlog [take turns](turns), so none waits for the others to run empty.
 //!
 //! **Limits.** The client hides the headers of batches, so a writer who shifts the offsets within a
 //! batch of its own can still hide as many of the following records (ADR 0079). Each skipped offset
 //! takes a part of a second.
 
 mod probe;
+mod turns;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use cybermesh_proto::{Code, Refusal};
 use cybermesh_service::time::now_ms;
 
 use self::probe::{Found, Prober};
+use self::turns::Turns;
 use crate::source::Record;
 use crate::{Connection, Group, KafkaError, Polled, TopicPartition};
 
@@ -32,6 +35,8 @@ const SILENT_INTERVAL: Duration = Duration::from_secs(30);
 /// A partition may stand still before a readable record for 15 s, which outlasts a new leader's
 /// election.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// While a partition has a backlog, the guard looks up the leaders every 10 s.
+const LEADERS_INTERVAL: Duration = Duration::from_secs(10);
 /// No records flow during a look. The guard then reads for 4 times as long, so that no partition
 /// can starve the others.
 const READS_PER_LOOK: u32 = 4;
@@ -56,6 +61,7 @@ struct PartitionState {
     /// The client's position before it was sent here. The client forgets that position only a
     /// moment later.
     former_position: Option<u64>,
+    /// Whether the caller has paused the partition.
     is_paused: bool,
     /// The time of the next look at the end, and `next` as the last look found it.
     look_at: Instant,
@@ -80,6 +86,10 @@ impl PartitionState {
             stalled_since: None,
         }
     }
+
+    fn is_behind(&self) -> bool {
+        self.behind.is_some_and(|(end, _)| self.next < end)
+    }
 }
 
 fn after(time: Duration) -> Instant {
@@ -91,6 +101,9 @@ fn after(time: Duration) -> Instant {
 pub struct Guard {
     prober: Prober,
     partitions: BTreeMap<TopicPartition, PartitionState>,
+    turns: Turns,
+    /// The earliest time at which the guard looks up the leaders again.
+    leaders_at: Instant,
     /// The earliest time of the next look at any partition.
     look_at: Instant,
     /// The time at which the client must start again, because it may have given up a partition.
@@ -104,6 +117,8 @@ impl Guard {
         Self {
             prober: Prober::new(connection, group, committed_only),
             partitions: BTreeMap::new(),
+            turns: Turns::default(),
+            leaders_at: Instant::now(),
             look_at: Instant::now(),
             restart_at: None,
         }
@@ -123,27 +138,53 @@ impl Guard {
                 .or_insert_with(|| PartitionState::at(*offset))
                 .is_paused = false;
         }
+        (self.turns, self.leaders_at) = (Turns::default(), Instant::now());
         self.restart(group)
     }
 
     /// Forgets all partitions, after a rebalance.
     pub fn clear(&mut self) {
         self.partitions.clear();
+        (self.turns, self.leaders_at) = (Turns::default(), Instant::now());
         self.restart_at = None;
     }
 
-    /// Works like [`Group::pause`].
+    /// Works like [`Group::pause`]. A call that changes nothing costs nothing.
     pub fn pause(
         &mut self,
         group: &Group,
         tp: &TopicPartition,
         pause: bool,
     ) -> Result<(), KafkaError> {
-        if let Some(state) = self.partitions.get_mut(tp) {
-            state.is_paused = pause;
-            state.next_at_look = None;
+        match self.partitions.get_mut(tp) {
+            Some(state) if state.is_paused != pause => state.is_paused = pause,
+            _ => return Ok(()),
         }
-        group.pause(tp, pause)
+        self.update_fetching(group, tp)
+    }
+
+    /// Returns whether some partitions are waiting for others to get their share of a backlog.
+    #[must_use]
+    pub fn has_resting(&self) -> bool {
+        self.turns.has_resting()
+    }
+
+    /// Tells the client whether to fetch a partition.
+    fn update_fetching(&mut self, group: &Group, tp: &TopicPartition) -> Result<(), KafkaError> {
+        let Some(state) = self.partitions.get_mut(tp) else {
+            return Ok(());
+        };
+        state.next_at_look = None;
+        if state.is_paused || self.turns.is_resting(tp) {
+            return group.pause(tp, true);
+        }
+
+        // The client resumes after its last record, which may have claimed an earlier offset.
+        let position = group.positions()?.remove(tp);
+        if position.is_some_and(|position| position < state.next) {
+            return self.restart(group);
+        }
+        group.pause(tp, false)
     }
 
     /// Returns the offset of each partition below which no further record comes.
@@ -166,6 +207,45 @@ impl Guard {
 
     /// Works like [`Group::poll`]. The call takes longer if it must read again.
     pub fn poll(&mut self, group: &Group, wait: Duration) -> Result<Guarded, KafkaError> {
+        let began = Instant::now();
+        let guarded = self.read(group, wait)?;
+        self.turns.on_poll(began.elapsed());
+
+        let is_due = match &guarded {
+            Guarded::Polled(Polled::Record(tp, record)) => {
+                self.turns.on_record(tp, record.memory_size())
+            }
+            _ => true,
+        };
+        if is_due && !group.has_rebalance() {
+            self.take_turns(group)?;
+        }
+        Ok(guarded)
+    }
+
+    fn take_turns(&mut self, group: &Group) -> Result<(), KafkaError> {
+        let wanted = self.partitions.iter().filter(|(_, state)| !state.is_paused);
+        // A busy reader needs seconds to look at the ends of many new partitions.
+        let behind = wanted.filter(|(_, state)| state.behind.is_none() || state.is_behind());
+        let backlogs: BTreeSet<_> = behind.map(|(tp, _)| tp).collect();
+
+        let mut changed = Vec::new();
+        if !backlogs.is_empty() && self.leaders_at <= Instant::now() {
+            let topics = self.partitions.keys().map(|tp| tp.topic.as_str());
+            if let Some(leaders) = self.prober.leaders(topics.collect()) {
+                changed = self.turns.on_leaders(leaders);
+            }
+            self.leaders_at = after(LEADERS_INTERVAL);
+        }
+        changed.extend(self.turns.weigh(Instant::now(), &backlogs));
+
+        for tp in changed {
+            self.update_fetching(group, &tp)?;
+        }
+        Ok(())
+    }
+
+    fn read(&mut self, group: &Group, wait: Duration) -> Result<Guarded, KafkaError> {
         if self.restart_at.is_some_and(|at| at <= Instant::now()) {
             self.restart(group)?;
         }
@@ -316,9 +396,10 @@ impl Guard {
             .remove(tp)
             .filter(|position| Some(*position) != state.former_position);
         state.next = state.next.max(position.unwrap_or(0));
+        let is_fetched = !state.is_paused && !self.turns.is_resting(tp);
         let has_stood_still =
-            state.next_at_look.replace(state.next) == Some(state.next) && !state.is_paused;
-        let was_behind = state.behind.is_some_and(|(end, _)| state.next < end);
+            state.next_at_look.replace(state.next) == Some(state.next) && is_fetched;
+        let was_behind = state.is_behind();
         let end = self.prober.watermarks(tp).map(|(_, end)| end);
         if !was_behind {
             state.behind = end.map(|end| (end, now_ms()));
@@ -406,7 +487,7 @@ impl Guard {
         group.read_from(&self.positions())?;
         for (tp, state) in &mut self.partitions {
             state.former_position = former.remove(tp).or(state.former_position);
-            if state.is_paused {
+            if state.is_paused || self.turns.is_resting(tp) {
                 group.pause(tp, true)?;
             }
         }

@@ -1,5 +1,6 @@
 //! Reads single records again, with clients beside that of the member.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -7,9 +8,10 @@ use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext};
 use rdkafka::error::{KafkaError as Error, RDKafkaErrorCode as Code};
 use rdkafka::{ClientConfig, ClientContext, Statistics};
 
+use super::turns::Leaders;
 use crate::reader::{PartitionReader, kafka_partition, list_at, record};
 use crate::source::Record;
-use crate::{Connection, KafkaError, Polled, REQUEST_TIMEOUT, TopicPartition};
+use crate::{Connection, KafkaError, Polled, REQUEST_TIMEOUT, TopicPartition, text};
 
 /// A question to a broker holds up the other partitions, so it may take only 2 s.
 const QUICK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -107,6 +109,26 @@ impl Prober {
             .ok()?;
         self.ends = Some(reader);
         Some((low.try_into().ok()?, high.try_into().ok()?))
+    }
+
+    /// Returns the leaders of the partitions of these topics, if the last request for an end was
+    /// answered and this one is too.
+    pub(super) fn leaders(&self, topics: BTreeSet<&str>) -> Option<Leaders> {
+        let consumer = &self.ends.as_ref()?.consumer;
+        let mut leaders = Leaders::new();
+        for topic in topics {
+            let metadata = consumer.fetch_metadata(Some(topic), QUICK_TIMEOUT).ok()?;
+            let mut entries = metadata.topics().iter();
+            let entry = entries.find(|entry| text::topic_name(entry) == Some(topic))?;
+            for partition in entry.partitions() {
+                let tp = TopicPartition {
+                    topic: topic.to_owned(),
+                    partition: partition.id().try_into().ok()?,
+                };
+                leaders.insert(tp, partition.leader());
+            }
+        }
+        Some(leaders)
     }
 
     /// Reads the first record from an offset on.

@@ -9,6 +9,7 @@ use cybermesh_support::raw_kafka::{
     at_delta, unreadable, with_false_offset, with_header, write, write_batch,
 };
 use cybermesh_support::{Need, TIMEOUT, Wait, needs};
+use rdkafka::ClientConfig;
 use rdkafka::admin::AdminOptions;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 
@@ -272,6 +273,59 @@ fn row_of_unreadable_records_does_not_starve_another_partition() {
     );
     let seen = read_until(&mut guard, &group, "last");
     assert!(seen.split(' ').count() < 100, "{seen}");
+}
+
+/// Fills 16 partitions with 600 records of 10 KB, in batches of this size. Returns the records that
+/// each has delivered after a third of them, and checks that all arrive once and in order.
+fn progress_a_third_into_a_backlog(name: &str, batch_bytes: usize) -> Vec<u64> {
+    create(&[(name.to_owned(), 16)]);
+    let producer: BaseProducer = ClientConfig::new()
+        .set("bootstrap.servers", connection().bootstrap)
+        .set("batch.size", batch_bytes.to_string())
+        .set("linger.ms", "1000")
+        .create()
+        .unwrap();
+    let mut topics = Vec::new();
+    for partition in 0..16 {
+        for _ in 0..600 {
+            let record = BaseRecord::<[u8], [u8]>::to(name).payload(&[7; 10_000]);
+            producer.send(record.partition(partition)).unwrap();
+        }
+        producer.flush(TIMEOUT).unwrap();
+        topics.push(Topic(TopicPartition {
+            topic: name.into(),
+            partition: partition.cast_unsigned(),
+        }));
+    }
+
+    let group = join(&connection(), name, false);
+    let mut guard = guard(&group, &Vec::from_iter(&topics), false);
+    let mut read = vec![0; 16];
+    let mut after_a_third = Vec::new();
+    let wait = Wait::begin();
+    while read != [600; 16] {
+        match guard.poll(&group, POLL_WAIT).unwrap() {
+            Guarded::Polled(Polled::Record(tp, record)) => {
+                assert_eq!(record.offset, read[tp.partition as usize]);
+                read[tp.partition as usize] += 1;
+            }
+            Guarded::Polled(Polled::Empty) => wait.pause(format_args!("only {read:?} have come")),
+            other => panic!("{other:?}"),
+        }
+        if read.iter().sum::<u64>() == 16 * 200 {
+            after_a_third.clone_from(&read);
+        }
+    }
+    after_a_third
+}
+
+#[test]
+fn every_partition_gets_its_share_of_a_backlog_in_small_and_in_large_batches() {
+    needs(&[Need::Broker]);
+    for (name, batch_bytes) in [("small-batches", 64_000), ("large-batches", 900_000)] {
+        let read = progress_a_third_into_a_backlog(name, batch_bytes);
+        assert!(read.iter().all(|count| *count >= 100), "{name}: {read:?}");
+    }
 }
 
 #[test]
