@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
+use cybermesh_client::{AdaptiveWindow, WindowLimits};
 use cybermesh_kafka::TopicPartition;
 
 /// A partition pauses at 8 MiB of open records, and resumes at half of that.
@@ -16,9 +17,12 @@ const PARTITION_BYTES_MAX: usize = 8 * 1024 * 1024;
 const BYTES_MAX: usize = 128 * 1024 * 1024;
 /// The window limits the weight at the nodes. It always has room for a full bundle, and at most for
 /// 20,000 events/s with answers in 800 ms.
-const WINDOW_MIN: usize = 256;
-const WINDOW_MAX: usize = 16_384;
-const WINDOW_AT_START: usize = 2048;
+const WINDOW: WindowLimits = WindowLimits {
+    min: 256,
+    start: 2048,
+    max: 16_384,
+    growth_divisor: 8,
+};
 
 /// The partition and the offset of a record.
 pub(crate) type RecordPosition = (TopicPartition, u64);
@@ -29,8 +33,7 @@ pub(crate) struct Backlog<T> {
     bytes_max: usize,
     /// The partition that had the last turn.
     turn: Option<TopicPartition>,
-    window: usize,
-    in_flight: usize,
+    window: AdaptiveWindow,
 }
 
 struct Partition<T> {
@@ -70,8 +73,7 @@ impl<T> Backlog<T> {
             partitions,
             bytes_max,
             turn: None,
-            window: WINDOW_AT_START,
-            in_flight: 0,
+            window: AdaptiveWindow::new(WINDOW),
         }
     }
 
@@ -129,7 +131,7 @@ impl<T> Backlog<T> {
 
     /// Returns the next record for the nodes, if the window has room. The partitions take turns.
     pub(crate) fn take(&mut self) -> Option<T> {
-        if self.in_flight >= self.window {
+        if !self.window.has_room() {
             return None;
         }
 
@@ -142,25 +144,14 @@ impl<T> Backlog<T> {
         let tp = self.turn.insert(tp.clone());
 
         let (_, (record, weight)) = self.partitions.get_mut(tp)?.queued.pop_first()?;
-        self.in_flight = self.in_flight.saturating_add(weight);
+        self.window.on_sent(weight);
         Some(record)
     }
 
     /// Frees a record's room in the window. Late answers shrink the window, because the nodes have
     /// more than they can decide.
     pub(crate) fn answered(&mut self, weight: usize, is_late: bool) {
-        if is_late {
-            self.window = self
-                .window
-                .saturating_sub(weight.div_ceil(2))
-                .max(WINDOW_MIN);
-        } else if self.in_flight >= self.window / 2 {
-            self.window = self
-                .window
-                .saturating_add(weight.div_ceil(8))
-                .min(WINDOW_MAX);
-        }
-        self.in_flight = self.in_flight.saturating_sub(weight);
+        self.window.on_answer(weight, is_late);
     }
 
     /// Closes a record whose events have used their numbers, or whose dead letter is stored.
@@ -289,11 +280,9 @@ mod tests {
 
     #[test]
     fn window_shrinks_with_late_answers_and_grows_only_under_load() {
-        for (waiting, is_late, expected) in [
-            (200, true, WINDOW_MIN),
-            (200, false, WINDOW_MAX),
-            (1, false, WINDOW_AT_START),
-        ] {
+        for (waiting, is_late, expected) in
+            [(200, true, 256), (200, false, 16_384), (1, false, 2048)]
+        {
             let mut backlog = backlog(1);
             let mut round = |waiting| {
                 for offset in 0..waiting {

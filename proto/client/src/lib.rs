@@ -42,6 +42,7 @@ mod state;
 mod stored;
 mod token;
 mod traffic;
+mod window;
 
 pub use agent::AgentStream;
 pub use audit::FirstLeaf;
@@ -63,3 +64,4 @@ pub use rpc::{CALLS_MAX, Client, ProvenItem, ProvenRow};
 pub use source::{Contents, ProvenHeight, ReadHeights, SourceError};
 pub use state::ProvenSubtree;
 pub use stored::{next_seq, read_row, require_audit, tenant_of_key};
+pub use window::{AdaptiveWindow, WindowLimits};

@@ -26,6 +26,8 @@ pub const PATIENCE: Duration = Duration::from_secs(1);
 /// The time doubles with each late node, up to 8 s, so that a slow cluster does not get each
 /// request from all sides.
 const PATIENCE_MAX: Duration = Duration::from_secs(8);
+/// A slow answer outweighs faster ones for 4 s.
+const SLOWEST_KEPT: Duration = Duration::from_secs(4);
 /// A detour from a common order lasts a minute. Its end then delays one request by a second, if the
 /// node is still slow.
 const DETOUR: Duration = Duration::from_secs(60);
@@ -111,6 +113,26 @@ pub(crate) struct RoundTrip {
     answered_at: Instant,
 }
 
+impl RoundTrip {
+    /// Returns the slower of this and an earlier round trip, unless that one is old. Under load, the
+    /// time to a decision can double from one block to the next.
+    pub(crate) fn or_slower(self, earlier: Option<Self>) -> Self {
+        match earlier {
+            Some(earlier)
+                if earlier.length() > self.length()
+                    && self.answered_at - earlier.answered_at < SLOWEST_KEPT =>
+            {
+                earlier
+            }
+            _ => self,
+        }
+    }
+
+    fn length(self) -> Duration {
+        self.answered_at - self.asked_at
+    }
+}
+
 /// The attempts of one request. Dropping the race cancels them.
 pub(crate) struct Race<'a, A, F: Future> {
     order: &'a Order,
@@ -154,13 +176,10 @@ impl<'a, A: Fn(usize, Traffic) -> F, F: Future> Race<'a, A, F> {
 
     /// Gives the first node twice the time of an earlier answer, unless that answer is old.
     pub(crate) fn after(mut self, earlier: Option<RoundTrip>) -> Self {
-        if let Some(RoundTrip {
-            asked_at,
-            answered_at,
-        }) = earlier
-            && answered_at.elapsed() < PATIENCE_MAX
+        if let Some(earlier) = earlier
+            && earlier.answered_at.elapsed() < PATIENCE_MAX
         {
-            self.patience = (2 * (answered_at - asked_at)).clamp(PATIENCE, PATIENCE_MAX);
+            self.patience = (2 * earlier.length()).clamp(PATIENCE, PATIENCE_MAX);
         }
         self
     }
@@ -412,6 +431,20 @@ mod tests {
             patience_after(Some(answer_after(Duration::from_secs(9)))),
             Duration::from_secs(8)
         );
+    }
+
+    #[tokio::test]
+    async fn fast_answer_shortens_the_wait_only_4_seconds_after_a_slow_one() {
+        let slow = answer_after(Duration::from_millis(900));
+        let patience_ms = [3900, 4100].map(|later_ms| {
+            let answered_at = slow.answered_at + Duration::from_millis(later_ms);
+            let fast = RoundTrip {
+                asked_at: answered_at - Duration::from_millis(300),
+                answered_at,
+            };
+            patience_after(Some(fast.or_slower(Some(slow)))).as_millis()
+        });
+        assert_eq!(patience_ms, [1800, 1000]);
     }
 
     #[tokio::test]

@@ -96,7 +96,7 @@ struct Known {
     clock_ahead_ms: i64,
     /// Whether the last read has found an old state, or no quorum.
     may_have_stopped: bool,
-    /// The times of the newest item that a block has decided. Refusals are quick even under
+    /// The times of the slowest recent item that a block has decided. Refusals are quick even under
     /// overload.
     decided: Option<RoundTrip>,
 }

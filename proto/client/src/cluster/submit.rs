@@ -186,7 +186,8 @@ impl Cluster {
                 self.report_skipped(silent, why);
             }
             if matches!(delivery, Delivery::Decided(_)) {
-                self.known().decided = race.round_trip;
+                let decided = &mut self.known().decided;
+                *decided = race.round_trip.map(|newest| newest.or_slower(*decided));
             }
             return (node, delivery);
         }
