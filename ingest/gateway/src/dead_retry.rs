@@ -17,7 +17,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use cybermesh_kafka::source::Record;
 use cybermesh_producer::submitter::{SubmitResult, Submitter};
-use cybermesh_producer::{UnsignedEvent, WINDOW_EVENTS_MAX};
+use cybermesh_producer::{UnsignedEvent, WINDOW_EVENTS_MIN};
 use cybermesh_proto::event::BareEvent;
 use cybermesh_proto::{Code, Kid, Refusal};
 use cybermesh_service::Failure;
@@ -130,7 +130,7 @@ async fn retry_batch(
 
     let sent: Vec<_> = events(&batch).cloned().collect();
     let mut results = Vec::new();
-    for window in sent.chunks(WINDOW_EVENTS_MAX) {
+    for window in sent.chunks(WINDOW_EVENTS_MIN) {
         results.extend(submitter.settle(window).await?);
     }
 

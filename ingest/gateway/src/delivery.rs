@@ -30,6 +30,7 @@ use crate::cursor::{Cursor, Location, Slot};
 use crate::dead_letters::DeadLetters;
 use crate::encryption::names;
 use crate::mapping::Mapping;
+use crate::memory::MemoryShare;
 use crate::tally::Tally;
 use crate::window::{Finished, Window, WindowItem};
 
@@ -102,6 +103,7 @@ pub struct Delivery {
     pub(crate) mapping: Mapping,
     pub(crate) chain: Box<dyn ChainStream>,
     pub(crate) dead_letters: DeadLetters,
+    memory: MemoryShare,
     /// The pace of the stream, which outlasts each drain.
     linger: Mutex<Linger>,
 }
@@ -127,13 +129,23 @@ impl Delivery {
             mapping,
             chain,
             dead_letters,
+            memory: MemoryShare::default(),
             linger: Mutex::new(Linger::new(linger)),
+        }
+    }
+
+    /// Limits the window to an equal part of this memory.
+    pub(crate) fn sharing(self, memory: &MemoryShare) -> Self {
+        Self {
+            memory: memory.clone(),
+            ..self
         }
     }
 
     /// Returns a delivery with the same settings for another stream of the source.
     pub(crate) fn for_stream(&self, chain: Box<dyn ChainStream>) -> Self {
         Self {
+            memory: self.memory.clone(),
             linger: Mutex::new(*lock(&self.linger)),
             ..Self::new(self.dead_letters.clone(), chain, LingerMs::default())
         }
@@ -147,9 +159,11 @@ impl Delivery {
         window: &mut Window,
     ) -> Result<(), F::Error> {
         let tally = self.mapping.tally();
-        let mut pipeline = Pipeline::default();
+        let mut pipeline = Pipeline::adaptive(self.memory.streams());
+        let mut allowance = self.memory.allowance();
         let mut progress = Instant::now();
         loop {
+            window.bytes_max = allowance.bytes_for(window.bytes());
             let mut has_read = false;
             if window.wants_records() {
                 let newest = window.newest();
@@ -178,25 +192,20 @@ impl Delivery {
             window.is_lingering = matches!(attempt, Attempt::Lingering(_));
             let mut ended = match attempt {
                 Attempt::Lingering(until) if !has_read => {
-                    let pause = until
-                        .saturating_duration_since(Instant::now())
-                        .min(POLL_INTERVAL);
-                    tokio::select! {
-                        Some(batch) = pipeline.finished() => Some(Some(batch)),
-                        _ = timeout(pause, feed.arrival()) => None,
-                    }
+                    let pause = until.saturating_duration_since(Instant::now());
+                    wait(feed, window, &mut pipeline, pause).await
                 }
                 Attempt::Sent | Attempt::Lingering(_) => {
                     // The batches in flight share this thread.
                     tokio::task::yield_now().await;
-                    pipeline.finished().now_or_never()
+                    pipeline.finished().now_or_never().flatten()
                 }
                 Attempt::Blocked => {
                     feed.on_wait(progress.elapsed());
-                    timeout(POLL_INTERVAL, pipeline.finished()).await.ok()
+                    wait(feed, window, &mut pipeline, POLL_INTERVAL).await
                 }
             };
-            while let Some(Some(batch)) = ended {
+            while let Some(batch) = ended {
                 let (first, results) = batch?;
                 for result in &results {
                     tally.note_result(result);
@@ -208,10 +217,10 @@ impl Delivery {
                         source = self.source.as_str(),
                         error
                     );
-                    pipeline = Pipeline::default();
+                    pipeline = Pipeline::adaptive(self.memory.streams());
                     window.is_lingering = false;
                 }
-                ended = pipeline.finished().now_or_never();
+                ended = pipeline.finished().now_or_never().flatten();
             }
 
             if let Some(finished) = window.take_finished() {
@@ -275,12 +284,12 @@ impl Delivery {
 
         if let Some((first, events)) = window.number(count, &self.mapping, &conditions) {
             feed.reserve(&window.cursor).await?;
+            lock(&self.linger).on_sent(now, events.len());
             pipeline.send(events, |events| {
                 self.chain
                     .settle(events)
                     .map_ok(move |results| (first, results))
             });
-            lock(&self.linger).on_sent(now);
         }
         Ok(Attempt::Sent)
     }
@@ -309,6 +318,26 @@ impl Delivery {
         self.dead_letters.append(&letters)?;
         feed.finish(cursor, finished).await?;
         Ok(self.dead_letters.confirm(&letters)?)
+    }
+}
+
+/// Waits for the end of a batch, for records that the window can take, or for at most `pause`.
+async fn wait<T: Send + 'static>(
+    feed: &impl Feed,
+    window: &Window,
+    pipeline: &mut Pipeline<T>,
+    pause: Duration,
+) -> Option<Result<T, Failure>> {
+    let arrival = async {
+        if window.wants_records() {
+            feed.arrival().await;
+        } else {
+            pending::<()>().await;
+        }
+    };
+    tokio::select! {
+        Some(batch) = pipeline.finished() => Some(batch),
+        _ = timeout(pause.min(POLL_INTERVAL), arrival) => None,
     }
 }
 

@@ -23,6 +23,7 @@ use crate::chain::Nodes;
 use crate::dead_letters::DeadLetters;
 use crate::delivery::{Delivery, ticker};
 use crate::encryption::{Encryptor, Shared};
+use crate::memory::MemoryShare;
 
 cybermesh_metrics::metrics! {
     pub(crate) struct HttpMetrics("cybermesh_gateway_") {
@@ -30,8 +31,8 @@ cybermesh_metrics::metrics! {
     }
 }
 
-/// Sockets learn of a changed policy within 5 s. The other sources read the policies for each
-/// batch.
+/// Sockets learn of a changed policy within 5 s. The other sources read the policies with their
+/// batches.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// For their reports, the other keys read the policies every 20 s.
 const REPORT_REFRESH: Duration = Duration::from_secs(20);
@@ -140,6 +141,7 @@ pub(crate) struct Gateway<'a> {
     pub(crate) dead_letters: Vec<DeadLetters>,
     pub(crate) http_metrics: HttpMetrics,
     shared: Arc<Shared>,
+    memory: MemoryShare,
 }
 
 impl<'a> Gateway<'a> {
@@ -192,6 +194,7 @@ impl<'a> Gateway<'a> {
             dead_letters,
             http_metrics: HttpMetrics::new(registry),
             shared,
+            memory: MemoryShare::default(),
         })
     }
 
@@ -220,11 +223,8 @@ impl<'a> Gateway<'a> {
             .find(|dead| dead.source == source)
             .ok_or_else(unknown_source)?;
         let encryptor = self.encryptor(self.key(&dead.key)?, source, dead.mapping.reader());
-        Ok(Delivery::new(
-            dead.clone(),
-            Nodes::of_stream(encryptor, stream),
-            self.settings.linger_ms,
-        ))
+        let chain = Nodes::of_stream(encryptor, stream);
+        Ok(Delivery::new(dead.clone(), chain, self.settings.linger_ms).sharing(&self.memory))
     }
 }
 

@@ -19,7 +19,7 @@
 //! | `serve`, `keys`, `sources/direct` | the start of all sources |
 //! | `sources/` | one module for each kind of input |
 //! | `wrapped`, `document`, `mapping`, `fields`, `times`, `geo`, `jails`, `person`, `encryption` | from a record to an event |
-//! | `delivery`, `window`, `cursor`, `chain` | from events to the chain, exactly once |
+//! | `delivery`, `window`, `memory`, `cursor`, `chain` | from events to the chain, exactly once |
 //! | `dead_letters`, `dead_retry` | refused records |
 //! | `tally`, `evidence`, `audience`, `reporter`, `survey` | counts, problems, reports, and `cybermesh gateway check` |
 
@@ -45,6 +45,7 @@ mod host;
 mod jails;
 mod keys;
 mod mapping;
+mod memory;
 mod near_miss;
 mod person;
 mod repeats;

@@ -136,7 +136,8 @@ struct File {
     /// The size of the largest event. Lower it if the genesis has a lower limit.
     event_bytes: Option<usize>,
     /// A log, a partition or a Redis stream sends at most one bundle in this many milliseconds,
-    /// unless the bundle is full or critical. HTTP sources and sockets never linger.
+    /// unless the bundle is full. A critical event waits at most 100 ms. HTTP sources and sockets
+    /// never linger.
     #[serde(default)]
     linger_ms: LingerMs,
     /// The URL of the server of all Redis sources, which begins with `redis://` or `rediss://`.

@@ -1,24 +1,22 @@
 //! The records that a source has read and not finished. The module does no I/O.
 //!
 //! Batches get their numbers in order, get their results in any order, and finish in order. At most
-//! [`WINDOW_EVENTS_MAX`] events have a number and are not finished.
+//! [`Conditions::window_events`] events have a number and are not finished.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use cybermesh_kafka::source::Record;
 use cybermesh_producer::submitter::SubmitResult;
-use cybermesh_producer::{BundlePosition, Held, UnsignedEvent, WINDOW_EVENTS_MAX};
+use cybermesh_producer::{BundlePosition, Held, UnsignedEvent, WINDOW_EVENTS_MIN};
 use cybermesh_proto::Refusal;
 
 use crate::chain::Conditions;
 use crate::cursor::{Cursor, Location, Slot};
 use crate::fields::Fields;
 use crate::mapping::Mapping;
+use crate::memory::STREAM_BYTES_MAX;
 use crate::repeats::Repeats;
 
-/// A source stops reading at 8 MiB of unfinished records. Filtered records would otherwise pile up
-/// behind a slow batch.
-const BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Repeats in flight may take a tenth of a quota. Behind a whole one, the next attacker would wait
 /// for its whole period.
 const REPEATS_SHARE: u64 = 10;
@@ -51,6 +49,10 @@ impl WindowItem {
         }
     }
 
+    fn bytes(&self) -> usize {
+        self.record.memory_size().saturating_add(size_of::<Self>())
+    }
+
     pub(crate) fn events(&self) -> &[Fields] {
         match &self.mapped {
             Some(Ok(events)) => events,
@@ -62,6 +64,8 @@ impl WindowItem {
 /// Consecutive records whose events have numbers.
 struct WindowBatch {
     items: Vec<WindowItem>,
+    /// The size of these records.
+    bytes: usize,
     /// The slot of each event.
     slots: Vec<Slot>,
     /// The slots whose events a former process may have sent with other geo labels.
@@ -93,6 +97,10 @@ pub(crate) struct Window {
     pub(crate) is_lingering: bool,
     /// The present time, in ms.
     pub(crate) now_ms: u64,
+    /// The size of records from which the source neither reads nor numbers further ones.
+    pub(crate) bytes_max: usize,
+    /// The limit of the key, once a batch has shown it.
+    events_max: usize,
     repeats: Repeats,
     stream: u32,
     batches: VecDeque<WindowBatch>,
@@ -116,6 +124,8 @@ impl Window {
             is_behind: false,
             is_lingering: false,
             now_ms: 0,
+            bytes_max: STREAM_BYTES_MAX,
+            events_max: WINDOW_EVENTS_MIN,
             repeats: Repeats::default(),
             stream,
             batches: VecDeque::new(),
@@ -145,12 +155,17 @@ impl Window {
         )
     }
 
+    /// Returns the size of the unfinished records.
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     pub(crate) fn has_batches(&self) -> bool {
         !self.batches.is_empty()
     }
 
     pub(crate) fn wants_records(&self) -> bool {
-        (self.waiting.is_empty() || self.is_lingering) && self.bytes < BYTES_MAX
+        (self.waiting.is_empty() || self.is_lingering) && self.bytes < self.bytes_max
     }
 
     /// Adds the records that follow [`Self::newest`].
@@ -163,9 +178,14 @@ impl Window {
     /// number of these records.
     pub(crate) fn map_next(&mut self, mapping: &Mapping, room: usize) -> usize {
         let numbered = self.batches.iter().map(|batch| batch.slots.len()).sum();
-        let mut room = room.min(WINDOW_EVENTS_MAX.saturating_sub(numbered));
+        let mut room = room.min(self.events_max.saturating_sub(numbered));
+        let mut bytes: usize = self.batches.iter().map(|batch| batch.bytes).sum();
 
         for (count, item) in self.waiting.iter_mut().enumerate() {
+            if bytes >= self.bytes_max {
+                return count;
+            }
+            bytes = bytes.saturating_add(item.bytes());
             if self.inherited.is_some_and(|last| item.position > last) {
                 if count > 0 || !self.batches.is_empty() {
                     return count;
@@ -190,7 +210,7 @@ impl Window {
     /// Returns the events of the next `count` records, or `None` if no further record can join
     /// them.
     pub(crate) fn held(&self, count: usize) -> Option<Held> {
-        if count < self.waiting.len() || self.bytes >= BYTES_MAX {
+        if count < self.waiting.len() || self.bytes >= self.bytes_max {
             return None;
         }
 
@@ -281,8 +301,13 @@ impl Window {
         }
 
         let first = slots.first().copied();
+        // A batch without events has no proven conditions.
+        if first.is_some() {
+            self.events_max = conditions.window_events;
+        }
         let next_seq = self.cursor.checkpoint.next_seq;
         self.batches.push_back(WindowBatch {
+            bytes: bytes_of(&items),
             items,
             slots,
             relabelled,
@@ -371,14 +396,7 @@ impl Window {
 }
 
 fn bytes_of(items: &[WindowItem]) -> usize {
-    items
-        .iter()
-        .map(|item| {
-            item.record
-                .memory_size()
-                .saturating_add(size_of::<WindowItem>())
-        })
-        .sum()
+    items.iter().map(WindowItem::bytes).sum()
 }
 
 #[cfg(test)]

@@ -11,7 +11,9 @@ use cybermesh_gateway::{
     ChainStream, Conditions, DeadLetters, Delivery, Member, Settings, Source, StartAt,
 };
 use cybermesh_kafka::source::Record;
-use cybermesh_kafka::{Connection, PartitionReader, Retention, Sender, TopicSpec, review_topics};
+use cybermesh_kafka::{
+    Connection, Group, PartitionReader, Retention, Sender, TopicPartition, TopicSpec, review_topics,
+};
 use cybermesh_producer::UnsignedEvent;
 use cybermesh_producer::submitter::SubmitResult;
 use cybermesh_proto::{Code, Digest, ItemId, Kid};
@@ -459,13 +461,14 @@ fn several_batches_leave_without_a_proof_and_stay_within_the_window() {
             .keys()
             .any(|(_, seq)| *seq > 256)
     });
+    // Without an answer the window stays at 512 events, and its last batch may overfill it.
     assert!(
         fixture
             .ledger
             .borrow()
             .sent
             .keys()
-            .all(|(_, seq)| *seq <= 512)
+            .all(|(_, seq)| *seq <= 768)
     );
 
     fixture.finish(&mut None, 600);
@@ -568,10 +571,10 @@ fn source_without_keys_waits_alone_also_after_a_restart_and_then_continues_witho
 }
 
 #[test]
-fn member_that_leaves_with_events_in_flight_lets_none_count_twice_under_another_mapping() {
+fn member_that_leaves_with_events_in_flight_causes_no_repeat_and_no_gap_under_another_mapping() {
     needs(&[Need::Broker]);
     let mut fixture = Fixture::new("leaves");
-    fixture.write_values(3000, |_| r#"{"ip":"10.0.0.1","confidence":1}"#.to_owned());
+    fixture.write_values(6000, |_| r#"{"ip":"10.0.0.1","confidence":1}"#.to_owned());
     fixture.ledger.send_modify(|ledger| ledger.frozen = "first");
     let mut member = None;
     fixture.run(&mut member, "first", || fixture.events() > 0);
@@ -580,13 +583,35 @@ fn member_that_leaves_with_events_in_flight_lets_none_count_twice_under_another_
     fixture.ledger.send_modify(|ledger| ledger.frozen = "");
     member.unwrap().leave().unwrap();
     assert!(
-        fixture.events() < 3000,
+        fixture.events() < 6000,
         "a leaving member must not read its whole backlog"
     );
 
     fixture.settings = settings("leaves", 5);
-    fixture.finish(&mut None, 3000);
-    assert_eq!(fixture.events(), 3000);
+    fixture.finish(&mut None, 6000);
+    fixture.check(6000, 0);
+}
+
+#[test]
+fn member_that_leaves_after_refused_records_does_not_go_back_before_them() {
+    needs(&[Need::Broker]);
+    let fixture = Fixture::new("parts");
+    let mut member = None;
+    fixture.write(30);
+    fixture.finish(&mut member, 30);
+    fixture.write_values(3000, |_| "{".to_owned());
+    fixture.finish(&mut member, 1000);
+    member.unwrap().leave().unwrap();
+
+    let committed = Group::outside(&fixture.connection, &fixture.settings.group, true).unwrap();
+    let tp = |partition| TopicPartition {
+        topic: "parts".into(),
+        partition,
+    };
+    let tps: Vec<_> = (0..PARTITIONS).map(tp).collect();
+    let places = committed.committed(&tps).unwrap();
+    let offsets: u64 = places.values().map(|place| place.offset).sum();
+    assert!(offsets >= 1000, "{places:?}");
 }
 
 #[test]

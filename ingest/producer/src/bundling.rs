@@ -1,13 +1,12 @@
 //! Divides the events of a stream into bundles, and signs them. Every producer in `cybermesh` uses
 //! these rules.
 //!
-//! A bundle has consecutive numbers, at most 256 events and at most 128 KiB. A critical event
-//! closes its bundle, and travels alone if the bundle would be too large for the critical lane. An
-//! event keeps its id and its nonce in every bundle, so a producer may divide the same events
-//! differently after a crash.
+//! A bundle has consecutive numbers, at most 256 events and at most 128 KiB. An event keeps its id
+//! and its nonce in every bundle, so a producer may divide the same events differently after a
+//! crash.
 
 use cybermesh_keys::{KeySet, SignError, Signer as _};
-use cybermesh_proto::event::{BundleDraft, SMALL_BUNDLE_EVENTS_MAX, event_id};
+use cybermesh_proto::event::{BundleDraft, event_id};
 use cybermesh_proto::limits::{
     BUNDLE_BYTES_SAFE, BUNDLE_EVENTS_MAX, NONCE_BYTES, SIGNED_EVENT_OVERHEAD_MAX,
 };
@@ -58,13 +57,10 @@ impl BundleSize {
                 .saturating_add(event.bytes.len())
                 .saturating_add(EVENT_OVERHEAD_BYTES);
             let is_full = count >= self.events || bytes > self.bytes;
-            // A critical event in a larger bundle would miss the critical lane.
-            let would_lose_its_lane =
-                event.position == BundlePosition::Last && count >= SMALL_BUNDLE_EVENTS_MAX;
 
             // The first event always fits, so every event gets into some bundle.
             if let Some(previous) = previous
-                && (is_full || would_lose_its_lane || !may_follow(previous, event))
+                && (is_full || !may_follow(previous, event))
             {
                 break;
             }
@@ -212,11 +208,7 @@ pub(crate) mod tests {
     }
 
     const ORDINARY: u32 = 1;
-    const HIGH: u32 = 4;
     const CRITICAL: u32 = 5;
-    const FATAL: u32 = 6;
-    /// The severity "other" has the highest number, but is not critical.
-    const OTHER: u32 = 99;
 
     /// Returns the sizes of the bundles of events with these severities.
     fn bundles(size: BundleSize, severities: &[u32], payload_bytes: usize) -> Vec<usize> {
@@ -247,9 +239,9 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn critical_event_closes_its_bundle() {
-        let severities = [ORDINARY, HIGH, CRITICAL, FATAL, OTHER, ORDINARY];
-        assert_eq!(bundles(BundleSize::MAX, &severities, 0), [3, 1, 2]);
+    fn critical_events_share_the_bundle_of_their_neighbours() {
+        let severities = [vec![ORDINARY; 20], vec![CRITICAL, ORDINARY, CRITICAL]].concat();
+        assert_eq!(bundles(BundleSize::MAX, &severities, 0), [23]);
     }
 
     #[test]
@@ -258,15 +250,6 @@ pub(crate) mod tests {
         let mut with_gap = events(&keys, &[ORDINARY; 5], 0);
         with_gap.retain(|event| event.seq != 4);
         assert_eq!(sizes(BundleSize::MAX, &keys, with_gap), [3, 1]);
-    }
-
-    #[test]
-    fn critical_event_joins_only_a_bundle_that_stays_in_the_critical_lane() {
-        let after_14 = [vec![ORDINARY; 14], vec![CRITICAL]].concat();
-        assert_eq!(bundles(BundleSize::MAX, &after_14, 0), [15]);
-
-        let after_15 = [vec![ORDINARY; 15], vec![CRITICAL]].concat();
-        assert_eq!(bundles(BundleSize::MAX, &after_15, 0), [15, 1]);
     }
 
     /// Returns the nonce of the last event, with which an unsigned bundle ends.

@@ -29,7 +29,8 @@ pub use draft::{DRAFT_BYTES_MAX, Draft, Members, marking, too_large};
 pub use key_signer::KeySigner;
 pub use linger::{Held, Linger, LingerMs};
 pub use numbering::{
-    BATCH_EVENTS_MAX, BundlePosition, UnsignedEvent, WINDOW_EVENTS_MAX, unused_seq,
+    BATCH_EVENTS_MAX, BundlePosition, UnsignedEvent, WINDOW_EVENTS_MAX, WINDOW_EVENTS_MIN,
+    unused_seq,
 };
 pub use own_stream::OwnStream;
 pub use pipeline::Pipeline;

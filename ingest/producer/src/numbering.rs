@@ -11,8 +11,6 @@ use prost::Message as _;
 pub enum BundlePosition {
     /// The event may share a bundle with earlier and later events.
     Any,
-    /// The event is critical, and closes its bundle.
-    Last,
     /// The nodes may refuse the event, and would refuse its neighbours with it.
     Alone,
 }
@@ -24,13 +22,11 @@ impl BundlePosition {
         matches!(severity_id, 5 | 6)
     }
 
-    /// Returns the position that the type and the severity of an event give it.
+    /// Returns the position that the type of an event gives it.
     #[must_use]
     pub fn of(event: &Event) -> Self {
         if is_unnumbered(&event.r#type) {
             Self::Alone
-        } else if Self::is_critical(event.severity_id) {
-            Self::Last
         } else {
             Self::Any
         }
@@ -72,9 +68,12 @@ impl UnsignedEvent {
 
 /// A batch has at most 256 events, which the nodes usually decide in one or two blocks.
 pub const BATCH_EVENTS_MAX: usize = 256;
-/// A stream has at most 512 events in flight. A skipped window then leaves half a chunk unused, so
-/// the chain's replay window still advances at once (docs/spec/effects.md, §3).
-pub const WINDOW_EVENTS_MAX: usize = 512;
+/// The window of a stream that doesn't adapt has 512 events. A host key may have no more, because the chain keeps
+/// marks for only its newest 1,024 numbers, and an applied event without one would be sent again.
+pub const WINDOW_EVENTS_MIN: usize = 512;
+/// No stream has more than 4,096 events in flight, which carry 8,000 events a second with answers
+/// in 0.5 s. A crash can leave that many numbers in doubt (ADR 0064).
+pub const WINDOW_EVENTS_MAX: usize = 4096;
 
 /// Returns the next sequence number of a submitter. A stored number that the chain has already
 /// reached was lost or restored from a backup, and a whole window beyond `highest_seq` may still be

@@ -5,10 +5,12 @@
 //! the others are bundled again. Every event keeps its number, because a node may still decide the
 //! refused bundle.
 
+mod open_batches;
 mod state;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use cybermesh_client::{Backoff, Delivery, Number};
 use cybermesh_keys::Signer as _;
@@ -19,6 +21,7 @@ use cybermesh_service::time::{now_ms, now_us};
 use cybermesh_service::{Failure, traces};
 use futures::future::join_all;
 
+use self::open_batches::OpenBatches;
 pub use self::state::{Assessment, StreamState, StreamStateReader, recent_state};
 use crate::{BundlePosition, BundleSize, KeySigner, UnsignedEvent};
 
@@ -28,6 +31,8 @@ const ATTEMPT_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// A stream counts as over its quota for 15 s after a refusal, which outlasts the pause before the
 /// next attempt.
 const OVER_QUOTA_MS: u64 = 15_000;
+/// Each proof has a certificate to verify, and 100 ms is about the time of a block under load.
+const SHARED_PROOF_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The final result of submitting an event.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -85,20 +90,34 @@ pub struct Submitter {
     bundle_size: Arc<Mutex<BundleSize>>,
     /// The time at which a quota has last refused a bundle.
     over_quota_at_ms: Arc<AtomicU64>,
+    open_batches: OpenBatches,
 }
 
 impl Submitter {
     /// Creates the submitter of a stream. The submitter connects when it is first used. Its key
     /// and stream choose the first node.
     pub fn new(signer: Arc<KeySigner>, name: &str, stream: u32) -> Self {
-        let reader = Arc::new(StreamStateReader::new(&signer, stream));
+        let reader = StreamStateReader::new(&signer, stream);
+        Self::with_reader(signer, name, reader)
+    }
+
+    /// Works like [`Self::new`] for a source in which only a stored position waits for the results.
+    /// The bundles that end within 100 ms then share one proof.
+    pub fn with_shared_proofs(signer: Arc<KeySigner>, name: &str, stream: u32) -> Self {
+        let mut reader = StreamStateReader::new(&signer, stream);
+        reader.cluster = reader.cluster.with_proof_interval(SHARED_PROOF_INTERVAL);
+        Self::with_reader(signer, name, reader)
+    }
+
+    fn with_reader(signer: Arc<KeySigner>, name: &str, reader: StreamStateReader) -> Self {
         let bundle_size = Arc::new(Mutex::new(BundleSize::MAX));
         Self {
             signer,
             name: name.to_owned(),
-            reader,
+            reader: Arc::new(reader),
             bundle_size,
             over_quota_at_ms: Arc::default(),
+            open_batches: OpenBatches::default(),
         }
     }
 
@@ -124,6 +143,8 @@ impl Submitter {
         let start_us = now_us();
         let mut batch: Vec<_> = events.iter().cloned().map(InFlight::new).collect();
         let mut backoff = Backoff::default();
+        let first_seq = events.first().map_or(0, |event| event.seq);
+        let place = self.open_batches.open(first_seq);
 
         while batch.iter().any(|event| event.result.is_none()) {
             let mut open = first_open(&mut batch);
@@ -132,6 +153,9 @@ impl Submitter {
                 backoff
                     .wait_for(refusal.and_then(|refusal| refusal.retry_after_ms))
                     .await;
+                if self.is_over_quota() {
+                    place.near_front().await;
+                }
             }
         }
 

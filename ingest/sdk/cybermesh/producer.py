@@ -36,8 +36,10 @@ from .seqs import Seqs
 SCAN_RECORDS = 1000
 # A producer sends at most one bundle in this time by default, and never lingers for longer than the limit.
 LINGER_MS, LINGER_MS_MAX = 250, 5000
-# Only a bundle of at most this many events gets the critical lane.
-SMALL_BUNDLE_EVENTS_MAX = 15
+# A critical event leaves a quiet stream at once, and waits at most this long in a busy one.
+CRITICAL_LINGER_S = 0.1
+# A stream is busy above 15 events a second. As in a leaky bucket, each sent event adds to its load, which is in seconds.
+LOAD_OF_EVENT_S, QUIET_LOAD_S, LOAD_MAX_S = 1 / 15, 1, 2
 # The events of a bundle. The remainder holds the signatures, the nonces and the framing.
 GATHER_BYTES_MAX = BUNDLE_BYTES_SAFE - SIGNED_EVENT_OVERHEAD_MAX
 # The severities of the critical lane.
@@ -70,8 +72,9 @@ class _Stored(Future):
 class SignedProducer:
     """Sends the events of one stream in signed bundles. They all go to one partition, and those of one type stay in order.
 
-    The producer sends at most one bundle in `linger_ms`, unless the bundle is full, critical or flushed. The first event
-    after a pause leaves at once. `event_bytes` is the limit of the chain's genesis. Several threads may send.
+    The producer sends at most one bundle in `linger_ms`, unless the bundle is full or flushed. The first event after
+    a pause leaves at once. So does a critical event, except that above 15 events a second it can wait for 100 ms.
+    `event_bytes` is the limit of the chain's genesis. Several threads may send.
     `defaults` has the fields that an event may leave out. `Home.producer` fills in all arguments.
 
     A stream may be missing from `seqs` because the producer is new or the file was lost. The stream then resumes
@@ -101,8 +104,9 @@ class SignedProducer:
         self.topic, self.keys, self.seqs, self.highest, self.stream = topic, keys, seqs, highest, stream
         self.kid, self.event_bytes, self.encrypt_for = keys.key_list.kid(), event_bytes, encrypt_for
         self.lock, self.gathered, self.timer = threading.RLock(), [], None
-        # Events linger until `due`, which lies one period after the last bundle.
-        self.linger_s, self.due = linger_ms / 1000, time.monotonic()
+        # Events linger until `due`, which lies one period after the last bundle. The load is zero at `unloaded_at`.
+        self.linger_s = linger_ms / 1000
+        self.sent_at = self.due = self.unloaded_at = time.monotonic()
         self.delivered, self.failed = deque(), deque(seqs.unsent(self.kid, topic))
         # The client is public for use in transactions. Nodes also execute events of aborted transactions.
         self.kafka = confluent_kafka.Producer({"enable.idempotence": True, "linger.ms": 0, **settings})
@@ -142,11 +146,14 @@ class SignedProducer:
             if sum(other.size for other in self.gathered) + entry.size > GATHER_BYTES_MAX:
                 self._close()
             self.kafka.poll(0)
-            is_critical = draft.severity_id in CRITICAL
-            if is_critical or time.monotonic() >= self.due or len(self.gathered) + 1 == BUNDLE_EVENTS_MAX:
+            now, due = time.monotonic(), self.due
+            if draft.severity_id in CRITICAL:
+                is_busy = self.unloaded_at - now > QUIET_LOAD_S
+                due = min(due, self.sent_at + CRITICAL_LINGER_S) if is_busy else now
+            if now >= due or len(self.gathered) + 1 == BUNDLE_EVENTS_MAX:
                 self._close(entry)
             else:
-                self._gather(entry)
+                self._gather(entry, due)
         return entry.future
 
     def cursor(self) -> int:
@@ -193,8 +200,11 @@ class SignedProducer:
                         )
                         raise
 
-    def _gather(self, entry: _Gathered) -> None:
-        if not self.gathered:
+    def _gather(self, entry: _Gathered, due: float) -> None:
+        if not self.gathered or due < self.due:
+            if self.timer:
+                self.timer.cancel()
+            self.due = due
             # The timer is no daemon, so a process that ends without a flush still stores its last events.
             self.timer = threading.Timer(self.due - time.monotonic(), self._close_when_due)
             self.timer.daemon = False
@@ -220,7 +230,10 @@ class SignedProducer:
         if self.timer:
             self.timer.cancel()
         if entries:
-            self.due = time.monotonic() + self.linger_s
+            now = time.monotonic()
+            load_s = max(self.unloaded_at - now, 0) + len(entries) * LOAD_OF_EVENT_S
+            self.sent_at, self.due = now, now + self.linger_s
+            self.unloaded_at = now + min(load_s, LOAD_MAX_S)
         self.gathered, self.timer = [], None
         for bundle in bundles:
             self._produce(bundle)
@@ -294,14 +307,10 @@ class SignedProducer:
 
 
 def _divide(entries: list[_Gathered]) -> list[list[_Gathered]]:
-    """Returns the entries of each bundle. Only the last entry can be critical, and its bundle must stay small."""
+    """Returns the entries of each bundle."""
     groups = {}
     for entry in entries:
-        key = _bundle_key(entry.event)
-        would_lose_its_lane = (
-            entry.event.severity_id in CRITICAL and len(groups.get(key, ())) >= SMALL_BUNDLE_EVENTS_MAX
-        )
-        groups.setdefault("critical" if would_lose_its_lane else key, []).append(entry)
+        groups.setdefault(_bundle_key(entry.event), []).append(entry)
     return list(groups.values())
 
 

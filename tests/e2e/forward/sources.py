@@ -112,7 +112,7 @@ def gateway_http(setup: Setup) -> str:
 
 def gateway_redis(setup: Setup) -> str:
     """Each entry becomes one applied event, although the gateway is killed while it works."""
-    kills, size = (3, 100) if SHORT else (10, 1000)
+    kills, size = (3, 100) if SHORT else (10, 5000)
     cluster, client, kind = setup.cluster, setup.redis.client, "Scan.Streamed.v1"
     first = cluster.load(1)
 
@@ -148,6 +148,7 @@ def gateway_redis(setup: Setup) -> str:
     assert_same_list(
         applied_numbers(setup, kind, first), list(range(kills * size)), "numbers in the applied events"
     )
+    assert_equal(gateway.logged("gateway_numbers_skipped"), [], "skipped numbers")
     assert_equal(dead_entries(setup, "inbound"), [(f"inbound#{invalid}", "event.malformed")], "dead letters")
     return f"{kills * size} entries, {kills} kills: one event each; one dead letter"
 

@@ -46,6 +46,7 @@ def main() -> int:
         replayed_bundle_hides_no_undecided_number,
         forged_records_neither_stop_nor_end_the_scan,
         events_linger_until_a_critical_event_a_limit_or_their_timer,
+        critical_event_waits_100_ms_in_a_busy_stream_and_stays_among_the_others,
         result_close_and_exit_end_the_lingering,
         streams_have_their_own_cursors_and_spread_over_the_partitions,
         kill_loses_only_lingering_events_beyond_the_cursor,
@@ -191,20 +192,39 @@ def events_linger_until_a_critical_event_a_limit_or_their_timer(_settings: dict,
         first = send()
         assert_equal(first.done(), False, "the second event lingers")
         assert_equal(
-            [send(severity_id=5).done(), first.done()], [True, True], "a critical event closes its bundle"
+            [send(severity_id=5).done(), first.done()], [True, True], "a quiet stream sends a critical event"
         )
         assert_equal(all(future.done() for future in [send() for _ in range(256)]), True, "a full bundle")
         large = [send(payload_text="x" * 50_000) for _ in range(3)]
         assert_equal([future.done() for future in large], [True, True, False], "a bundle fits 128 KiB")
         producer.flush()
-        for ordinary in (14, 15):
-            for severity_id in [1] * ordinary + [6]:
-                send(severity_id=severity_id)
 
         producer.due = time.monotonic() + 0.05
         with patch("cybermesh.producer.threading.Timer.start", start):
             assert_equal(len(wait([send()], TIMEOUT_S).done), 1, "the timer sends the event")
-        assert_equal(_sizes(producer, settings), [1, 2, 256, 2, 1, 15, 15, 1, 1])
+        assert_equal(_sizes(producer, settings), [1, 2, 256, 2, 1, 1])
+
+
+def critical_event_waits_100_ms_in_a_busy_stream_and_stays_among_the_others(
+    _settings: dict, directory: Path
+) -> None:
+    start = threading.Timer.start
+    with _gathering(directory / "busy") as (send, producer, settings):
+        now = time.monotonic()
+        with patch("cybermesh.producer.time", monotonic=lambda: now):
+            for _ in range(40):
+                send()
+            producer.flush()
+            held = [send(severity_id=severity_id) for severity_id in [1] * 20 + [5, 1, 6]]
+            assert_equal(any(future.done() for future in held), False, "the events linger")
+            assert_equal(round(producer.timer.interval, 3), 0.1, "the critical event has shortened the wait")
+            start(producer.timer)
+            assert_equal(len(wait(held, TIMEOUT_S).done), 23, "the timer sends them")
+
+            now += 1.1
+            send().result()
+            assert_equal(send(severity_id=5).done(), True, "the stream is quiet again")
+        assert_equal(_sizes(producer, settings), [1, 40, 23, 1, 1])
 
 
 # Sends three findings, of which two linger, and ends as argv[3] says.

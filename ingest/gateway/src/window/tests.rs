@@ -111,6 +111,7 @@ impl Process {
                 })
             }),
             is_over_quota: self.is_over_quota,
+            window_events: if is_of_host { 512 } else { 4096 },
             ..Conditions::default()
         };
         let batch = self.window.number(count, &self.mapping, &conditions);
@@ -133,13 +134,50 @@ impl Process {
 
 #[test]
 fn later_batch_that_ends_first_neither_moves_the_cursor_nor_frees_the_window() {
-    let mut process = Process::start(records(1..=600));
-    assert_eq!([256; 3].map(|room| process.send(room).len()), [256, 256, 0]);
+    let mut process = Process::start(records(1..=4184));
+    assert!((0..17).flat_map(|_| process.send(256)).eq(1..=4096));
     assert!(process.decide(257).is_none() && process.send(256).is_empty());
     assert_eq!(process.decide(1).unwrap().next_seq, 513);
     assert_eq!(
         (process.window.cursor.after.0, process.send(256).len()),
         (512, 88)
+    );
+}
+
+#[test]
+fn host_key_has_no_more_events_in_flight_than_the_chain_has_marks_for() {
+    let mut process = Process::start(records(1..=1000));
+    process.is_of_host = true;
+    assert_eq!([256; 3].map(|room| process.send(room).len()), [256, 256, 0]);
+}
+
+#[test]
+fn restart_with_a_full_window_repeats_its_numbers_and_continues_without_a_gap() {
+    let mut process = Process::start(records(1..=4100));
+    for _ in 0..15 {
+        process.send(256);
+    }
+    let mut process = process.send_and_restart(records(1..=4100));
+    assert!((0..17).flat_map(|_| process.send(256)).eq(1..=4096));
+    for first in (1..4096).step_by(256) {
+        process.decide(first).unwrap();
+    }
+    assert_eq!(process.send(256), [4097, 4098, 4099, 4100]);
+}
+
+#[test]
+fn window_numbers_records_up_to_its_bytes_and_a_first_one_of_any_size() {
+    let mut items = records(1..=10);
+    for (item, kib) in items.iter_mut().zip([900, 200, 200, 200]) {
+        item.record.key = Some(vec![0; kib * 1024]);
+    }
+    let mut process = Process::start(items);
+    process.window.bytes_max = 384 * 1024;
+    assert_eq!([256; 2].map(|room| process.send(room)), [vec![1], vec![]]);
+    process.decide(1).unwrap();
+    assert_eq!(
+        [256; 2].map(|room| process.send(room)),
+        [vec![2, 3], vec![]]
     );
 }
 

@@ -98,6 +98,8 @@ impl BrokerRound {
                 records.push((
                     at,
                     Record {
+                        // Without keys, the client would write a whole burst to one partition.
+                        key: load.backlog.map(|_| nth.to_be_bytes().to_vec()),
                         value: Some(as_json(&event, &title)),
                         ..Record::default()
                     },

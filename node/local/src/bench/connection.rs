@@ -20,15 +20,19 @@ const MESSAGE_BYTES: usize = 1024 * 1024;
 /// latency.
 const QUEUED_MESSAGES_MAX: usize = 4;
 
-/// Sends all bundles on schedule. The function returns when every event has an outcome, or
-/// `timeout` after the last scheduled time.
+/// Sends all bundles on schedule. The function returns when every event has an outcome, `timeout`
+/// after the last scheduled time, or when the node fails. The events that are left then have no
+/// outcome.
 pub(super) async fn run(
     client: &mut Client,
     mut bundles: Vec<ScheduledBundle>,
     start: Instant,
     timeout: Duration,
-    mut stats: Stats,
-) -> Result<Stats, ClientError> {
+    stats: &mut Stats,
+) -> Result<(), ClientError> {
+    // All scheduled events count as sent, also those that are still queued at the end.
+    stats.sent = bundles.iter().map(|due| due.events_at.len() as u64).sum();
+
     // The sending task takes the bundles. The arrival times stay here to measure the latencies.
     let arrivals: Vec<_> = bundles
         .iter_mut()
@@ -58,10 +62,7 @@ pub(super) async fn run(
         });
     }
     sending.abort();
-
-    // All scheduled events count as sent, also those that were still queued at the deadline.
-    stats.sent = arrivals.iter().map(|events| events.len() as u64).sum();
-    Ok(stats)
+    Ok(())
 }
 
 /// Returns the arrival times of a bundle's events, or none if no bundle has this number.

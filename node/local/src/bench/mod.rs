@@ -7,7 +7,7 @@
 //! **Guarantees**: bundles are signed before the clock starts. Every event is counted as applied,
 //! ended with another code, refused or without outcome. CPU time is reported separately for nodes,
 //! their threads and this process. Each round is compared with the cost of signature verification
-//! alone.
+//! alone. A node that fails leaves its events without an outcome, and later rounds use the others.
 //!
 //! **Limits**: the benchmark trusts a node's report that an event is applied or certified, and
 //! verifies no receipts or records.

@@ -3,11 +3,11 @@
 //! Each event has a time of arrival. A bundle leaves when a producer that saw these arrivals would
 //! send it.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::builder::RangedU64ValueParser;
 use cybermesh_keys::Signer as _;
-use cybermesh_producer::{BundlePosition, BundleSize, LingerMs, UnsignedEvent};
+use cybermesh_producer::{BundlePosition, BundleSize, Held, Linger, LingerMs, UnsignedEvent};
 use cybermesh_proto::limits::BUNDLE_EVENTS_MAX;
 use cybermesh_proto::message::pb::event::v1::Event;
 use cybermesh_service::Failure;
@@ -34,6 +34,11 @@ pub struct Load {
     /// Duration of a round, in seconds.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     pub seconds: u64,
+    /// Write this many events to Kafka at once, and report the rate at which they are decided.
+    ///
+    /// This is how fast the cluster catches up after an outage. It needs --broker or --json-topic.
+    #[arg(long, value_name = "EVENTS", conflicts_with_all = ["rate", "seconds"], value_parser = clap::value_parser!(u64).range(1..))]
+    pub backlog: Option<u64>,
     /// Bytes of payload in each event.
     #[arg(long, default_value_t = 512, value_parser = RangedU64ValueParser::<usize>::new().range(..=PAYLOAD_MAX))]
     pub payload: usize,
@@ -47,8 +52,9 @@ pub struct Load {
     /// By default, a producer lingers, as the Python SDK and the gateway do.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=256))]
     pub bundle: Option<u64>,
-    /// Send at most one bundle of a producer in this many milliseconds, unless it is full or
-    /// critical.
+    /// Send at most one bundle of a producer in this many milliseconds, unless it is full.
+    ///
+    /// A critical event waits at most 100 ms.
     #[arg(long, value_name = "MS", default_value_t, conflicts_with = "bundle")]
     pub linger_ms: LingerMs,
     /// Signatures.
@@ -117,15 +123,23 @@ impl Load {
     pub(super) fn events(self, producers: u64) -> Result<u64, Failure> {
         if self.bytes(producers) > BYTES_MAX {
             let what = "the events of one round would need more than 4 GiB of memory";
-            return Err(Failure::usage(what, "lower --seconds or --rate"));
+            return Err(Failure::usage(what, "lower --seconds, --rate or --backlog"));
         }
-        Ok(self.rate.saturating_mul(self.seconds))
+        Ok(self.count())
+    }
+
+    fn count(self) -> u64 {
+        let paced = self.rate.saturating_mul(self.seconds);
+        self.backlog.unwrap_or(paced)
     }
 
     /// Returns the time and the content of event `nth` of a round, whose first event has the number
     /// `first`.
     pub(super) fn arrival(self, start_ms: u64, first: u64, nth: u64) -> (Duration, Event) {
-        let at = Duration::from_nanos(nth.saturating_mul(1_000_000_000) / self.rate.max(1));
+        let at = match self.backlog {
+            Some(_) => Duration::ZERO,
+            None => Duration::from_nanos(nth.saturating_mul(1_000_000_000) / self.rate.max(1)),
+        };
         let at_ms = start_ms.saturating_add(u64::try_from(at.as_millis()).unwrap_or(u64::MAX));
         (
             at,
@@ -139,83 +153,102 @@ impl Load {
             SignatureMode::Ed25519 => 150,
             SignatureMode::Hybrid => 2650,
         };
-        // One event in 50 is critical, and may leave in a bundle of its own.
-        let by_time = 1000_u64
-            .checked_div(self.linger_ms.period().as_millis() as u64)
-            .unwrap_or(self.rate);
-        let lingered = producers
-            .saturating_mul(by_time)
-            .saturating_add(self.rate / 25)
-            .min(self.rate);
-        let bundles = self.bundle.map_or(lingered, |size| self.rate / size);
-        let events = self
-            .rate
-            .saturating_mul(EVENT_BYTES.saturating_add(self.payload as u64));
-        events
+        // A producer sends a bundle in each period, one for each critical event, which is one in 50,
+        // and each full one.
+        let period_ms = self.linger_ms.period().as_millis() as u64;
+        let count = self.count();
+        let periods = self.seconds.saturating_mul(1000).checked_div(period_ms);
+        let by_time = periods.unwrap_or(count).saturating_mul(producers);
+        let lingered = by_time.saturating_add(count / 25).min(count);
+        let bundles = self.bundle.map_or(lingered, |size| count / size);
+        count
+            .saturating_mul(EVENT_BYTES.saturating_add(self.payload as u64))
             .saturating_add(bundles.saturating_mul(signature_bytes))
-            .saturating_mul(self.seconds)
     }
 }
+
+/// An event with its arrival, and whether it is critical.
+type Arrival = (Duration, UnsignedEvent, bool);
 
 /// Bundles the events of one producer. A bundle of a fixed size waits for all its events, also
 /// after a critical one.
 fn bundle(
     producer: &mut Producer,
-    mut arrivals: impl Iterator<Item = (Duration, Event)>,
+    arrivals: impl Iterator<Item = (Duration, Event)>,
     fixed: Option<u64>,
     linger: LingerMs,
 ) -> Result<Vec<ScheduledBundle>, Failure> {
     let size = BundleSize::MAX.at_most(fixed, None);
     let kid = producer.keys.key_list().kid();
-    let mut waiting: Vec<(Duration, UnsignedEvent)> = Vec::new();
-    let mut bundles: Vec<ScheduledBundle> = Vec::new();
+    let mut arrivals = arrivals.fuse();
+    let mut pace = Pace::new(linger);
+    let mut waiting: Vec<Arrival> = Vec::new();
+    let mut bundles = Vec::new();
 
     loop {
-        for (at, event) in arrivals
-            .by_ref()
-            .take(BUNDLE_EVENTS_MAX + 1 - waiting.len())
+        while waiting.len() < BUNDLE_EVENTS_MAX
+            && let Some((at, event)) = arrivals.next()
         {
+            let is_critical = BundlePosition::is_critical(event.severity_id);
             let seq = producer.seq;
             let event = UnsignedEvent::new(producer.complete(event), kid, BENCH_STREAM, seq);
             let event = event.map_err(|refusal| {
                 Failure::failed_check("--payload gives an invalid event", refusal)
             })?;
-            let position = if fixed.is_some() {
-                BundlePosition::Any
-            } else {
-                event.position
-            };
-            waiting.push((at, UnsignedEvent { position, ..event }));
+            waiting.push((at, event, is_critical));
         }
-        let Some(&(first_at, _)) = waiting.first() else {
-            return Ok(bundles);
-        };
-        let until = bundles
-            .last()
-            .map_or(first_at, |last| first_at.max(last.at + linger.period()));
-        let due = if fixed.is_some() {
-            waiting.len()
-        } else {
-            waiting.partition_point(|(at, _)| *at <= until)
-        };
-        let count = size.first_bundle(waiting.iter().take(due).map(|(_, event)| event));
-        let (events_at, events): (Vec<_>, Vec<_>) = waiting.drain(..count).unzip();
 
-        let is_critical = events
-            .last()
-            .is_some_and(|last| last.position == BundlePosition::Last);
-        let at = match waiting.first() {
-            _ if fixed.is_some() || is_critical => events_at.last().copied().unwrap_or(until),
-            // The next event does not fit, and its arrival closes the bundle.
-            Some((next_at, _)) if count < due => *next_at,
-            _ => until,
+        let fitting = size.first_bundle(waiting.iter().map(|(_, event, _)| event));
+        let (at, count) = match (fixed, waiting.get(..fitting)) {
+            (_, None | Some([])) => return Ok(bundles),
+            (Some(_), Some([.., (last_at, ..)])) => (*last_at, fitting),
+            (None, Some(fitting)) => pace.send(fitting, waiting.get(fitting.len())),
         };
-        let bytes = producer.seal(events.into_iter().map(|event| event.bytes).collect())?;
+        let (events_at, events): (Vec<_>, Vec<_>) = waiting
+            .drain(..count)
+            .map(|(at, event, _)| (at, event.bytes))
+            .unzip();
         bundles.push(ScheduledBundle {
             at,
             events_at,
-            bytes,
+            bytes: producer.seal(events)?,
         });
+    }
+}
+
+/// The rule by which real producers linger, on the clock of a schedule.
+struct Pace {
+    linger: Linger,
+    start: Instant,
+}
+
+impl Pace {
+    fn new(setting: LingerMs) -> Self {
+        Self {
+            linger: Linger::new(setting),
+            start: Instant::now(),
+        }
+    }
+
+    /// Returns when the next bundle leaves, and how many of the `fitting` events it has. The arrival
+    /// of the event that follows them would close the bundle.
+    fn send(&mut self, fitting: &[Arrival], following: Option<&Arrival>) -> (Duration, usize) {
+        let mut held = Held::default();
+        let mut count = 0;
+        let mut due = Duration::MAX;
+        for (at, event, is_critical) in fitting {
+            if *at > due {
+                break;
+            }
+            held.add(event.bytes.len(), *is_critical);
+            count += 1;
+            let until = self.linger.until(self.start + *at, held);
+            due = until.map_or(*at, |until| until - self.start);
+        }
+
+        let at = following.map_or(due, |(at, ..)| due.min(*at));
+        self.linger.on_sent(self.start + at, count);
+        (at, count)
     }
 }
 
@@ -257,13 +290,27 @@ mod tests {
     const ARRIVALS: [(u64, u32); 7] = [(0, 1), (1, 1), (4, 1), (6, 1), (7, 5), (8, 1), (50, 1)];
 
     #[test]
-    fn idle_producer_sends_at_once_and_busy_one_lingers_until_a_critical_event() {
+    fn quiet_producer_sends_its_first_event_at_once_and_lingers_until_a_critical_one() {
         assert_eq!(bundles(&ARRIVALS, None), [(0, 1), (7, 4), (257, 2)]);
-        let many: Vec<_> = (0..20)
-            .map(|ms| (ms, 1))
-            .chain([(30, 5), (900, 1)])
+    }
+
+    #[test]
+    fn critical_events_leave_a_busy_producer_every_100_ms_among_the_others() {
+        let attack: Vec<_> = (0..500)
+            .map(|ms| (ms, if ms > 250 && ms % 10 == 5 { 5 } else { 1 }))
             .collect();
-        assert_eq!(bundles(&many, None), [(0, 1), (30, 19), (30, 1), (900, 1)]);
+        assert_eq!(
+            bundles(&attack, None),
+            [(0, 1), (250, 250), (350, 100), (450, 100), (550, 49)]
+        );
+    }
+
+    #[test]
+    fn backlog_leaves_in_full_bundles() {
+        assert_eq!(
+            bundles(&[(0, 5); 600], None),
+            [(0, 256), (0, 256), (100, 88)]
+        );
     }
 
     #[test]

@@ -12,6 +12,7 @@ use hdrhistogram::Histogram;
 const LATENCY_US_MAX: u64 = 600_000_000;
 
 /// The statistics of one connection, or the sum over all connections.
+#[derive(Clone)]
 pub struct Stats {
     /// Latency in µs from an event's scheduled time until the node applied the event.
     pub decided: Histogram<u64>,
@@ -21,6 +22,8 @@ pub struct Stats {
     pub by_code: BTreeMap<&'static str, u64>,
     /// Number of submitted events.
     pub sent: u64,
+    /// The nodes that have failed while they took these events.
+    pub failed_nodes: Vec<String>,
     /// Scheduled times of the events that are applied but not yet certified, by height.
     uncertified: BTreeMap<u64, Vec<Duration>>,
     /// Number of events with an outcome in each bundle. A later refusal of the bundle concerns only
@@ -38,6 +41,7 @@ impl Stats {
             certified: empty,
             by_code: BTreeMap::new(),
             sent: 0,
+            failed_nodes: Vec::new(),
             uncertified: BTreeMap::new(),
             outcomes_by_bundle: BTreeMap::new(),
         })

@@ -25,7 +25,8 @@ const FILL_NOTED_MS: u64 = 250;
 pub(crate) struct Arguments {
     /// Key files of registered producers, or their directories.
     ///
-    /// The default is the cluster's directory `producers`.
+    /// The default is the cluster's directory `producers`. To include the cost of bans, use keys in
+    /// the group `anomalies`, as `detector` of `cybermesh dev` is.
     #[arg(long, num_args = 1..)]
     keys: Vec<PathBuf>,
     /// Maximum number of producers that send.
@@ -35,11 +36,11 @@ pub(crate) struct Arguments {
     load: Load,
     /// Search for the highest rate at which the cluster applies all events, and certifies 99 %
     /// within a second.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "backlog")]
     highest: bool,
     /// Send plain JSON to this topic of a gateway, instead of signed bundles.
     ///
-    /// The gateway must map the fields as that of compose does, which reads `ai.anomalies.json`.
+    /// The gateway must be running, and map the fields as that of compose does, which reads `ai.anomalies.json`.
     #[arg(long, value_name = "TOPIC", conflicts_with_all = ["keys", "bundle"])]
     json_topic: Option<String>,
     #[command(flatten)]
@@ -75,14 +76,33 @@ pub(crate) fn run(arguments: Arguments, _format: Format) -> Result<Answer, Failu
             "at {} events/s, the latency includes up to {fill_ms} ms in which a bundle fills",
             load.rate
         );
-        Ok(answer(&rounds, searches).optional("note", (fill_ms >= FILL_NOTED_MS).then_some(note)))
+        let is_noted = fill_ms >= FILL_NOTED_MS && load.backlog.is_none();
+        Ok(answer(&rounds, searches)
+            .optional("note", is_noted.then_some(note))
+            .optional("without", unused_nodes(bench)))
     })
 }
 
+/// Names the nodes that were down or behind at the start, or have failed since.
+fn unused_nodes(bench: &Bench) -> Option<String> {
+    let names = bench.cluster.nodes().iter().map(|node| node.name.as_str());
+    let unused: Vec<_> = names
+        .filter(|name| bench.clients.iter().all(|client| client.name() != *name))
+        .collect();
+    (!unused.is_empty()).then(|| unused.join(", "))
+}
+
 async fn connect(arguments: &Arguments) -> Result<Bench, Failure> {
-    let cluster = arguments.nodes.find()?;
     let json_topic = arguments.json_topic.clone();
     let uses_kafka = arguments.brokers.are_named() || json_topic.is_some();
+    if arguments.load.backlog.is_some() && !uses_kafka {
+        return Err(Failure::usage(
+            "--backlog needs Kafka, because a node refuses what it has no room for",
+            "add --broker or --json-topic",
+        ));
+    }
+
+    let cluster = arguments.nodes.find()?;
     let broker = if uses_kafka {
         Some(arguments.brokers.find(&cluster)?)
     } else {
@@ -96,7 +116,7 @@ async fn connect(arguments: &Arguments) -> Result<Bench, Failure> {
         open_producers(arguments, &cluster).await?
     };
     Ok(Bench {
-        nodes: cluster.nodes().to_vec(),
+        cluster,
         clients,
         broker,
         json_topic,
@@ -199,6 +219,13 @@ fn show_round(round: &BenchRound) {
 /// Says why a round was not sustained.
 fn shortfall(stats: &Stats) -> String {
     let sent = stats.sent;
+    if !stats.failed_nodes.is_empty() {
+        return format!(
+            "{} failed, so only {} of {sent} events were certified; the next round uses the other nodes",
+            stats.failed_nodes.join(" and "),
+            stats.certified.len()
+        );
+    }
     if stats.answered() == 0 {
         return "no event got an outcome; check the nodes, and the bridge or gateway that reads the topic"
             .into();
@@ -228,10 +255,14 @@ fn answer(rounds: &[BenchRound], searched: bool) -> Answer {
         .max_by_key(|round| round.load.rate);
     let headline = match (best, searched) {
         (Some(best), true) => format!("highest sustained rate: {} events/s", best.load.rate),
-        (Some(best), false) => format!(
-            "{} events/s sustained for {} s",
-            best.load.rate, best.load.seconds
-        ),
+        (Some(best), false) => match best.load.backlog {
+            Some(events) => format!("{} events/s from a backlog of {events}", best.rate()),
+            None => format!(
+                "{} events/s sustained for {} s",
+                best.rate(),
+                best.load.seconds
+            ),
+        },
         (None, _) => rounds
             .last()
             .map(|round| shortfall(&round.stats))
@@ -251,12 +282,15 @@ fn answer(rounds: &[BenchRound], searched: bool) -> Answer {
         "certified p99",
         "certified p99.9",
         "events/block",
+        "blocks/s",
         "µs/event and node",
         "own µs/event",
         "of ceiling",
     ];
 
-    let has_outcomes = rounds.iter().any(|round| round.stats.answered() > 0);
+    let is_informative =
+        |round: &BenchRound| round.stats.answered() > 0 && round.stats.failed_nodes.is_empty();
+    let has_outcomes = rounds.iter().any(is_informative);
     let next = "`cybermesh bench --highest` finds the highest rate";
     let mut answer =
         Answer::new(headline).optional("next", (has_outcomes && !searched).then_some(next));
@@ -273,11 +307,7 @@ fn answer(rounds: &[BenchRound], searched: bool) -> Answer {
             .iter()
             .filter(|(code, _)| **code != "event.applied");
         others.extend(codes.map(|(code, count)| {
-            vec![
-                round.load.rate.to_string(),
-                (*code).into(),
-                count.to_string(),
-            ]
+            vec![round.rate().to_string(), (*code).into(), count.to_string()]
         }));
     }
     let answer = answer.table("other outcomes", &["events/s", "code", "events"], others);
@@ -323,6 +353,7 @@ fn costs(answer: Answer, round: &BenchRound) -> Answer {
         *threads.entry(name).or_default() += us / nodes.len() as u64;
     }
     answer
+        .field("blocks/s", format!("{:.1}", round.blocks_per_second()))
         .field_as("ceiling by signatures alone", text, ceiling)
         .table(
             "processes",
@@ -353,7 +384,7 @@ fn line(round: &BenchRound) -> Vec<String> {
     let without_outcome = stats.sent.saturating_sub(answered);
 
     let counts = [
-        round.load.rate,
+        round.rate(),
         stats.sent,
         applied,
         not_applied,
@@ -365,6 +396,7 @@ fn line(round: &BenchRound) -> Vec<String> {
 
     let events_per_block = answered / round.blocks.max(1);
     cells.push(events_per_block.to_string());
+    cells.push(format!("{:.1}", round.blocks_per_second()));
 
     // The CPU time is given per applied event: first the mean of the nodes, then this process.
     let nodes_us: u64 = round.nodes.iter().map(|(_, used)| used.us).sum();
@@ -377,7 +409,7 @@ fn line(round: &BenchRound) -> Vec<String> {
     // Only a rate that the cluster has sustained is compared with the ceiling.
     cells.push(match round.ceiling() {
         Some(ceiling @ 1..) if round.is_sustained() => {
-            format!("{} %", round.load.rate * 100 / ceiling)
+            format!("{} %", round.rate() * 100 / ceiling)
         }
         _ => "–".into(),
     });

@@ -88,8 +88,9 @@ struct Sign {
     /// Only this option needs a node, which proves the reader's keys.
     #[arg(long, value_name = "READER")]
     encrypt_for: Option<String>,
-    /// Write at most one bundle in this many milliseconds, unless it is full or critical.
+    /// Write at most one bundle in this many milliseconds, unless it is full.
     ///
+    /// A critical event waits at most 100 ms.
     /// The first line after a pause leaves at once, and so do the last lines of the input. Pass 0
     /// if your application waits for the bundle of each line. A signal ends the command without the
     /// lines that linger.

@@ -311,7 +311,7 @@ impl LingeringLines {
             };
         }
 
-        self.linger.on_sent(Instant::now());
+        self.linger.on_sent(Instant::now(), lines.len());
         Ok(lines)
     }
 }

@@ -81,8 +81,8 @@ pub(super) struct SourceArgs {
         hide_short_help = true
     )]
     pseudonyms: bool,
-    /// Send at most one bundle of a log in this many milliseconds, unless it is full or critical.
-    /// The default is 250.
+    /// Send at most one bundle of a log in this many milliseconds, unless it is full. A critical
+    /// event waits at most 100 ms. The default is 250.
     #[arg(long, value_name = "MS", group = "presets", hide_short_help = true)]
     linger_ms: Option<LingerMs>,
 }

@@ -2,9 +2,10 @@
 
 use std::fs;
 
-use cybermesh_harness::Dev;
+use cybermesh_harness::{Dev, Signal};
 use cybermesh_kafka::source::Record;
 use cybermesh_kafka::{Connection, Sender, scan};
+use rustix::process::{Pid, kill_process};
 use serde_json::json;
 
 #[test]
@@ -68,6 +69,37 @@ fn bench_through_the_broker_finds_the_record_of_every_signed_or_json_event() {
         .run()
         .json();
     assert_eq!(answer["rounds"][0]["applied"], "30", "{answer}");
+
+    let output = dev
+        .cli("bench --json-topic ai.anomalies.json --backlog 600")
+        .as_json()
+        .ok();
+    let round = &output.json()["rounds"][0];
+    let figure = |name: &str| round[name].as_str().unwrap().parse::<f64>().unwrap();
+    assert_eq!(round["applied"], "600");
+    assert!(figure("blocks_per_s") > 0.0, "{round}");
+    // The slowest of 600 events is the last one of the backlog.
+    let events = figure("events_per_s") * figure("certified_p99.9") / 1000.0;
+    assert!((540.0..=601.0).contains(&events), "{round}");
+}
+
+#[test]
+fn round_ends_with_its_results_although_a_node_dies() {
+    let dev = Dev::start_with("--bus none");
+    let mut bench = dev.cli("bench --rate 8 --seconds 20").spawn();
+    dev.cli("event list")
+        .until_json(|list| list.to_string().contains("Anomaly.Load.v1"));
+    let pid = dev.endpoints.nodes[0].pid.unwrap();
+    kill_process(Pid::from_raw(pid.cast_signed()).unwrap(), Signal::KILL).unwrap();
+
+    assert_eq!(bench.wait().code(), Some(3), "{}", bench.log());
+    let log = bench.log();
+    assert!(log.contains("node-1 failed, so only "), "{log}");
+    let without = log.lines().find(|line| line.contains("without"));
+    assert!(
+        without.is_some_and(|line| line.ends_with(" node-1")),
+        "{log}"
+    );
 }
 
 #[test]
@@ -89,6 +121,8 @@ fn search_shows_each_round_and_names_the_refusal_that_fails_it() {
         "--seconds 0",
         "--producers 0",
         "--payload 99999999",
+        "--backlog 10",
+        "--backlog 10 --highest --json-topic t",
     ] {
         dev.cli(format!("bench {argument}")).run().exits(2);
     }

@@ -169,7 +169,7 @@ fn posted_records_become_events_and_no_number_is_used_twice() {
     gateway.apply();
     assert_eq!(
         next_seq(&dev),
-        43 + 512 + 2,
+        43 + 4096 + 2,
         "a lost counter skips one window"
     );
 

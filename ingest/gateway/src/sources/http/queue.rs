@@ -13,6 +13,7 @@ use std::sync::Arc;
 use cybermesh_kafka::source::Record;
 use cybermesh_producer::submitter::{StreamState, SubmitResult, Submitter};
 use cybermesh_producer::{BundlePosition, Counter, Pipeline, UnsignedEvent, unused_seq};
+use cybermesh_proto::event::SMALL_BUNDLE_EVENTS_MAX;
 use cybermesh_proto::{Code, Kid, Refusal};
 use cybermesh_service::Failure;
 use cybermesh_service::process::blocking;
@@ -177,7 +178,7 @@ impl Backlog {
             let is_urgent = self
                 .mapped
                 .iter()
-                .any(|mapped| BundlePosition::of(&mapped.fields.event) == BundlePosition::Last);
+                .any(|mapped| BundlePosition::is_critical(mapped.fields.event.severity_id));
             let is_closed = is_urgent || self.current.is_some() || self.mapped.len() >= room;
             let Some(until) = pipeline.gathers_until().filter(|_| !is_closed) else {
                 return Ok(self);
@@ -219,6 +220,7 @@ impl Backlog {
                 }
             }
         }
+        keep_critical_lane(&mut events, &batch);
         (events, batch)
     }
 
@@ -245,6 +247,21 @@ impl Backlog {
                 }
             }
             Err(refusal) => report.send_modify(|report| report.add_refused(record, &refusal)),
+        }
+    }
+}
+
+/// Gives the critical events of small requests their own bundles, if other requests have made the
+/// batch too large for the critical lane. A large request waits for all its events anyway.
+fn keep_critical_lane(events: &mut [UnsignedEvent], batch: &[Unnumbered]) {
+    if events.len() <= SMALL_BUNDLE_EVENTS_MAX {
+        return;
+    }
+    for (event, mapped) in events.iter_mut().zip(batch) {
+        if BundlePosition::is_critical(mapped.fields.event.severity_id)
+            && mapped.report.borrow().records <= SMALL_BUNDLE_EVENTS_MAX
+        {
+            event.position = BundlePosition::Alone;
         }
     }
 }
@@ -358,6 +375,46 @@ mod tests {
     use tokio::sync::Semaphore;
 
     use super::*;
+
+    /// Returns how many events travel alone, in a batch of so many critical events
+    /// from requests of this size.
+    fn alone(events: u64, request_size: usize) -> usize {
+        let text = "network = 'n'\ntenant = 't'\n[[source]]\nfile = 'log'\nnumber = 1\n[source.event]
+            type = 'A.B.v1'\nentity_kind = 'host'\nconfidence_bp = 1\nseverity_id = 5\nentity_value = 'a'";
+        let source = crate::Settings::parse(text).unwrap().direct.remove(0);
+        let record = Record {
+            value: Some(b"{}".to_vec()),
+            time_ms: 1,
+            ..Record::default()
+        };
+        let fields = source.mapping.events(&record).unwrap().remove(0);
+        let memory = Arc::new(Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap());
+        let report = watch::Sender::new(Report {
+            records: request_size,
+            ..Report::default()
+        });
+
+        let (mut numbered, mut batch) = (Vec::new(), Vec::new());
+        for seq in 1..=events {
+            let kid = Kid(cybermesh_proto::Digest::ZERO);
+            let event = BatchKeys::default().number(fields.clone(), kid, 64, seq, |_| Ok(()));
+            numbered.push(event.unwrap());
+            batch.push(Unnumbered {
+                fields: fields.clone(),
+                record: 0,
+                report: report.clone(),
+                _memory: Arc::clone(&memory),
+            });
+        }
+        keep_critical_lane(&mut numbered, &batch);
+        numbered.retain(|event| event.position == BundlePosition::Alone);
+        numbered.len()
+    }
+
+    #[test]
+    fn critical_event_travels_alone_only_if_other_requests_would_cost_it_its_lane() {
+        assert_eq!([alone(15, 1), alone(16, 1), alone(16, 16)], [0, 16, 0]);
+    }
 
     #[test]
     fn request_keeps_its_memory_until_its_events_are_gone() {

@@ -4,6 +4,7 @@
 //! Only the polling thread commits, and it stops all partitions at each rebalance. The broker would
 //! otherwise accept a late commit for a partition that has moved.
 
+mod gathering;
 mod letters;
 mod numbers;
 mod partition;
@@ -21,6 +22,7 @@ use cybermesh_service::process::block_on;
 use cybermesh_service::time::now_ms;
 use futures::FutureExt as _;
 
+use self::gathering::Gathering;
 use self::letters::LetterTopic;
 use self::partition::{Assignment, Mailbox, follow};
 use crate::cursor::Location;
@@ -33,10 +35,15 @@ use crate::{STREAMS_MAX, Settings, Source};
 const POLL_WAIT: Duration = Duration::from_millis(10);
 /// One poll ends at 2 MiB, and so does the queue of a partition. A larger backlog waits in Kafka.
 const QUEUE_BYTES: usize = 2 * 1024 * 1024;
+/// The queues of many partitions divide 16 MiB among them.
+const ALL_QUEUES_BYTES: usize = 16 * 1024 * 1024;
 /// A stopping member waits 5 s for its events, which is half of the time that Docker allows.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An idle member checks its offsets once a second.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Records are handed on only within 250 ms of a check, which is too short to replace a topic and
+/// fill it beyond the old offset.
+const RECORDS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A member without a partition of a topic asks every 30 s whether the topic exists. The question
 /// blocks the member.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
@@ -87,8 +94,9 @@ pub struct Member<'a> {
     settings: &'a Settings,
     open: OpenStream<'a>,
     partitions: BTreeMap<TopicPartition, Partition>,
-    /// The partitions that the client fetches.
+    /// The partitions that the client is assigned to.
     fetched: Vec<TopicPartition>,
+    gathering: Gathering,
     checked_at: Instant,
     probed_at: Instant,
     probe_pause: Duration,
@@ -142,6 +150,7 @@ impl<'a> Member<'a> {
             open: Box::new(open),
             partitions: BTreeMap::new(),
             fetched: Vec::new(),
+            gathering: Gathering::new(Instant::now()),
             checked_at: Instant::now(),
             probed_at: Instant::now(),
             probe_pause: FIRST_PROBE,
@@ -168,6 +177,12 @@ impl<'a> Member<'a> {
 
     /// Hands new records to the partitions, and makes their commits. An error consumes the member.
     pub fn poll(mut self) -> Result<Self, GatewayError> {
+        // A partition that waits for its turn must not also wait for the others to gather.
+        if let Some(pause) = self.gathering.pause(Instant::now())
+            && !self.guard.has_resting()
+        {
+            std::thread::park_timeout(pause);
+        }
         let records = self.read()?;
         let mut commits = BTreeMap::new();
         for (tp, partition) in &mut self.partitions {
@@ -183,8 +198,12 @@ impl<'a> Member<'a> {
                     .map(|commit| (tp.clone(), commit)),
             );
         }
-        if !records.is_empty() || !commits.is_empty() || self.checked_at.elapsed() >= CHECK_INTERVAL
-        {
+        let interval = if records.is_empty() {
+            CHECK_INTERVAL
+        } else {
+            RECORDS_CHECK_INTERVAL
+        };
+        if !commits.is_empty() || self.checked_at.elapsed() >= interval {
             self.check_offsets()?;
             self.note_progress();
         }
@@ -235,7 +254,7 @@ impl<'a> Member<'a> {
                 is_sending |= mail.is_sending;
             }
             if !is_sending {
-                return Ok(());
+                return self.part();
             }
             self = self.poll()?;
         }
@@ -245,11 +264,25 @@ impl<'a> Member<'a> {
         Ok(())
     }
 
+    /// Tells the next owners that no number is in doubt. No thread may send any more.
+    fn part(mut self) -> Result<(), GatewayError> {
+        self.check_offsets()?;
+        let mut commits = BTreeMap::new();
+        for (tp, partition) in &self.partitions {
+            if let Some(commit) = partition.mailbox.lock().parting.take() {
+                commits.insert(tp.clone(), commit);
+            }
+        }
+        // A refused commit does no harm, so one request is enough.
+        Ok(self.group.commit(&commits)?)
+    }
+
     /// Returns the records that have arrived. A rebalance discards them, because their partitions
     /// may have moved.
     fn read(&mut self) -> Result<Vec<(TopicPartition, WindowItem)>, GatewayError> {
         let mut records = Vec::new();
         let mut bytes = 0_usize;
+        let mut sizes = BTreeMap::<TopicPartition, usize>::new();
         while bytes < QUEUE_BYTES {
             let guarded = self.guard.poll(
                 &self.group,
@@ -293,10 +326,29 @@ impl<'a> Member<'a> {
                 }
                 Guarded::Polled(Polled::Empty) => break,
             };
-            bytes = bytes.saturating_add(item.record.memory_size());
+            let size = item.record.memory_size();
+            bytes = bytes.saturating_add(size);
+            let own = sizes.entry(tp.clone()).or_default();
+            *own = own.saturating_add(size);
+            if self.is_full(&tp, *own) {
+                self.guard.pause(&self.group, &tp, true)?;
+            }
             records.push((tp, item));
         }
+
+        let largest = sizes.into_values().max().unwrap_or(0);
+        self.gathering
+            .on_read(Instant::now(), records.len(), largest);
         Ok(records)
+    }
+
+    /// Returns whether a partition's queue is full with so many more bytes.
+    fn is_full(&self, tp: &TopicPartition, more: usize) -> bool {
+        let share = ALL_QUEUES_BYTES.checked_div(self.partitions.len());
+        let bytes_max = share.unwrap_or(0).min(QUEUE_BYTES);
+        self.partitions.get(tp).is_some_and(|partition| {
+            partition.mailbox.lock().bytes.saturating_add(more) >= bytes_max
+        })
     }
 
     fn note_skip(&self, tp: &TopicPartition, offset: u64, cause: &str) {
@@ -314,15 +366,18 @@ impl<'a> Member<'a> {
     fn fetch_partitions_with_room(&mut self) -> Result<(), KafkaError> {
         let mut offsets = BTreeMap::new();
         for (tp, partition) in &self.partitions {
-            if let Some(offset) = partition.next_offset
-                && partition.mailbox.lock().bytes < QUEUE_BYTES
-            {
+            if let Some(offset) = partition.next_offset {
                 offsets.insert(tp.clone(), offset);
             }
         }
+        // A new assignment drops the prefetched records of all partitions, so a full one only pauses.
         if offsets.keys().ne(&self.fetched) {
             self.guard.read_from(&self.group, &offsets)?;
             self.fetched = offsets.into_keys().collect();
+        }
+        for tp in &self.fetched {
+            let is_full = self.is_full(tp, 0);
+            self.guard.pause(&self.group, tp, is_full)?;
         }
         Ok(())
     }

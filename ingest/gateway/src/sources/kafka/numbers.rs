@@ -4,6 +4,9 @@
 //! The numbers follow from the committed offset and its checkpoint, and an owner uses at most one
 //! window beyond them. An owner that cannot repeat this numbering first commits a checkpoint beyond
 //! that window. The broker refuses the commit of a former owner, which therefore never renumbers.
+//!
+//! Skipped numbers show as a gap in the audit log. An owner that leaves with all its events finished
+//! therefore commits that no later number is in use, and its successor skips none.
 
 use std::ops::RangeInclusive;
 
@@ -23,7 +26,8 @@ const WINDOW: u64 = WINDOW_EVENTS_MAX as u64;
 pub(super) struct Numbering {
     /// The offset of the first unfinished record.
     pub(super) offset: u64,
-    /// The origin is `MAPPING/CONDITIONS`, or only `MAPPING` while no event was sent under it.
+    /// The origin is `MAPPING/CONDITIONS`, or only `MAPPING` while no owner has used a number from
+    /// the checkpoint's on.
     pub(super) checkpoint: StreamCheckpoint,
     /// The fingerprint of the mapping.
     mapping: String,
@@ -45,7 +49,7 @@ impl Numbering {
         }
 
         let offset = within(log, committed.offset);
-        if offset == committed.offset && checkpoint.origin == *origin {
+        if !checkpoint.origin.mapping.contains('/') {
             return Some(Self::unused(offset, origin, checkpoint.next_seq));
         }
         let skipped = Self::unused(offset, origin, checkpoint.next_seq.saturating_add(WINDOW));
@@ -96,6 +100,19 @@ impl Numbering {
             offset: self.offset,
             metadata: self.checkpoint.to_string(),
         }
+    }
+
+    /// Returns the last commit of an owner that has no batch in flight and will send no other, unless
+    /// later numbers may be in use.
+    pub(super) fn parting(&self, has_lost_numbers: bool) -> Option<Committed> {
+        if has_lost_numbers || self.checkpoint.next_seq < self.untouched_seq {
+            return None;
+        }
+        let origin = StreamOrigin {
+            producer: self.checkpoint.origin.producer,
+            mapping: self.mapping.clone(),
+        };
+        Some(Self::unused(self.offset, &origin, self.checkpoint.next_seq).committed())
     }
 
     /// Returns the window in which the owner begins.

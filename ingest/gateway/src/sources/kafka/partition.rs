@@ -29,6 +29,8 @@ pub(super) struct Mail {
     pub(super) is_leaving: bool,
     /// Events may be in flight.
     pub(super) is_sending: bool,
+    /// The commit with which the member leaves, while no event is in flight.
+    pub(super) parting: Option<Committed>,
     /// The arrival of the first unfinished record.
     pub(super) oldest_ms: Option<u64>,
 }
@@ -113,7 +115,7 @@ pub(super) async fn follow(
     loop {
         feed.mailbox.arrived.notified().await;
         delivery.drain(&mut feed, &mut window).await?;
-        feed.mailbox.lock().is_sending = false;
+        feed.note_not_sending(&window);
         feed.mailbox.lock().oldest_ms = None;
     }
 }
@@ -128,8 +130,22 @@ struct KafkaFeed {
 impl KafkaFeed {
     fn may_send(&self, window: &Window) -> bool {
         let mut mail = self.mailbox.lock();
-        mail.is_sending = !mail.is_leaving || window.has_batches();
-        !mail.is_leaving
+        if !mail.is_leaving {
+            mail.is_sending = true;
+            mail.parting = None;
+            return true;
+        }
+        drop(mail);
+        if !window.has_batches() {
+            self.note_not_sending(window);
+        }
+        false
+    }
+
+    fn note_not_sending(&self, window: &Window) {
+        let mut mail = self.mailbox.lock();
+        mail.is_sending = false;
+        mail.parting = self.numbering.parting(window.has_lost_numbers);
     }
 
     /// Returns only if the broker has stored the commit. Otherwise the member stops this thread.
@@ -190,6 +206,10 @@ impl Feed for KafkaFeed {
     async fn finish(&mut self, cursor: &Cursor, finished: &Finished) -> Result<(), Failure> {
         self.numbering.offset = cursor.after.1;
         self.numbering.checkpoint.next_seq = finished.next_seq;
+        // Records without events finish while the partition sends nothing.
+        if let Some(parting) = &mut self.mailbox.lock().parting {
+            parting.offset = self.numbering.offset;
+        }
         self.commit().await;
         Ok(())
     }

@@ -18,8 +18,8 @@ use crate::cursor::Location;
 
 /// An entry has at most 128 KiB, twice an event, so a full queue takes at most 64 MiB.
 const ENTRY_BYTES_MAX: u64 = 128 * 1024;
-/// The queue from `journalctl` and one read each have at most 512 entries, enough to fill the
-/// window.
+/// The queue from `journalctl` and one read each have at most 512 entries, enough for two
+/// batches.
 const ENTRIES_MAX: usize = 512;
 
 /// The progress in the journal.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use cybermesh_kafka::source::Record;
-use cybermesh_producer::WINDOW_EVENTS_MAX;
+use cybermesh_producer::WINDOW_EVENTS_MIN;
 use redis::{ParsingError, Value};
 
 use crate::cursor::Location;
@@ -74,7 +74,7 @@ pub(super) fn next_count(count: usize, entries: &[Entry]) -> usize {
     count
         .saturating_mul(4)
         .min(fitting)
-        .clamp(1, WINDOW_EVENTS_MAX)
+        .clamp(1, WINDOW_EVENTS_MIN)
 }
 
 pub(super) fn parse_id(text: &str) -> Result<Location, ParsingError> {

@@ -32,8 +32,8 @@ use crate::window::{Finished, Window, WindowItem};
 
 /// A busy consumer takes new entries for 5 s, and then looks for dead consumers.
 const TURN: Duration = Duration::from_secs(5);
-/// While events linger, the source reads every 4 ms, so that a critical event waits no longer than
-/// that.
+/// While events linger or are in flight, the source reads every 4 ms, so that a critical event
+/// waits no longer than that.
 const LINGER_POLL: Duration = Duration::from_millis(4);
 /// The source waits 5 s for a new entry, and then reads its key again.
 const BLOCK_MS: u32 = 5000;

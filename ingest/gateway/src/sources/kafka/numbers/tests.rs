@@ -34,6 +34,8 @@ enum Step {
         records: usize,
         sent: usize,
     },
+    /// A gateway starts, finishes one batch of this many events, and leaves.
+    RunAndLeave(usize),
     /// The configuration switches to the other mapping.
     Change,
     /// The `reject` clauses change while no gateway runs.
@@ -95,6 +97,8 @@ struct Model {
     sources: [Source; 2],
     rules: [RejectClauses; 2],
     committed: Option<Committed>,
+    /// The commit with which the last gateway would leave after its last finished batch.
+    parting: Option<Committed>,
     /// All events ever sent, by sequence number.
     sent: BTreeMap<u64, BTreeSet<Vec<u8>>>,
 }
@@ -119,6 +123,7 @@ impl Model {
             sources,
             rules: [RejectClauses::default(), reject_clauses()],
             committed: None,
+            parting: None,
             sent: BTreeMap::new(),
         }
     }
@@ -136,6 +141,7 @@ impl Model {
             None => Numbering::begin(None, &log, &origin, StartAt::Oldest, highest_seq),
         };
         self.committed = Some(numbering.committed());
+        self.parting = None;
         let mut window = numbering.window(0);
         let unread = self
             .records
@@ -184,6 +190,7 @@ impl Model {
             numbering.offset = window.cursor.after.1;
             numbering.checkpoint.next_seq = finished.next_seq;
             self.committed = Some(numbering.committed());
+            self.parting = numbering.parting(false);
         }
     }
 
@@ -199,6 +206,10 @@ impl Model {
                 records,
                 sent,
             } => self.run(batches, records, sent, true),
+            Step::RunAndLeave(records) => {
+                self.run(1, records, usize::MAX, false);
+                self.committed = self.parting.take().or(self.committed.take());
+            }
             Step::ChangePolicy => self.rules.reverse(),
             Step::Change => self.sources.reverse(),
             Step::Expire(more) => {
@@ -253,7 +264,7 @@ fn begin_applies_only_to_a_stream_that_the_chain_has_never_seen() {
     });
     assert_eq!(
         starts.map(|start| (start.offset, start.checkpoint.next_seq)),
-        [(9, 1), (3, 563)]
+        [(9, 1), (3, 4147)]
     );
 }
 
@@ -270,11 +281,11 @@ fn owner_leaves_its_window_only_through_a_checkpoint_beyond_it() {
         metadata,
     };
     for (mapping, fingerprint, highest_seq, has_lost_numbers, expected) in [
-        ("m", "a", 521, false, None),
-        ("other", "a", 9, false, Some(522)),
-        ("m", "b", 9, false, Some(522)),
-        ("m", "a", 10, true, Some(522)),
-        ("m", "a", 522, false, Some(1035)),
+        ("m", "a", 4105, false, None),
+        ("other", "a", 9, false, Some(4106)),
+        ("m", "b", 9, false, Some(4106)),
+        ("m", "a", 10, true, Some(4106)),
+        ("m", "a", 4106, false, Some(8203)),
     ] {
         let numbering = Numbering::resume(&committed, &(0..=9), &origin(mapping)).unwrap();
         let conditions = Conditions {
@@ -285,6 +296,23 @@ fn owner_leaves_its_window_only_through_a_checkpoint_beyond_it() {
         let next = numbering.next_checkpoint(&conditions, has_lost_numbers);
         assert_eq!(next.map(|checkpoint| checkpoint.next_seq), expected);
     }
+}
+
+#[test]
+fn orderly_restarts_leave_no_gap_whatever_changes_between_them() {
+    let mut model = Model::new();
+    for change in [
+        Step::Change,
+        Step::ChangePolicy,
+        Step::Expire(20),
+        Step::Change,
+    ] {
+        model.step(Step::RunAndLeave(30));
+        model.step(change);
+    }
+    model.step(Step::RunAndLeave(30));
+    assert!(model.sent.len() > 100);
+    assert!(model.sent.keys().copied().eq(1..=model.sent.len() as u64));
 }
 
 #[test]
@@ -343,7 +371,7 @@ proptest! {
     #[test]
     fn mapping_changes_and_lost_offsets_never_reuse_a_sequence_number(
         steps in prop::collection::vec(
-            prop_oneof![4 => run(), 1 => Just(Step::Change), 1 => (0..90_u64).prop_map(Step::Expire), 1 => Just(Step::LoseOffsets)],
+            prop_oneof![4 => run(), 2 => (1..40_usize).prop_map(Step::RunAndLeave), 1 => Just(Step::Change), 1 => (0..90_u64).prop_map(Step::Expire), 1 => Just(Step::LoseOffsets)],
             1..20,
         )
     ) {
@@ -364,6 +392,7 @@ proptest! {
             prop_oneof![
                 2 => run(),
                 1 => Just(Step::ChangePolicy),
+                1 => (1..40_usize).prop_map(Step::RunAndLeave),
                 2 => (1..40_usize, 0..40_usize).prop_map(|(records, sent)| Step::RunIntoNewPolicy { batches: 2, records, sent }),
             ],
             1..12,
