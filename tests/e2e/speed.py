@@ -1,10 +1,10 @@
 """Measures latency, CPU time and the highest rates of four replicas on this machine.
 
-    python speed.py [--runs 1] [--seconds 60] [--stored 1000000] [--bus none|kafka] BINARY [BINARY ...]
+    python speed.py [--runs 1] [--seconds 60] [--stored 1000000] [--bus none|kafka] [--round-trip MS] BINARY [BINARY ...]
 
 Each run starts a new cluster without Kafka for each binary, and stores the subjects with `cybermesh bench`. The measured
 events have hybrid signatures, come from four producers of one tenant, and follow Zipf's law over these subjects. The built-in
-policies are on, and the nodes prune. The binaries take their rounds in turn, so that a change in the machine's load affects
+policies are on and block the subjects of critical events, and the nodes prune. The binaries take their rounds in turn, so that a change in the machine's load affects
 all alike. The last binary generates all load. The table shows medians.
 `make bench ONLY=speed` runs this script, with tests/support on PYTHONPATH.
 
@@ -23,6 +23,7 @@ from itertools import zip_longest
 from pathlib import Path
 from statistics import median
 
+import slow_network
 from clusters import Nodes
 from support import Process, free_port, open_url, run
 
@@ -43,7 +44,11 @@ JSON, JSON_TOPIC, JSON_PARTITIONS = "JSON", "ai.anomalies.json", 8
 SYNCS = [f"cybermesh_engine_{store}_sync_seconds_count" for store in ("record", "payload", "state")]
 HEIGHT = "cybermesh_engine_certified_height"
 OLDEST = 'cybermesh_storage_oldest_height{window="blocks"}'
-OPTIONS = ("--policy", "all", *(f"--producer=edge-{number}" for number in range(1, 5)))
+OPTIONS = ("--policy", "all", *(f"--producer=edge-{number}:anomalies" for number in range(1, 5)))
+# A key's default quota would end a long round. This is 1 TiB.
+QUOTA = f"key_bytes_per_hour={2**40}"
+# A backlog has as many events as arrive at this rate during one round.
+BACKLOG_RATE = 2000
 COUNTING = """policy: {name: counting, version: 1, tenant: acme, rules: [
   {name: all, condition: 'event.type == "Anomaly.Load.v1"', count: 5, within: 10m, action: block, for: 10m}]}"""
 # The subjects are stored in rounds of at most 30 s, at a rate that two cores sustain.
@@ -58,6 +63,18 @@ class AnyNodes(Nodes):
     bench_options = ()
     # The binary that generates the load, if it is not the nodes' own.
     generator = None
+    # Whether the links between the nodes cross the slow network.
+    is_far_apart = False
+
+    def __init__(self, binary: str, home: Path, logs: Path, stack: ExitStack, start: bool, options: tuple):
+        super().__init__(binary, home, logs, stack, False, options)
+        if self.is_far_apart:
+            slow_network.move_validators(home, self.names)
+        if start:
+            self.restart()
+
+    def raise_quota(self) -> None:
+        self.cli("gov", "set", QUOTA, *self.administrators)
 
     def wait_until_ready(self) -> None:
         for name, node in zip(self.names, self.nodes):
@@ -95,6 +112,7 @@ class KafkaNodes(AnyNodes):
         # A node that has this setting serves only the bridge that it names.
         names_bridge = "bridge_apart" in run([binary, "bridge", "--help"])
         self.restart(*(["kafka.bridge_apart=key:bridge"] if names_bridge else []))
+        self.raise_quota()
 
         grant = ("--role", "bridge", "--tenant", "*", "--clearance", "any")
         self.cli("auth", "register", "bridge", *grant, "--out", directory / "bridge", *self.administrators)
@@ -154,16 +172,15 @@ def usage(cluster: AnyNodes) -> tuple[float, float]:
 def bench(
     cluster: AnyNodes, rate: int, seconds: int, subjects: str, bundle: int | str | None, options=()
 ) -> dict:
-    """Runs one round and returns its row, also if the cluster did not keep up. The entry `kept` tells which."""
+    """Runs one round and returns its row, also if the cluster did not keep up. The entry `kept` tells which.
+    With 0 seconds, `rate` is the size of a backlog."""
+    pace = ["--rate", rate, "--seconds", seconds] if seconds else ["--backlog", rate]
     command = [
         cluster.generator or cluster.binary,
         "bench",
         "--output",
         "json",
-        "--rate",
-        rate,
-        "--seconds",
-        seconds,
+        *pace,
         "--subjects",
         subjects,
     ]
@@ -182,11 +199,19 @@ def bench(
     )
     others = {other["code"]: other["events"] for other in result["other_outcomes"]}
     shown = (
-        f"{name} {row[name]}"
-        for name in ("applied", "certified_p50_ms", "certified_p99", "events_per_block", "us", "bytes")
+        f"{name} {row.get(name)}"
+        for name in (
+            "applied",
+            "certified_p50_ms",
+            "certified_p99",
+            "events_per_block",
+            "blocks_per_s",
+            "us",
+            "bytes",
+        )
     )
     print(
-        f"{cluster.binary}: {rate}/s, {subjects}, bundle {bundle}:",
+        f"{cluster.binary}: {row['events_per_s']}/s, {subjects}, bundle {bundle}:",
         ", ".join(shown),
         others or "",
         flush=True,
@@ -251,6 +276,16 @@ def highest(cluster: AnyNodes, figures: dict, name: str, seconds: int, subjects:
     figures[f"highest rate {name}, events/s"] = kept
     figures[f"CPU per event and replica at the highest rate {name}, µs"] = result["us"] if kept else 0.0
     figures[f"events in a block at the highest rate {name}"] = int(result["events_per_block"]) if kept else 0
+    figures[f"blocks/s at the highest rate {name}"] = float(result["blocks_per_s"]) if kept else 0.0
+
+
+def from_backlog(cluster: KafkaNodes, figures: dict, name: str, seconds: int, subjects: str, bundle):
+    """Adds the rate at which the cluster catches up."""
+    result = bench(cluster, BACKLOG_RATE * seconds, 0, subjects, bundle)
+    figures[f"rate from a backlog {name}, events/s"] = int(result["events_per_s"]) if result["kept"] else 0
+    figures[f"CPU per event and replica from a backlog {name}, µs"] = result["us"]
+    figures[f"blocks/s from a backlog {name}"] = float(result["blocks_per_s"])
+    yield
 
 
 def add_counting(cluster: AnyNodes):
@@ -300,14 +335,21 @@ def kafka_measurements(cluster: KafkaNodes, figures: dict, seconds: int, stored:
             KAFKA_BUNDLED_FROM,
         ),
         highest(cluster, figures, "of plain JSON through a gateway", seconds, zipf, JSON, KAFKA_BUNDLED_FROM),
+        from_backlog(cluster, figures, f"of bundles of {BUNDLE}", seconds, zipf, BUNDLE),
+        from_backlog(cluster, figures, "of plain JSON", seconds, zipf, JSON),
     ]
 
 
-def measure(binaries: list[str], bus: str, seconds: int, stored: int) -> list[dict[str, float]]:
+def measure(
+    binaries: list[str], bus: str, seconds: int, stored: int, round_trip_ms: int
+) -> list[dict[str, float]]:
     """Returns the figures of one run for each binary, by their row in the table."""
     figures = [{} for _ in binaries]
     AnyNodes.generator = os.path.abspath(binaries[-1])
     with ExitStack() as stack:
+        if round_trip_ms:
+            logs = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            slow_network.start(stack, logs, round_trip_ms, validators=4)
         plans = []
         for binary, own in zip(binaries, figures):
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -322,6 +364,7 @@ def measure(binaries: list[str], bus: str, seconds: int, stored: int) -> list[di
                 os.path.abspath(binary), directory / "cluster", directory, stack, False, OPTIONS
             )
             cluster.restart("storage.keep_blocks=10s")
+            cluster.raise_quota()
             fill(cluster, stored)
             plans.append(measurements(cluster, own, seconds, stored))
         for same_measurement in zip(*plans):
@@ -338,10 +381,18 @@ def main():
     parser.add_argument(
         "--bus", choices=BUSES, help="only the rounds without Kafka, or only those through it"
     )
+    parser.add_argument(
+        "--round-trip", type=int, default=0, metavar="MS", help="a delay between the validators"
+    )
     options = parser.parse_args()
+    if options.round_trip:
+        slow_network.enter_namespace()
+        AnyNodes.is_far_apart = True
     table = defaultdict(lambda: defaultdict(list))
     for bus in ([options.bus] if options.bus else BUSES) * options.runs:
-        for column, figures in enumerate(measure(options.binaries, bus, options.seconds, options.stored)):
+        for column, figures in enumerate(
+            measure(options.binaries, bus, options.seconds, options.stored, options.round_trip)
+        ):
             for row, figure in figures.items():
                 table[row][column].append(figure)
     print(
