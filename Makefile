@@ -22,7 +22,7 @@ demo: ## run a local cluster and show it at work (DEMO_EXIT=1: end after the las
 install: ## copy the demo's unoptimised binary to /usr/local/bin (PROFILE=release: the fast one; PREFIX=directory)
 	@bash scripts/install.sh
 
-up: ## start four nodes, Apache Kafka, Prometheus and Grafana in containers
+up: ## start four nodes, Apache Kafka and a protected web server in containers
 	docker compose up --wait
 	docker compose run --rm cli status --hello
 

@@ -1,10 +1,11 @@
-# Four validators with their bridges, Apache Kafka, a gateway, a forwarder, the console, Prometheus and Grafana on one machine.
+# Four validators with their bridges, Apache Kafka, a gateway, a forwarder, the console, and a web server that an agent protects.
 # docs/start/compose.md is the guide.
 #
-#   docker compose up --wait                      builds the image and creates a chain, both once, and starts everything
-#   docker compose up --wait --build              builds the image again, after the sources have changed
-#   docker compose run --rm cli status --hello    prints the addresses, the credentials and the first commands
-#   docker compose down                           stops everything; with -v, the command also removes the chain
+#   docker compose up --wait                         builds the image and creates a chain, both once, and starts everything
+#   docker compose up --wait --build                 builds the image again, after the sources have changed
+#   docker compose --profile monitoring up --wait    also starts Prometheus and Grafana
+#   docker compose run --rm cli status --hello       prints the addresses, the credentials and the first commands
+#   docker compose --profile monitoring down         stops everything; with -v, the command also removes the chain
 #
 # With the compose.env of a release saved as .env, `up` pulls the published image, and builds only if that fails.
 name: cybermesh
@@ -20,6 +21,21 @@ x-container: &container
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
+  logging: *logging
+
+x-busybox: &busybox
+  <<: *container
+  image: busybox:1.37
+  pull_policy: missing
+  user: "65532:65532"
+  init: true
+
+# A tool from Kafka's image. It runs for seconds, in which Java's optimising compiler only costs time.
+x-kafka-tool: &kafka-tool
+  image: &kafka apache/kafka:4.1.0
+  environment:
+    KAFKA_JVM_PERFORMANCE_OPTS: -XX:TieredStopAtLevel=1 -XX:+UseSerialGC
+  tmpfs: [/var/lib/kafka/data, /mnt/shared/config, /etc/kafka/secrets]
   logging: *logging
 
 x-node: &node
@@ -72,14 +88,14 @@ services:
       - gateway:/srv/cluster/gateway
       - forward:/srv/cluster/forward
       - console:/srv/cluster/console
+      - grpcurl:/srv/cluster/grpcurl
+      - agent-ticket:/srv/cluster/agent
       - grafana-password:/srv/cluster/grafana
 
   # Copies the settings in deploy/ into volumes at each `up`, and ends. The other services have
   # users of their own, who could not read a clone that was made with a umask such as 027.
   settings:
-    <<: *container
-    image: &prometheus prom/prometheus:v2.42.0 # This image has a shell, and ours has none.
-    pull_policy: missing
+    <<: *busybox
     user: "0:0"
     cap_add: [DAC_OVERRIDE]
     network_mode: none
@@ -88,7 +104,6 @@ services:
       - >-
         cd /srv/clone; for name in *; do rm -rf /srv/copy/$$name/*;
         cp -RL $$name/* /srv/copy/$$name; chmod -R a+rX /srv/copy/$$name/*; done
-    tmpfs: [/prometheus]
     volumes:
       # With `z`, SELinux lets the container read the directory.
       - ./deploy/compose:/srv/clone/compose:ro,z
@@ -161,7 +176,68 @@ services:
     # `docker compose port console 7480` names the port. On a fixed one, another user could leave a script in your browser first.
     ports: ["127.0.0.1::7480"]
 
-  # `docker compose run --rm cli status` runs a command as the cluster's administrator. The profile keeps `up` from starting it.
+  # The demo's web server. Its agent and `client` are the next two services.
+  web:
+    <<: *busybox
+    restart: unless-stopped
+    mem_limit: 64m
+    command: [sh, -ec, "echo 'Welcome to the protected service.' >/srv/www/index.html; exec httpd -f -h /srv/www"]
+    healthcheck:
+      test: [CMD, wget, -q, -O, /dev/null, "http://127.0.0.1"]
+      <<: *patience
+    tmpfs: ["/srv/www:uid=65532"]
+    networks:
+      default:
+      demo: {ipv4_address: 203.0.113.2}
+
+  # Enforces the rules in the network namespace of `web`, so it never touches the host's firewall.
+  agent:
+    <<: *container
+    restart: unless-stopped
+    mem_limit: 256m
+    command: [agent, --join, /srv/ticket/agent.ticket, --name, web, --nftables]
+    network_mode: service:web
+    # Docker gives capabilities only to root.
+    user: "0:0"
+    cap_add: [NET_ADMIN]
+    environment:
+      CYBERMESH_AGENT_HOME: /srv/agent
+    # A kernel without nftables must not fail `up --wait`. The command `status` says whether the agent enforces.
+    healthcheck:
+      test: [CMD, cybermesh, --version]
+      <<: *patience
+    depends_on:
+      init: {condition: service_completed_successfully}
+      # This node is healthy once the chain has the ticket.
+      node-1: {condition: service_healthy, required: false}
+      web: {condition: service_started, restart: true}
+    volumes: ["agent:/srv/agent", "agent-ticket:/srv/ticket:ro"]
+
+  # Plays the attacker: `docker compose run --rm client wget -qO- -T 3 http://web`. The profile keeps `up` from starting it.
+  client:
+    <<: *busybox
+    profiles: [cli]
+    networks:
+      demo: {ipv4_address: 203.0.113.7}
+
+  # `docker compose run --rm -T produce TOPIC` writes each line of its input to a topic.
+  produce:
+    <<: *kafka-tool
+    profiles: [cli]
+    entrypoint: [/opt/kafka/bin/kafka-console-producer.sh, --bootstrap-server, "kafka:19092", --topic]
+
+  # `docker compose run --rm grpcurl node-1:7401 list` runs grpcurl with the certificate of a viewer.
+  grpcurl:
+    <<: *container
+    image: fullstorydev/grpcurl:v1.9.3
+    pull_policy: missing
+    profiles: [cli]
+    user: "65532:65532"
+    working_dir: /srv/client/client
+    entrypoint: [grpcurl, -cacert, ca.crt, -cert, tls.crt, -key, tls.key]
+    volumes: ["grpcurl:/srv/client:ro"]
+
+  # `docker compose run --rm cli status` runs a command as the cluster's administrator.
   cli:
     <<: *container
     profiles: [cli]
@@ -180,7 +256,7 @@ services:
       - forward:/srv/cluster/forward:ro
 
   kafka:
-    image: &kafka apache/kafka:4.1.0
+    image: *kafka
     restart: unless-stopped
     mem_limit: 1g
     environment:
@@ -216,7 +292,7 @@ services:
 
   # Creates the topics that keep their records for 7 days, and ends. The bridges create `control.*`.
   topics:
-    image: *kafka
+    <<: *kafka-tool
     command:
       - bash
       - -ec
@@ -226,13 +302,12 @@ services:
         ai.{anomalies,evidence,policy}.{v1:4,v1.dlq:1,json.dlq:1}; do
         grep -qxF $${topic%:*} <<<"$$known" || topics --create --if-not-exists --topic $${topic%:*}
         --partitions $${topic#*:} --config compression.type=uncompressed --config retention.ms=604800000; done
-    tmpfs: [/var/lib/kafka/data, /mnt/shared/config, /etc/kafka/secrets]
     depends_on:
       kafka: {condition: service_healthy}
-    logging: *logging
 
   prometheus:
-    image: *prometheus
+    image: prom/prometheus:v2.42.0
+    profiles: [monitoring]
     restart: unless-stopped
     mem_limit: 512m
     command:
@@ -250,6 +325,7 @@ services:
 
   grafana:
     image: grafana/grafana-oss:12.1.0
+    profiles: [monitoring]
     restart: unless-stopped
     mem_limit: 512m
     environment:
@@ -287,6 +363,9 @@ volumes:
   gateway:
   forward:
   console:
+  agent:
+  agent-ticket:
+  grpcurl:
   cli:
   kafka:
   kafka-config:
@@ -298,3 +377,10 @@ volumes:
   grafana-provisioning:
   grafana-dashboards:
   grafana-password:
+
+networks:
+  # The policies never block private addresses, such as those that Docker assigns. This range is reserved for examples.
+  demo:
+    internal: true
+    ipam:
+      config: [{subnet: 203.0.113.0/28}]

@@ -17,7 +17,7 @@ packages_of() {
         network) lacking ip:iproute2 nft:nftables ;;
         delay) lacking vde_switch:vde-switch wirefilter:vde-wirefilter ;;
         guides) lacking curl jq openssl python3 ping:iputils-ping ;;
-        clients) lacking kcat protoc:protobuf-compiler; any_file /usr/include/google/protobuf/timestamp.proto || echo libprotobuf-dev ;;
+        clients) lacking busybox kcat protoc:protobuf-compiler; any_file /usr/include/google/protobuf/timestamp.proto || echo libprotobuf-dev ;;
         journal) lacking journalctl:systemd ;;
         plots) lacking gnuplot:gnuplot-nox ;;
         npm) lacking node:nodejs npm ;;
@@ -62,6 +62,9 @@ provide() {
             get_tools helm etcd coredns kube-apiserver kube-controller-manager kube-scheduler kubelet kube-proxy kubectl
             logged scripts/unpack.sh containers || echo "containerd comes from Debian's packages, and $no_download"
             make_venv chart tests/e2e/chart/requirements.txt ;;
+        engine)
+            get_tools docker docker-compose
+            logged bash tests/e2e/compose/engine.sh fetch || echo "the engine comes from Debian's packages, and $no_download" ;;
         model) make_venv model tests/e2e/compose/requirements-model.txt ;;
         aws) make_venv aws tests/e2e/forward/requirements-aws.txt ;;
         go)

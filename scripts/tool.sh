@@ -18,8 +18,10 @@ case $name in
     kube-apiserver | kube-controller-manager | kube-scheduler) version=1.34.3 package=kubernetes-server ;;
     kubelet | kube-proxy) version=1.34.3 package=kubernetes-node ;;
     kubectl) version=1.34.3 package=kubernetes-client ;;
+    docker) version=29.5.2 package=docker-cli ;;
+    docker-compose) version=5.5.1 ;;
     grpcurl) version=1.9.3 module=github.com/fullstorydev/grpcurl/cmd/grpcurl ;;
-    *) echo "usage: tool.sh actionlint | cargo-deny | cargo-llvm-cov | cargo-nextest | mdbook | helm | etcd | kube-apiserver | kubectl | grpcurl" >&2; exit 2 ;;
+    *) echo "usage: tool.sh actionlint | cargo-deny | cargo-llvm-cov | cargo-nextest | mdbook | helm | etcd | kube-apiserver | kubectl | grpcurl | docker | docker-compose" >&2; exit 2 ;;
 esac
 prefix=$CYBERMESH_CACHE/tools/$name-$version link=$CYBERMESH_CACHE/tools/bin/$name
 
@@ -35,7 +37,7 @@ download() {
 }
 
 compile() {
-    case $name in coredns | etcd | kube*) echo "$name comes only prebuilt; put micromamba on the PATH"; return 1 ;; esac
+    case $name in coredns | docker* | etcd | kube*) echo "$name comes only prebuilt; put micromamba on the PATH"; return 1 ;; esac
     echo "compiling $name: some minutes, once; with micromamba on the PATH, it would come prebuilt"
     if [ -n "$module" ]; then
         GOBIN=$prefix/bin go install "$module@v$version"

@@ -41,7 +41,7 @@ broker() {
     sed -n 's/^ *KAFKA_\([A-Z_]*\): "*\([^"]*\)"*$/\1 \2/p' compose.yaml | while read -r name value; do
         name=${name//_/.}
         echo "${name,,}=$value"
-    done | sed -E -e 's#://(kafka)?:#://127.0.0.1:#g' -e '/^(heap.opts|log.dirs)=/d' >"$net/kafka.properties"
+    done | sed -E -e 's#://(kafka)?:#://127.0.0.1:#g' -e '/^(.*opts|log.dirs)=/d' >"$net/kafka.properties"
     echo "log.dirs=$net/kafka" >>"$net/kafka.properties"
     kafka_java
     "${java[@]}" kafka.tools.StorageTool format --ignore-formatted -t 5L6g3nShT-eMCtK--X86sw -c "$net/kafka.properties" &&

@@ -1,4 +1,4 @@
-# Runs the commands of docs/start/compose.md with a real engine and the real images.
+# Follows the README and docs/start/compose.md with the real images, and with the image that the Dockerfile builds.
 name: containers
 
 on:
@@ -21,14 +21,5 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - run: sudo apt-get update && sudo apt-get install -y kcat && sh scripts/tool.sh grpcurl
-      - run: python3 tests/e2e/compose/page.py docs/start/compose.md >"$RUNNER_TEMP/page"
-      - run: PATH=$HOME/.cache/cybermesh/tools/bin:$PATH bash -ex -o pipefail "$RUNNER_TEMP/page"
-      - name: A second `up` recreates nothing
-        run: |
-          docker compose up --wait
-          before=$(docker compose ps --quiet | sort)
-          docker compose up --wait
-          [ "$(docker compose ps --quiet | sort)" = "$before" ]
-      - if: failure()
-        run: docker compose logs --tail 100
+      - run: sudo apt-get update && sudo apt-get install -y kcat protobuf-compiler libprotobuf-dev && sh scripts/tool.sh grpcurl
+      - run: PATH=$HOME/.cache/cybermesh/tools/bin:$PATH bash tests/e2e/compose/follow.sh

@@ -22,7 +22,7 @@ note() {
 add_library() { # add_library <name> <path in the image>
     local file package
     file=$(find "$packages" -path "*/lib/*-linux-gnu/$1" -print -quit)
-    [ -n "$file" ] || { echo "collect.sh: add the package of $1 to debian.sh" >&2; exit 1; }
+    [ -n "$file" ] || { echo "collect.sh: add the package of $1 to the call of debian.sh" >&2; exit 1; }
     install -D "$file" "$image$2"
     package=${file#"$packages/"}
     note "${package%%/*}"
@@ -40,7 +40,8 @@ add_libraries_of() {
 }
 
 # Under fakeroot, apt would take itself for root.
-LD_PRELOAD='' bash deploy/image/debian.sh "$packages" >&2
+LD_PRELOAD='' bash deploy/image/debian.sh "$packages" \
+    libssl3t64 libstdc++6 ca-certificates tzdata tzdata-legacy nftables >&2
 
 mkdir -p "$image"/{etc/ssl/certs,usr/lib,usr/share/doc/cybermesh}
 stage_binary "$1/cybermesh" "$image/usr"
@@ -73,4 +74,4 @@ LD_PRELOAD='' python3 deploy/release/sbom.py "$image" --features aws \
 echo 'node:x:65532:65532::/srv/node:' >"$image/etc/passwd"
 install -d -m 1777 "$image/tmp"
 # A new volume gets the owner of the directory on which it is first mounted.
-install -d -o 65532 -g 65532 "$image"/srv/{node,client,cluster,cluster/{grafana,gateway,forward,console,{node,bridge}-{1..4}}}
+install -d -o 65532 -g 65532 "$image"/srv/{node,client,cluster,cluster/{grafana,agent,grpcurl,gateway,forward,console,{node,bridge}-{1..4}}}

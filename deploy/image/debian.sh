@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `debian.sh <directory>` unpacks the Debian packages from which the image takes its files, each
+# `debian.sh <directory> <package…>` unpacks packages of Debian 13 and all that they depend on, each
 # into a directory of its name. The script runs on Debian 12 and 13, uses the machine's mirrors, and
 # needs no root.
 #
@@ -11,7 +11,7 @@ target=$(realpath "$1") state=$CYBERMESH_CACHE/image-packages
 
 # Debian 13's OpenSSL has the post-quantum key exchange, and needs the C library of that release.
 release=trixie
-packages=(libssl3t64 libstdc++6 ca-certificates tzdata tzdata-legacy nftables)
+packages=("${@:2}")
 
 source_line() { # source_line <label of an archive> <suite>
     local mirror options

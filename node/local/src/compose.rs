@@ -8,8 +8,9 @@
 //! |---|---|---|
 //! | `.` | `cli` | the service `cli`: token, certificates, and the keys of administrators and producers |
 //! | `node-1` to `node-4` | `node-1` to `node-4` | one node each |
-//! | `bridge-1` to `bridge-4`, `gateway`, `forward`, `console` | the same | one service each, as the directory of a client |
+//! | `bridge-1` to `bridge-4`, `gateway`, `forward`, `console`, `grpcurl` | the same | one service each, as the directory of a client |
 //! | `host` | `cli` | the same; the user copies it to the host, for a gateway, an agent and queries |
+//! | `agent` | `agent-ticket` | the agent of the demo's web server |
 //! | `grafana` | `grafana-password` | Grafana and `cli` |
 //!
 //! **Crashes.** The file `init-volumes.unfinished` exists while the volumes are filled, and no node
@@ -17,10 +18,12 @@
 //! their volumes.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use cybermesh_client::{Endpoints, OwnProducer};
+use cybermesh_proto::message::TICKET_AGENTS_MAX;
 use cybermesh_proto::{ChainId, Digest};
 use cybermesh_server::home::{
     CLIENT_TOKEN, ClientPlan, Cluster, ClusterPlan, FirstClient, KeyProtection, NodePlan,
@@ -31,7 +34,7 @@ use cybermesh_service::{Failure, files};
 use crate::client_directory::{
     copy_file, endpoint, endpoints, write_client_directory, write_endpoints,
 };
-use crate::cluster::{DETECTOR, GATEWAY_KEY, GATEWAY_PRODUCER, TENANT};
+use crate::cluster::{AGENT_TICKET, DETECTOR, GATEWAY_KEY, GATEWAY_PRODUCER, TENANT};
 use crate::{bridge_clients, first_changes, presets};
 
 /// The names of the nodes, which are also their host names and their volumes.
@@ -50,6 +53,7 @@ const BROKER: &str = "kafka:19092";
 /// The address at which the host reaches Kafka.
 pub const PUBLISHED_BROKER: &str = "127.0.0.1:9092";
 const HOST: &str = "host";
+const AGENT: &str = "agent";
 const AUTHORITY: &str = "client/ca.crt";
 const GRAFANA: &str = "grafana";
 /// The file with the password of Grafana's administrator.
@@ -88,6 +92,7 @@ pub fn init(directory: &Path) -> Result<Option<ChainId>, Failure> {
     write_services(directory, &cluster, &listed)?;
     write_grafana_password(directory)?;
     write_host(directory, &cluster, listed)?;
+    write_first_changes(directory, &cluster, &plan.nodes)?;
 
     // If a power cut brought the marker back, the next run would delete a running chain.
     fs::remove_file(&marker)
@@ -103,8 +108,9 @@ fn clients() -> Vec<ClientPlan> {
     clients.extend([
         ClientPlan::new(GATEWAY, "producer"),
         ClientPlan::new("forward", "auditor"),
+        ClientPlan::new(CONSOLE, "operator"),
+        ClientPlan::new("grpcurl", "viewer"),
     ]);
-    clients.push(ClientPlan::new(CONSOLE, "operator"));
     clients
 }
 
@@ -147,8 +153,7 @@ pub fn published() -> Vec<NodePlan> {
         .collect()
 }
 
-/// Writes the cluster's directory for the host, and the first changes: all built-in policies, and
-/// the host's ticket.
+/// Writes the cluster's directory for the host.
 fn write_host(directory: &Path, cluster: &Cluster, listed: Endpoints) -> Result<(), Failure> {
     let host = directory.join(HOST);
     for name in [
@@ -170,18 +175,35 @@ fn write_host(directory: &Path, cluster: &Cluster, listed: Endpoints) -> Result<
             ..listed
         },
         &cluster.genesis,
-    )?;
+    )
+}
 
-    let authority =
-        fs::read_to_string(host.join(AUTHORITY)).map_err(|error| Failure::file(&host, &error))?;
+/// Writes the first changes: all built-in policies, a ticket for the host, and one for the demo's
+/// agent.
+fn write_first_changes(
+    directory: &Path,
+    cluster: &Cluster,
+    nodes: &[NodePlan],
+) -> Result<(), Failure> {
+    let authority = fs::read_to_string(directory.join(AUTHORITY))
+        .map_err(|error| Failure::file(directory, &error))?;
+    let new_ticket = |holder: &str, nodes: &[NodePlan], count| {
+        let holder = directory.join(holder);
+        fs::create_dir_all(&holder).map_err(|error| Failure::file(&holder, &error))?;
+        let authority = Some(authority.trim().to_owned());
+        first_changes::new_ticket(&holder, &cluster.genesis, nodes, authority, count)
+    };
+
     let mut changes = first_changes::add_policies(&presets::policies(presets::ALL)?, None)?;
-    let authority = Some(authority.trim().to_owned());
-    changes.push(first_changes::new_ticket(
-        &host,
-        &cluster.genesis,
-        &published(),
-        authority,
-    )?);
+    changes.push(new_ticket(HOST, &published(), TICKET_AGENTS_MAX)?);
+    changes.push(new_ticket(AGENT, nodes, 1)?);
+
+    // The agent runs as another user. No other service mounts the volume, and the ticket works
+    // only once.
+    let ticket = directory.join(AGENT).join(AGENT_TICKET);
+    fs::set_permissions(&ticket, fs::Permissions::from_mode(0o644))
+        .map_err(|error| Failure::file(&ticket, &error))?;
+
     first_changes::write(
         cluster,
         &KeyProtection::Unencrypted,
@@ -197,6 +219,7 @@ fn contents(directory: &Path) -> io::Result<Vec<PathBuf>> {
         let entry = entry?;
         let name = entry.file_name();
         if name == GRAFANA
+            || name == AGENT
             || NODES.iter().any(|node| name == *node)
             || clients().iter().any(|client| name == client.name.as_str())
         {
@@ -229,7 +252,7 @@ fn claim_leftovers(directory: &Path) -> Result<(), Failure> {
             directory.display()
         );
         let remedy =
-            "run `docker compose down -v --remove-orphans`, and then `docker compose up --wait`";
+            "run `docker compose --profile monitoring down -v --remove-orphans`, and then `docker compose up --wait`";
         Failure::usage(what, remedy)
     })
 }

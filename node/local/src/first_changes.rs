@@ -13,13 +13,13 @@ use cybermesh_model::rows::{Mode, Policies};
 use cybermesh_operator::motion::{Motion, VALID_MS_MAX};
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::genesis::TrustedGenesis;
-use cybermesh_proto::message::TICKET_AGENTS_MAX;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{RegisterKey, Role, SetPolicy};
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_server::home::{self, Cluster, FIRST_CHANGES, KeyProtection, NodePlan};
 use cybermesh_service::{Failure, files};
 
+use crate::client_directory::endpoint;
 use crate::cluster::{AGENT_TICKET, TENANT};
 
 /// The first ticket lasts 30 days.
@@ -89,18 +89,19 @@ pub(crate) fn new_key(directory: &Path, name: &str, role: KeyRole) -> Result<Reg
     })
 }
 
-/// Saves a ticket for `acme` and for nodes on loopback in `directory`, and returns the change that
-/// registers it.
+/// Saves a ticket for `count` agents of `acme` in `directory`, and returns the change that registers
+/// it.
 pub(crate) fn new_ticket(
     directory: &Path,
     genesis: &TrustedGenesis,
     nodes: &[NodePlan],
     authority: Option<String>,
+    count: u32,
 ) -> Result<Action, Failure> {
-    let nodes = nodes.iter().map(|node| TicketNode {
-        name: node.name.clone(),
-        grpc: node.grpc.to_string(),
-        http: node.http.to_string(),
+    let nodes = nodes.iter().map(endpoint).map(|node| TicketNode {
+        name: node.name,
+        grpc: node.grpc,
+        http: node.http.unwrap_or_default(),
     });
     let info = TicketInfo {
         scope: TENANT.into(),
@@ -116,7 +117,7 @@ pub(crate) fn new_ticket(
     let ticket = Ticket::new(info, SecretKey::generate()?)
         .map_err(|refusal| Failure::caused("no agent could use the first ticket", refusal))?;
     ticket.save(&directory.join(AGENT_TICKET))?;
-    Ok(ticket.action(TICKET_AGENTS_MAX, TICKET_TTL_MS))
+    Ok(ticket.action(count, TICKET_TTL_MS))
 }
 
 /// Opens new key files.

@@ -20,6 +20,7 @@ const SCENARIOS: &[(&str, &str, &[&str])] = &[
         "tests/e2e/release/install.sh",
         &["docs/operating/install.md", "docs/operating/backup.md"],
     ),
+    ("compose", "tests/e2e/compose/follow.sh", &[]),
     ("drill", "tests/e2e/src/scenarios/drill.rs", &[]),
     (
         "rolling-upgrade",

@@ -139,6 +139,7 @@ fn compose_serves_the_three_main_uses_to_stock_tools() {
         "README.md",
         read("README.md").split_once(OWN_LOGS).unwrap().0,
     );
+    reader.run("docker compose cp init:/srv/cluster/host/. cluster");
     reader.run(r#"PYTHONPATH=$ROOT/tests/support "$PY" -B "$ROOT/tests/e2e/compose/clients.py""#);
 
     // The last of those checks has killed three nodes.

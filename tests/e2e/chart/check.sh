@@ -2,20 +2,10 @@
 # Lints the Helm chart, validates its objects, and lets run.py follow its guide under real kubelets,
 # with the binaries in BINARIES.
 set -euo pipefail
-PATH=$CYBERMESH_CACHE/venv-chart/bin:$PATH chart=deploy/helm/cybermesh scratch=$(mktemp -d) groups=()
+PATH=$CYBERMESH_CACHE/venv-chart/bin:$PATH chart=deploy/helm/cybermesh scratch=$(mktemp -d)
 
-clean_up() {
-    local group
-    # The processes of the namespace end a moment after its first one.
-    for group in "${groups[@]}"; do
-        for _ in {1..100}; do
-            ! find "$group" -depth -type d -exec rmdir {} + 2>/dev/null || break
-            sleep 0.2
-        done
-    done
-    rm -rf "$scratch"
-}
-trap clean_up EXIT
+. tests/e2e/cgroups.sh
+trap 'remove_cgroups; rm -rf "$scratch"' EXIT
 
 validate() { # validate <options of helm…>
     helm lint --strict "$chart" "$@" && helm template mesh "$chart" "$@" >"$scratch/objects.yaml" &&
@@ -28,21 +18,6 @@ expect_refusal() { # expect_refusal <words of the error> <options of helm…>
         echo "the chart does not refuse ${*:2} with \"$1\": ${output:0:500}"
         return 1
     fi
-}
-
-# Makes a cgroup below this process's own in each hierarchy. The kubelets see it as their root.
-make_cgroups() {
-    local kind own group file
-    while IFS=: read -r _ kind own; do
-        kind=${kind#name=}
-        [[ -n $kind || ! -d /sys/fs/cgroup/unified ]] || kind=unified
-        # The kernel also lists hierarchies that are not mounted.
-        [ -e "/sys/fs/cgroup/$kind$own/cgroup.procs" ] || continue
-        group=/sys/fs/cgroup/$kind$own/kubelets-$$
-        mkdir "$group" || { echo 'kubelets cannot start here: they need root and writable cgroups'; return 1; }
-        groups+=("$group")
-        [ "$kind" != cpuset ] || for file in cpus mems; do cat "$group/../cpuset.$file" >"$group/cpuset.$file"; done
-    done </proc/self/cgroup
 }
 
 # A kubelet and kube-proxy would change these settings for the whole computer.
@@ -66,7 +41,7 @@ bash deploy/image/collect.sh "$BINARIES" "$scratch/image"
 make_cgroups
 before=$(host_settings)
 (
-    for group in "${groups[@]}"; do echo "$BASHPID" >"$group/cgroup.procs"; done
+    enter_cgroups
     # Bash stays as the first process, which has to collect orphans.
     exec unshare --mount --net --pid --cgroup --fork --kill-child --mount-proc \
         bash -c 'python tests/e2e/chart/run.py "$1"; exit' - "$scratch"

@@ -32,7 +32,7 @@ def ask(*command, **options) -> dict:
 
 
 def a_first_start_logs_no_error() -> None:
-    for service in ("node-1", "bridge-1", "bridge-2", "bridge-3", "bridge-4", "gateway", "forward"):
+    for service in ("node-1", "bridge-1", "bridge-2", "bridge-3", "bridge-4", "gateway", "forward", "agent"):
         assert_equal(re.findall('.*"level":"error".*', run([*COMPOSE, "logs", service])), [], service)
 
 
@@ -102,6 +102,23 @@ def the_json_topic_drops_no_mistake_silently() -> None:
     assert_equal(
         sorted(dlq("show", letter["name"])["record"] for letter in letters), sorted(lines.splitlines())
     )
+
+
+def unsigned_json_on_the_signed_topic_names_its_subject_and_the_right_topic() -> None:
+    run([*KCAT, "-P", "-t", "ai.anomalies.v1"], input=finding("198.51.100.28"))
+    command = [*COMPOSE, "run", "--rm", "-T", "cli", "dlq", "list", "--code", "event.unsigned", "--json"]
+    [letter] = until("the dead letter", lambda: json.loads(run(command))["dead_letters"])
+    assert_equal(letter["subject"], "ip 198.51.100.28")
+    assert_in("ai.anomalies.json", letter["message"], "the message")
+
+
+def the_audit_list_has_one_call_of_each_bridge_unless_it_is_named() -> None:
+    def calls(*options) -> int:
+        lines = ask("audit", "list", "--limit", "100000", *options)["lines"]
+        own = (line for line in lines if line["principal"] == "cert:bridge-1" and line["log"] != "chain")
+        return sum(line["result"] == "ok" for line in own)
+
+    assert_equal((calls(), calls("--principal", "cert:bridge-1") > 1), (1, True))
 
 
 def a_line_is_signed_before_the_input_ends() -> None:
@@ -209,7 +226,7 @@ def protoc_names_each_field_of_the_type_in_the_header() -> None:
         "--join",
         "cluster/agent.ticket",
         "--name",
-        "web",
+        "laptop",
         "--file",
         "list",
         "--format",
@@ -287,6 +304,8 @@ CHECKS = (
     proofs_stay_for_a_day_and_outlive_the_other_records,
     bad_lines_are_named_and_use_no_number,
     the_json_topic_drops_no_mistake_silently,
+    unsigned_json_on_the_signed_topic_names_its_subject_and_the_right_topic,
+    the_audit_list_has_one_call_of_each_bridge_unless_it_is_named,
     a_line_is_signed_before_the_input_ends,
     a_line_passes_kcat_while_the_pipe_stays_open,
     the_kit_needs_no_binary_and_works_beside_stock_stubs,

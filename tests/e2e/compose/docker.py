@@ -2,7 +2,7 @@
 
 Each service of compose.yaml runs its own command line, variables and health check, in a network and with mounts of its
 own. The caller is root in new namespaces, whose end stops all services. Images, users, Prometheus and Grafana are left
-out; the workflow `containers` has them.
+out; engine.sh has them.
 """
 
 import os
@@ -21,6 +21,12 @@ STATE = Path.home() / "engine"
 SERVICES = yaml.safe_load(Path("compose.yaml").read_text().replace("$$", "$"))["services"]
 del SERVICES["prometheus"], SERVICES["grafana"]
 ADDRESSES = {name: f"172.30.0.{number}" for number, name in enumerate(SERVICES, 2)}
+# These services also have an address in the demo's network, by which they know each other.
+IN_DEMO = {
+    name: service["networks"]["demo"]["ipv4_address"]
+    for name, service in SERVICES.items()
+    if "networks" in service
+}
 JARS = f"{os.environ['CYBERMESH_CACHE']}/kafka-{SERVICES['kafka']['image'].split(':')[1]}-tools/*"
 JAVA = f"java -Xmx320m -XX:TieredStopAtLevel=1 -Dorg.slf4j.simpleLogger.defaultLogLevel=warn -cp '{JARS}'"
 START_S = 240
@@ -40,9 +46,10 @@ def ports(name: str) -> list:
 def create_network() -> None:
     STATE.mkdir()
     (STATE / "hosts").write_text(
-        "127.0.0.1 localhost\n" + "".join(f"{ip} {name}\n" for name, ip in ADDRESSES.items())
+        "127.0.0.1 localhost\n" + "".join(f"{ip} {name}\n" for name, ip in (ADDRESSES | IN_DEMO).items())
     )
     sh(f"""mount --bind {STATE}/hosts /etc/hosts
+        mkdir {STATE}/busybox; busybox --install -s {STATE}/busybox
         ip link add name engine up type bridge; ip address add 172.30.0.1/24 dev engine
         echo 1 >/proc/sys/net/ipv4/conf/engine/route_localnet
         nft 'table ip engine {{ chain ports {{ type nat hook output priority -100; }};
@@ -52,6 +59,8 @@ def create_network() -> None:
         sh(f"""touch {net}; unshare --net={net} ip link set lo up
             ip link add name {name} master engine up type veth peer name eth0 netns {net}
             nsenter --net={net} sh -ec 'ip link set eth0 up; ip address add {ip}/24 dev eth0'""")
+        if name in IN_DEMO:
+            sh(f"nsenter --net={net} ip address add {IN_DEMO[name]}/28 dev eth0")
         for host, published, inner in ports(name):
             sh(f"nft add rule ip engine ports ip daddr {host} tcp dport {published} dnat to {ip}:{inner}")
 
@@ -65,8 +74,11 @@ def inside(name: str, command: list) -> list:
         directory = Path(source).resolve() if source.startswith(".") else STATE / "volumes" / source
         access = "ro" if mode in (["ro"], ["ro,z"]) else "rw"
         script.append(f"mkdir -p '{directory}' {target}; mount --bind -o {access} '{directory}' {target}")
+    script += [
+        f"mkdir {path.partition(':')[0]}" for path in service.get("tmpfs", []) if path.startswith("/srv/")
+    ]
     variables = {
-        "PATH": os.environ["PATH"],
+        "PATH": f"{STATE}/busybox" if "busybox" in service["image"] else os.environ["PATH"],
         "CYBERMESH_NODE_HOME": "/srv/node",
         **service.get("environment", {}),
     }
@@ -82,18 +94,21 @@ def inside(name: str, command: list) -> list:
         *(f"{key}={value}" for key, value in variables.items()),
     ]
     script.append("exec " + shlex.join(alone + command))
-    return ["nsenter", f"--net={STATE}/{name}.net", "unshare", "--mount", "sh", "-ec", "\n".join(script)]
+    network = service.get("network_mode", "").partition("service:")[2] or name
+    return ["nsenter", f"--net={STATE}/{network}.net", "unshare", "--mount", "sh", "-ec", "\n".join(script)]
 
 
-def entry_point(name: str) -> list:
+def entry_point(name: str, arguments: list | None = None) -> list:
     service, file = SERVICES[name], STATE / "kafka.properties"
+    arguments = arguments or service.get("command", [])
     if "cybermesh" in service["image"]:
-        return ["cybermesh", *service.get("command", ["start"])]
-    if "entrypoint" in service:
-        return service["entrypoint"] + service["command"]
-    if "command" in service:
-        tool = f"{JAVA} org.apache.kafka.tools.TopicCommand"
-        return [word.replace("/opt/kafka/bin/kafka-topics.sh", tool) for word in service["command"]]
+        return ["cybermesh", *(arguments or ["start"])]
+    match service.get("entrypoint", []) + arguments:
+        case ["/opt/kafka/bin/kafka-console-producer.sh", *options]:
+            return [*shlex.split(JAVA), "org.apache.kafka.tools.ConsoleProducer", *options]
+        case [_, *_] as words:
+            tool = f"{JAVA} org.apache.kafka.tools.TopicCommand"
+            return [word.replace("/opt/kafka/bin/kafka-topics.sh", tool) for word in words]
     settings = {
         key.removeprefix("KAFKA_").lower().replace("_", "."): value
         for key, value in service["environment"].items()
@@ -156,7 +171,7 @@ match [word for word in sys.argv[1:] if word not in ("--rm", "-T")]:
     case ["compose", "up", "--wait"]:
         up()
     case ["compose", "run", name, *arguments]:
-        os.execvp("nsenter", inside(name, ["cybermesh", *arguments]))
+        os.execvp("nsenter", inside(name, entry_point(name, arguments)))
     case ["compose", "exec", name, *command]:
         os.execvp("nsenter", inside(name, command))
     case ["compose", "cp", source, target]:
@@ -169,7 +184,7 @@ match [word for word in sys.argv[1:] if word not in ("--rm", "-T")]:
         print((STATE / f"{name}.log").read_text())
     case ["compose", "kill", name]:
         kill(name)
-    case ["compose", "down", *_]:
+    case ["compose", "--profile", "monitoring", "down", *_]:
         kill("*")
     case other:
         sys.exit(f"the stand-in lacks `docker {shlex.join(other)}`")

@@ -195,6 +195,8 @@ fn console() -> Vec<Test> {
         in_browser(&[Console], "health", "^health: "),
         in_browser(&[Console], "oversight", "^oversight: "),
         in_browser(&[Console], "on-call", "^on-call: "),
+        in_browser(&[Console], "verdicts", "^verdicts: "),
+        in_browser(&[Console, Stock], "stream-proxy", "^stream-proxy: "),
         in_browser(&[Console], "acting", "^acting: "),
         in_browser(&[Console], "live", "^live: (?!the heap)"),
         in_browser(&[Console, Timed, Long], "heap", "^live: the heap"),
@@ -283,6 +285,19 @@ fn deploy() -> Vec<Test> {
             Need::Release,
             Need::Chart,
             Need::Kafka,
+            Need::Prometheus,
+        ]),
+        suite(
+            &[Deploy, Root, Timed],
+            "compose",
+            "bash tests/e2e/compose/engine.sh",
+        )
+        .needing(&[
+            Need::Release,
+            Need::Engine,
+            Need::Kafka,
+            Need::Clients,
+            Need::Guides,
             Need::Prometheus,
         ]),
         suite(

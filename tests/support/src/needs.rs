@@ -41,6 +41,8 @@ pub enum Need {
     Earlier,
     /// Proxies, a resolver and a bouncer.
     Enforcers,
+    /// A Docker engine, its clients, and the files of the images' stand-ins.
+    Engine,
     /// libfaketime.
     Faketime,
     /// The servers and clients around the forwarder.

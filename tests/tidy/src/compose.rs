@@ -74,17 +74,29 @@ fn the_console_has_no_port_that_another_user_could_foresee() {
 }
 
 #[test]
-fn no_service_uses_the_network_of_the_host_or_of_another_service() {
-    let text = read("compose.yaml");
-    let modes = text
-        .lines()
-        .map(str::trim)
-        .filter(|line| line.starts_with("network_mode:"));
-    let findings: Vec<_> = modes
-        .filter(|line| *line != "network_mode: none")
-        .map(str::to_owned)
-        .collect();
-    assert_no_findings(&findings, "Use the private network of the services.");
+fn only_the_agent_shares_a_network_and_none_uses_that_of_the_host() {
+    let mut modes = lists("network_mode");
+    modes.retain(|_, mode| mode != &["none"]);
+    assert_eq!(
+        modes,
+        [("agent".to_owned(), vec!["service:web".to_owned()])].into()
+    );
+}
+
+#[test]
+fn monitoring_and_tools_start_only_on_request() {
+    let profiles = lists("profiles");
+    assert_eq!(
+        profiles.keys().collect::<Vec<_>>(),
+        [
+            "cli",
+            "client",
+            "grafana",
+            "grpcurl",
+            "produce",
+            "prometheus"
+        ]
+    );
 }
 
 #[test]
@@ -99,7 +111,7 @@ fn the_volume_of_a_node_or_bridge_is_mounted_only_by_that_service_and_by_init() 
             let is_single = |name: &str| {
                 name.starts_with("node-")
                     || name.starts_with("bridge-")
-                    || ["gateway", "forward", "console"].contains(&name)
+                    || ["gateway", "forward", "console", "grpcurl"].contains(&name)
             };
             let has_keys = |name: &str| is_single(name) || name == "cli";
             // `cli` has the administrators' keys anyway, and lists these services' dead letters.

@@ -11,6 +11,7 @@ use clap::{Args, ValueEnum};
 use cybermesh_kafka::{EmbeddedBroker, KafkaError};
 use cybermesh_keys::KeyRole;
 use cybermesh_proto::access::ADMINISTRATOR;
+use cybermesh_proto::message::TICKET_AGENTS_MAX;
 use cybermesh_proto::message::pb::control::v1::governance_transaction::Action;
 use cybermesh_proto::message::pb::control::v1::{ChangeParameters, Parameter};
 use cybermesh_proto::{ChainId, Code, Digest};
@@ -267,6 +268,7 @@ fn create_chain(directory: &Path, plan: &ClusterPlan) -> Result<ChainId, Failure
         &cluster.genesis,
         &plan.nodes,
         None,
+        TICKET_AGENTS_MAX,
     )?);
     actions.push(Action::RegisterKey(first_changes::new_key(
         directory,

@@ -10,12 +10,11 @@ use cybermesh_service::Failure;
 use crate::shared::nodes::{read_endpoints, read_token};
 use crate::terminal::Answer;
 
-const FIRST_COMMANDS: [&str; 5] = [
+const FIRST_COMMANDS: [&str; 4] = [
     "docker compose run --rm cli status",
+    "docker compose run --rm client wget -qO- -T 3 http://web",
+    "docker compose run --rm cli rule deny 203.0.113.7 --ttl 1m --reason test",
     "docker compose run --rm cli event sign --help",
-    "docker compose cp init:/srv/cluster/host/. cluster && export CYBERMESH_HOME=$PWD/cluster",
-    "cybermesh gateway --suricata /var/log/suricata/eve.json --home-network 192.168.0.0/16",
-    "sudo cybermesh agent --join cluster/agent.ticket --nftables",
 ];
 
 pub(super) fn introduce(directory: &Path) -> Result<Answer, Failure> {
@@ -35,7 +34,7 @@ pub(super) fn introduce(directory: &Path) -> Result<Answer, Failure> {
         .collect();
     let commands = FIRST_COMMANDS.map(|command| vec![command.to_owned()]);
 
-    let headline = "four validators, their services, Apache Kafka, Prometheus and Grafana, on this machine's loopback";
+    let headline = "four validators, their services and Apache Kafka, on this machine's loopback";
     let note = "the browser warns, because it does not know the cluster's CA; that page asks for the token";
     Ok(Answer::new(headline)
         .field("genesis", genesis.to_string())
@@ -53,6 +52,10 @@ pub(super) fn introduce(directory: &Path) -> Result<Answer, Failure> {
         )
         .field("note", note)
         .field("Kafka", PUBLISHED_BROKER)
+        .field(
+            "monitoring",
+            "docker compose --profile monitoring up --wait",
+        )
         .field("Prometheus", "http://127.0.0.1:9090")
         .field("Grafana", "http://127.0.0.1:3000")
         .field("Grafana user", "admin")

@@ -21,6 +21,7 @@ impl Volumes {
         let directory = TempDir::new().unwrap();
         for name in [
             "node-1", "node-2", "node-3", "node-4", "grafana", "gateway", "forward", "console",
+            "grpcurl", "agent",
         ]
         .into_iter()
         .chain(BRIDGES)
@@ -112,8 +113,21 @@ fn directory_for_the_host_has_the_published_ports_and_no_key_of_an_administrator
     let changes = fs::read_dir(volumes.0.path().join("node-1/first-changes")).unwrap();
     assert_eq!(
         changes.count(),
-        cybermesh_local::presets::POLICIES.len() + 1
+        cybermesh_local::presets::POLICIES.len() + 2
     );
+}
+
+#[test]
+fn demo_agent_gets_only_a_ticket_with_the_names_of_the_containers() {
+    let volumes = Volumes::empty();
+    volumes.init();
+    let directory = volumes.0.path().join("agent");
+    assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
+    let ticket: Ticket = fs::read_to_string(directory.join("agent.ticket"))
+        .unwrap()
+        .parse()
+        .unwrap();
+    assert_eq!(ticket.info.nodes[3].grpc, "node-4:7401");
 }
 
 #[test]
@@ -230,7 +244,7 @@ fn init_refuses_a_directory_with_other_files_and_deletes_none() {
     assert_snapshot!(cli(&volumes.0, "cluster init --volumes").run().masked(), @"
     --- stderr
     error: . is not empty, and grafana/password cannot be removed: No such file or directory (os error 2)
-      do  run `docker compose down -v --remove-orphans`, and then `docker compose up --wait`
+      do  run `docker compose --profile monitoring down -v --remove-orphans`, and then `docker compose up --wait`
     --- exit code 2
     ");
     assert!(notes.exists());

@@ -46,6 +46,8 @@ pub(in crate::outputs) enum NftError {
     Exit(ExitStatus),
     #[error("cannot run nft: {0}")]
     Run(#[source] io::Error),
+    #[error("the kernel has no nftables; load its module nf_tables, or use another kernel")]
+    Unsupported,
     /// The socket for the kernel's notifications cannot be opened.
     #[error(transparent)]
     Monitor(io::Error),
@@ -75,15 +77,32 @@ pub(in crate::outputs) enum Nft {
 
 impl Nft {
     /// Fails if `nft` is missing, or if the process may not change the firewall.
+    ///
+    /// A kernel without nftables fails each update instead. The agent then still enrols, and the
+    /// cluster's status shows why this host enforces nothing.
     pub async fn open() -> Result<Self, NftError> {
-        let monitor = Monitor::open().map_err(NftError::Monitor)?;
+        let monitor = match Monitor::open() {
+            Err(NftError::Unsupported) => return Ok(Self::Real(None)),
+            opened => opened?,
+        };
         run(&["-c", "-f", "-"], "add table inet cybermesh\n").await?;
         Ok(Self::Real(Some(monitor)))
+    }
+
+    /// Names a kernel without nftables, for which `nft` itself only prints an errno.
+    fn check_support(&self) -> Result<(), NftError> {
+        match self {
+            Self::Real(None) if matches!(Monitor::open(), Err(NftError::Unsupported)) => {
+                Err(NftError::Unsupported)
+            }
+            _ => Ok(()),
+        }
     }
 }
 
 impl Kernel for Nft {
     async fn commit(&mut self, script: &str) -> Result<(), NftError> {
+        self.check_support()?;
         let Self::Real(monitor) = self else {
             return io::stdout()
                 .write_all(script.as_bytes())
@@ -94,14 +113,13 @@ impl Kernel for Nft {
             monitor.seen
         });
         let result = run(&["-f", "-"], script).await;
-        let seen = &mut monitor
-            .insert(Monitor::open().map_err(NftError::Monitor)?)
-            .seen;
+        let seen = &mut monitor.insert(Monitor::open()?).seen;
         seen.is_changed |= before.is_some_and(|before| before.is_disturbed(seen, result.is_ok()));
         result
     }
 
     async fn check(&mut self, script: &str) -> Result<(), NftError> {
+        self.check_support()?;
         run(&["-c", "-f", "-"], script).await
     }
 
@@ -164,7 +182,7 @@ async fn run(arguments: &[&str], script: &str) -> Result<(), NftError> {
     }
 }
 
-fn subscribe() -> io::Result<OwnedFd> {
+fn subscribe() -> Result<OwnedFd, Errno> {
     use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
     use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
@@ -199,8 +217,12 @@ struct Seen {
 }
 
 impl Monitor {
-    fn open() -> io::Result<Self> {
-        let socket = subscribe()?;
+    fn open() -> Result<Self, NftError> {
+        let failed = |errno| match errno {
+            Errno::PROTONOSUPPORT => NftError::Unsupported,
+            _ => NftError::Monitor(errno.into()),
+        };
+        let socket = subscribe().map_err(failed)?;
         let length = u32::from(HEADER_BYTES).to_ne_bytes();
         let request = [
             &length[..],
@@ -209,14 +231,14 @@ impl Monitor {
             &[0; 12],
         ];
         // The kernel has answered when the call returns.
-        net::send(&socket, &request.concat(), SendFlags::empty())?;
+        net::send(&socket, &request.concat(), SendFlags::empty()).map_err(failed)?;
         let mut monitor = Self {
             socket,
             seen: Seen::default(),
         };
         monitor.receive();
         if monitor.seen.generation.is_none() {
-            return Err(io::Error::other("the kernel has no nftables"));
+            return Err(NftError::Unsupported);
         }
         Ok(monitor)
     }
