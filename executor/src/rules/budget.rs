@@ -5,7 +5,7 @@
 //! therefore holds back only rules like its own.
 
 use cybermesh_model::policy::{Policy, PolicyId};
-use cybermesh_model::protected::{is_wider, site_of};
+use cybermesh_model::protected::{is_wide, site_of};
 use cybermesh_model::rows::{Activity, Held, Origin, PendingRule, RuleRow, keys};
 use cybermesh_model::view::{Result, ViewError};
 use cybermesh_proto::Digest;
@@ -18,10 +18,6 @@ use crate::context::BlockContext;
 /// A /48 gets 256 rules of a budget, one for each /64 of a home connection's /56. The owner of a
 /// whole /48 has 65,536 /64s, so only a rule for the /48 would stop it.
 const SITE_RULES_MAX: u32 = 256;
-
-/// An automatic rule for a prefix shorter than /24, or /64 in IPv6, needs an approval.
-const IPV4_LENGTH_MIN: u8 = 24;
-const IPV6_LENGTH_MIN: u8 = 64;
 
 /// The result of an attempt to store the rule for an offence.
 #[derive(Clone, Copy)]
@@ -68,7 +64,7 @@ pub(crate) fn admit(
             return store(ctx, policy, row, None);
         }
     }
-    if is_wider(&row.subject, IPV4_LENGTH_MIN, IPV6_LENGTH_MIN) || row.subject.is_wildcard() {
+    if is_wide(&row.subject) {
         return store(ctx, policy, row, Some(Held::TooWide));
     }
 

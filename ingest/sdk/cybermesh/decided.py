@@ -22,6 +22,9 @@ LABELS = {
     "Verdict.Confirm.v1": "confirm",
     "Verdict.Refute.v1": "refute",
     "Verdict.FalsePositive.v1": "false_positive",
+    # These name an event only if they decide about the pending rule that it caused.
+    "Rule.Approve.v1": "approve",
+    "Rule.Lift.v1": "reject",
 }
 JUDGED = re.compile("urn:cybermesh:event:([0-9a-f]{64})")
 UNKNOWN, FORBIDDEN, PAYLOAD = "unknown", "forbidden", "payload"
@@ -70,6 +73,9 @@ class Decided:
 @dataclass(frozen=True)
 class Verdict:
     """An analyst's verdict, `event`, about the event `judged`. `label` is `confirm`, `refute` or `false_positive`.
+
+    If `judged` caused a pending rule, the label may also be `approve` or `reject`. These two are about the rule, and
+    don't affect the detector's reputation.
 
     `lacks` is empty if `judged` is whole, and `payload` if the nodes give it without its payload. If `judged` is `None`,
     `lacks` is `expired` for an event that the nodes have pruned, `forbidden` if the client may not read it, and

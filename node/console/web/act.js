@@ -9,7 +9,7 @@ import { operator } from './local.js';
 import { tenantOf } from './routes.js';
 import { blockedTenants, liftOf, waysToEnd, waysToUnblock } from './ways.js';
 
-/** @import { PendingRule, Rule, Subject } from 'answers' */
+/** @import { Event, PendingRule, Rule, Subject } from 'answers' */
 /** @import { Request, Way } from './ways.js' */
 /** @typedef {{primary?: boolean, about?: string}} Look `about` tells equal buttons apart for a screen reader. */
 
@@ -131,6 +131,15 @@ export function subjectActions(subject, tenant = null) {
     ...unblock,
     actionButton('Block', { action: 'deny', kind, value, scope, ttl_ms: HOUR_MS }),
     actionButton('Allow', { action: 'allow', kind, value, scope, ttl_ms: DAY_MS }),
+  );
+}
+
+/** Returns the buttons that judge a finding. A verdict acts only in the tenant of its key. @param {Event} finding */
+export function verdictActions({ id, tenant }) {
+  if (tenant !== operator()?.tenant) return null;
+  return group(
+    actionButton('Confirm', { action: 'confirm_event', id }),
+    actionButton('False positive', { action: 'false_positive_event', id }),
   );
 }
 

@@ -25,6 +25,7 @@ import { lookedUp } from './proof.js';
 const SWITCHES_MAX = 16;
 /** An idle chain decides a block every 10 s, and `core.idle_block_ms` allows at most 60 s. An older decision is overdue. */
 const DECISION_AGE_MS = 70_000;
+const NO_PROOF = 'Lists of events and counts have no proof. Each event has its own.';
 export const ACTION_TONES = { deny: 'failed', quarantine: 'warning', allow: 'ok', suspend: 'warning' };
 
 /** @param {number} timeMs The time of the newest decision. */
@@ -124,14 +125,32 @@ export function proven(result, { past = false } = {}) {
   return h('div', { class: 'proven' }, badge);
 }
 
-/** Returns the badge of a list or a count, which has no proof. @param {Content} [hint] */
-export function reportedList(hint) {
-  const badge = unproven(
-    'Reported by the node',
-    'Lists of events and counts have no proof. Each event has its own.',
+/**
+ * Marks a further part of a page, unless the page's one badge says all about it.
+ * @param {Exclude<Result<unknown>, {proof: 'failed'}>} result
+ */
+export function unlessProven(result) {
+  const isException = result.proof === 'unchecked' ? result.reason === 'pending' : isOverdue(result.time_ms);
+  return isException && proven(result);
+}
+
+/** Returns the one badge of a page that mixes answers, which is that of the weakest. @param {(Result<unknown> | ApiError | undefined)[]} results */
+export function weakest(...results) {
+  const shown = results.flatMap((result) =>
+    !result || result instanceof ApiError || result.proof === 'failed' ? [] : [result],
   );
-  if (hint) badge.append(note(hint));
-  return badge;
+  const [first] = shown.sort((a, b) => (a.time_ms ?? 0) - (b.time_ms ?? 0));
+  return first && proven(shown.find(({ proof }) => proof === 'unchecked') ?? first);
+}
+
+/** Returns the badge of a page that is one list without a proof. */
+export function reportedList() {
+  return unproven('Reported by the node', NO_PROOF);
+}
+
+/** Marks a list or a count as an exception to its page's badge. */
+export function reportedPart() {
+  return h('span', { class: 'note', 'data-proof': 'unchecked', title: NO_PROOF }, 'Reported by the node');
 }
 
 /** Says from when an answer is complete, if it does not cover its whole range. @param {{as_of: AsOf, covers_since?: string | null}} answer */

@@ -9,7 +9,7 @@ import {
   isOverdue,
   loaded,
   proven,
-  reportedList,
+  reportedPart,
   valueOf,
   whenLoaded,
   whenProven,
@@ -251,7 +251,7 @@ function checksCard(health) {
   const columns = ['Check', 'The node says'];
   return panel(
     'Checks',
-    reportedList(),
+    reportedPart(),
     failed.length + advice.length > 0 && [
       table(columns, [...failed, ...advice]),
       note('For the next step, run ', doctor(), ' on that node. Never run a command from a quoted text.'),
@@ -304,7 +304,7 @@ export function clusterPage(view) {
       h(
         'div',
         { class: 'columns even', 'data-key': 'load' },
-        !isForbidden(history.value) && panel('Load', reportedList(), whenLoaded(history.value, loadChart)),
+        !isForbidden(history.value) && panel('Load', reportedPart(), whenLoaded(history.value, loadChart)),
         receiptsCard(),
       ),
       valueOf(cluster.value.validators) && card('Epochs', whenProven(epochs.value, epochsTable)),

@@ -1,7 +1,7 @@
 // The card that says which agents block a subject, and the parts of an agent that other pages show too.
 
 import { ApiError } from './api.js';
-import { completeness, proven, scopeName, valueOf, whenProven } from './badges.js';
+import { completeness, unlessProven, scopeName, valueOf, whenProven } from './badges.js';
 import { shareBar } from './charts.js';
 import { h, isolated, patch } from './dom.js';
 import { clock, listed, number, plural } from './format.js';
@@ -179,7 +179,7 @@ export function coverageCard(view, { kind, value, tenant }) {
   function draw(result = shown) {
     shown = result;
     const filter = frame.querySelector('input')?.value.trim().toLowerCase() ?? '';
-    const badge = valueOf(result) && whenProven(result, (_, known) => proven(known));
+    const badge = valueOf(result) && whenProven(result, (_, known) => unlessProven(known));
     patch(
       frame,
       panel(

@@ -8,7 +8,7 @@ import { DAY_MS, HOUR_MS } from './format.js';
 import { ask, frame, operator } from './local.js';
 import { STATES, effectOf, outcomeOf } from './outcome.js';
 import { note, prose, toned } from './parts.js';
-import { describe, headline, verbOf } from './preview.js';
+import { describe, headline, needsReason, verbOf } from './preview.js';
 import { guessSubject } from './routes.js';
 import { confirm, track, tracked } from './tracker.js';
 
@@ -97,7 +97,7 @@ class Confirmation {
       'form',
       { class: 'act-body' },
       [this.#title, this.#choices, this.#preview, this.#risk],
-      h('label', {}, 'Reason', this.#reason),
+      needsReason(this.#way.request) && h('label', {}, 'Reason', this.#reason),
       h('div', { class: 'act-foot' }, signer, button('Cancel'), this.#submit),
     );
 
@@ -110,7 +110,11 @@ class Confirmation {
       this.#reason.setCustomValidity(isLong ? `A reason has at most ${REASON_BYTES_MAX} bytes.` : '');
     });
     this.#signal = present(form, 'loading');
-    this.#reason.focus();
+    this.#focus();
+  }
+
+  #focus() {
+    (this.#reason.isConnected ? this.#reason : this.#title).focus();
   }
 
   /** @param {string} state @param {Action | null} [action] */
@@ -169,7 +173,7 @@ class Confirmation {
   #refuse({ status, code, meaning, detail, remedy, unreachable }) {
     if (status === 401) return dialog.close();
     const again = button('Try again', () => {
-      this.#reason.focus();
+      this.#focus();
       this.load();
     });
     replace(this.#risk);
@@ -220,7 +224,8 @@ function showOutcome({ id, preview }, way, reason = '') {
     dialog.dataset.state = action.state === 'previewed' ? 'unconfirmed' : action.state;
     patch(outcome, outcomeOf(action));
     again.hidden = !way || !['failed', 'previewed'].includes(action.state);
-    const shouldPass = verb === 'Unblock' || preview.effect === 'allow';
+    const shouldPass =
+      verb === 'Unblock' || preview.effect === 'allow' || preview.action === 'false_positive_event';
     if (action.state === 'done') replace(agents, effectOf(action, shouldPass, signal));
   }
 

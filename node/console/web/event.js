@@ -2,7 +2,7 @@
 
 import { failures } from './coverage.js';
 import { ApiError } from './api.js';
-import { failureSentence, proven, scopeName, severity } from './badges.js';
+import { failureSentence, scopeName, severity, unlessProven, valueOf } from './badges.js';
 import { evidenceCard, linksCard } from './evidence.js';
 import { h, isolated, kept, quoted, replace } from './dom.js';
 import { clock, listed, number, parseHash, percent, plural, sentence, short } from './format.js';
@@ -11,14 +11,18 @@ import { payloadCard } from './payload.js';
 import { card, facts, failedProof, lead, mark, note, panel, refusalBox, toned } from './parts.js';
 import { COPY_REJECTED, RETIRED_KEYS, lookedUp, proofPanel, proofState, stepItem } from './proof.js';
 import { KINDS, blockLink, href, subjectLink } from './routes.js';
+import { whetherBlocked } from './subject.js';
+import { isFinding, newestVerdict, verdictBar } from './verdict.js';
 import { refusalAsValue } from './view.js';
 
 /** @import { Chain } from './chain.js' */
 /** @import { Content } from './dom.js' */
-/** @import { Event, Record, Subject } from 'answers' */
-/** @import { ItemDetails, ItemResult, ReceiptReport, Result } from './types.js' */
+/** @import { Event, Record } from 'answers' */
+/** @import { Explained, ItemDetails, ItemResult, ReceiptReport, Result } from './types.js' */
 /** @import { View } from './view.js' */
 
+/** The page proves the subject's state again every 10 s, because its sentence is in the present tense. */
+const EFFECT_MS = 10_000;
 /** The streams that `node/local/src/produce.rs` reserves. */
 const STREAMS = new Map([
   [2 ** 32 - 1, 'the stream for benchmarks'],
@@ -43,17 +47,16 @@ function conclusion({ kind, event, details, outcome }) {
   if (!outcome.applied) return [name, ` was rejected: ${code}.`];
   if (!event.title) return [name, ' was applied.'];
 
-  const target = event.labels?.target;
+  const { target, role } = event.labels ?? {};
   if (!target) return [name, '.'];
-  return [
-    quoted(event.title),
-    ' against ',
-    quoted(target),
-    // A user or a host is often the victim.
-    ['ip', 'cidr'].includes(event.entity_kind) ? ', from ' : ', about ',
-    quoted(`${event.entity_kind} ${event.entity_value}`),
-    '.',
-  ];
+  const [title, host] = [quoted(event.title), quoted(target)];
+  const subject = quoted(`${event.entity_kind} ${event.entity_value}`);
+  // The presets name the part that the outside address has played.
+  if (role === 'malware_server' || role === 'server') return [title, ': ', host, ' called ', subject, '.'];
+  if (role === 'bystander' || role === 'victim') return [title, ' between ', host, ' and ', subject, '.'];
+  // A user or a host is often the victim.
+  const relation = ['ip', 'cidr'].includes(event.entity_kind) ? ', from ' : ', about ';
+  return [title, ' against ', host, relation, subject, '.'];
 }
 
 /** Says how severe an event is, which detector saw it, and when. @param {ItemDetails} item */
@@ -179,10 +182,17 @@ function timeline(item, report) {
   );
 }
 
-/** Says what a finding does now. The records of its block show only the changes at that time. @param {Event} event @param {Result<Subject> | ApiError | undefined} result */
-function effectCard({ id, tenant }, result) {
+/**
+ * Says what a finding does now. The records of its block show only the changes at that time.
+ * @param {Event} event @param {number} height The height of the event.
+ * @param {Result<Explained> | ApiError | undefined} result
+ * @param {ItemDetails | null} explained The finding with the reason why it makes no rule.
+ */
+function effectCard({ id, tenant, title }, height, result, explained) {
   if (!result || result instanceof ApiError) return null;
   if (result.proof === 'failed') return card('Effect', failedProof(result.failure));
+  if (result.value.as_of.height < height)
+    return card('Effect', note('The node has no state since this event yet.'));
   const { kind, value, scores, rule: winner, other_rules } = result.value;
   const { findings = [], score_bp = 0, is_read } = scores[0] ?? {};
   const rules = winner ? [winner, ...other_rules] : other_rules;
@@ -192,13 +202,15 @@ function effectCard({ id, tenant }, result) {
   const share = finding
     ? `This finding weighs ${percent(finding.current_bp)} in `
     : 'This event does not count in ';
+  const isReported = result.proof === 'unchecked' && result.reason === 'pending';
+  const subject = { ...result.value, evidence: [{ event: id, title }] };
   return panel(
     'Effect',
-    [h('a', { href: href(['subject', kind, value], { tenant }) }, 'Open the subject'), proven(result)],
+    [h('a', { href: href(['subject', kind, value], { tenant }) }, 'Open the subject'), unlessProven(result)],
+    h('p', {}, whetherBlocked(subject, tenant, isReported, explained)),
     h(
       'p',
       {},
-      h('strong', {}, isolated(result.value.summary), '. '),
       is_read && [share, score],
       citing.length === 0 && winner && 'Its rule does not cite this event.',
     ),
@@ -393,12 +405,17 @@ export function eventPage(view) {
     if (result.report && !result.report.ok)
       return view.show(lead(failureSentence(result.report.failure), idLine), proof);
     const { event, outcome } = result.value;
-    const hasScore = event && outcome.code === 'event.applied' && KINDS.includes(event.entity_kind);
+    const hasScore =
+      event && outcome.applied && outcome.code !== 'agent.applied' && KINDS.includes(event.entity_kind);
     const subject =
       hasScore &&
-      view.source((early) =>
-        chain.score(event.entity_kind, event.entity_value, event.tenant, view.signal, early),
+      view.source(
+        (early) => chain.subject(event.entity_kind, event.entity_value, event.tenant, view.signal, early),
+        EFFECT_MS,
       );
+    const finding = isFinding(result.value) ? event : null;
+    const explained = finding && view.source(() => chain.explained(id, view.signal));
+    const verdict = finding && view.source(() => newestVerdict(view, finding, result.value.time));
     const links = event && outcome.applied && view.source(() => chain.links(id, view.signal));
     const { details } = result.value;
     const body = kept([
@@ -413,8 +430,11 @@ export function eventPage(view) {
         circumstances(result.value),
         !outcome.is_final && h('p', {}, COPY_REJECTED),
       ),
+      finding && verdictBar(finding, verdict?.value),
       badge,
-      event && subject && effectCard(event, subject.value),
+      event &&
+        subject &&
+        effectCard(event, Number(result.value.height), subject.value, valueOf(explained?.value)),
       links && linksCard(event, links.value),
       body,
       idLine.cloneNode(true),

@@ -25,6 +25,7 @@ import {
 } from './parts.js';
 import { rangeLinks, timeRange } from './range.js';
 import { KINDS, guessSubject } from './routes.js';
+import { followStandings } from './standing.js';
 
 /** @import { Route } from './routes.js' */
 /** @import { Content } from './dom.js' */
@@ -140,11 +141,14 @@ function resultsCard(view, filter, found) {
   }
 
   const fold = route.query.get('fold') !== 'no' && !filter.correlation_id;
-  const draw = (/** @type {ListedEvent[]} */ shown) => eventsTable(shown, { fold });
+  const isWhole = !next && !route.query.has('from');
+  const partOf = isWhole ? undefined : { since: route.query.get('since'), until: route.query.get('until') };
+  const draw = (/** @type {ListedEvent[]} */ shown) => eventsTable(shown, { fold, partOf, hasStatus: true });
   const [list, status] = [
     h('div', { class: 'stack' }, draw(events)),
     h('span', { class: 'note status', role: 'status' }),
   ];
+  followStandings(view, list);
   let isBusy = false;
   const button = (/** @type {string} */ text, /** @type {() => Promise<Content>} */ work) => {
     const element = h('button', { type: 'button' }, text);
@@ -159,7 +163,7 @@ function resultsCard(view, filter, found) {
   };
   const verify = async () => {
     replace(list, await provenEvents(view, events, draw));
-    return 'A proof covers an event, but not that the list is complete.';
+    return 'A proof covers an event, but not that the list is complete, nor the status of a subject.';
   };
   return card(
     null,

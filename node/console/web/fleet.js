@@ -7,8 +7,8 @@ import {
   isOverdue,
   loaded,
   partialNote,
-  proven,
   valueOf,
+  weakest,
   whenLoaded,
   whenProven,
 } from './badges.js';
@@ -256,7 +256,7 @@ function groupCard(route, { noun, result, members, open }, isAlone, footer) {
   return whenProven(result, (list, known) =>
     panel(
       title,
-      [note(counts.join(' · ')), proven(known)],
+      note(counts.join(' · ')),
       open.length > 0 && h('p', { class: 'notice warning' }, remedy),
       shown.map(({ name, problem }) => problem && note(h('strong', {}, clipped(name)), ': ', problem)),
       rows.length > 0 ? h('div', { class: 'members' }, table(columns, rows)) : nothing,
@@ -301,6 +301,7 @@ export async function fleetPage(view) {
         lead(
           conclusion(groups),
           note('Sources read logs, detectors sign the findings, and agents enforce the rules.'),
+          weakest(keys.value, hosts.value),
         ),
         segments('Part of the fleet', [['All', page(), !chosen], ...choices]),
       ),

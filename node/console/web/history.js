@@ -1,7 +1,7 @@
 // The history of rules, which the node reports without proof: its table, and the periods of rules.
 
 import { ApiError } from './api.js';
-import { actionCell, partialNote, reason, reportedList, scopeName } from './badges.js';
+import { actionCell, partialNote, reason, reportedPart, scopeName } from './badges.js';
 import { h, isolated } from './dom.js';
 import { msOf } from './format.js';
 import { ago, card, note, panel, refusalBox, table } from './parts.js';
@@ -69,7 +69,7 @@ export function historyCard(history) {
   if (rows.length === 0) return null;
   return panel(
     'History',
-    reportedList(),
+    reportedPart(),
     table(['Change', 'Rule', 'By', 'Reason', 'Time'], rows),
     partialNote(history),
     (next || changes.length > ROWS_MAX) &&

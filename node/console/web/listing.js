@@ -6,12 +6,18 @@ import { clock, msOf, number, short } from './format.js';
 import { ago, note, nowrap, tableAround, tableRow, toned } from './parts.js';
 import { lookedUp } from './proof.js';
 import { eventLink, href, subjectLink } from './routes.js';
+import { standingCell } from './standing.js';
 
 /** @import { Content } from './dom.js' */
 /** @import { ListedEvent } from './types.js' */
 /** @typedef {{newest: ListedEvent, first_ms: number, count: number}} Repeats The events of one row. */
+/**
+ * @typedef {object} Look
+ * @property {{since?: string | null, until?: string | null}} [partOf] The range of the search, if the rows lack some of its events.
+ * @property {boolean} [hasStatus] Whether the caller runs `followStandings` on the rows.
+ */
 
-export const EVENT_COLUMNS = ['Event', 'Severity', 'Subject', 'Target', 'Time', 'Count'];
+export const EVENT_COLUMNS = ['Event', 'Severity', 'Subject', 'Status', 'Target', 'Time', 'Count'];
 /** A search follows ten empty pages, which takes a few seconds at worst. The user can then ask for more. */
 const EMPTY_PAGES_MAX = 10;
 const APPLIED = ['event.applied', 'agent.applied', 'verdict.recorded'];
@@ -62,13 +68,15 @@ export function foldInto(rows, item) {
   rows.set(key, { newest: item, first_ms: Math.min(first_ms, time_ms), count: count + 1 });
 }
 
-/** Links the count to a search that lists each event. @param {Repeats} repeats @returns {Content} */
-function countCell({ newest: { event, time }, first_ms, count }) {
+/**
+ * Links the count to a search that lists each event. A part of a search has no true count, so its rows only say that they repeat.
+ * @param {Repeats} repeats @param {Look['partOf']} partOf @returns {Content}
+ */
+function countCell({ newest: { event, time }, first_ms, count }, partOf) {
   if (count === 1 || !event) return null;
   const { producer, tenant, type, entity_kind: kind, entity_value: value } = event;
   const each = href(['events'], {
-    since: new Date(first_ms).toJSON(),
-    until: new Date(msOf(time) + 1).toJSON(),
+    ...(partOf ?? { since: new Date(first_ms).toJSON(), until: new Date(msOf(time) + 1).toJSON() }),
     tenant,
     producer,
     type,
@@ -78,6 +86,7 @@ function countCell({ newest: { event, time }, first_ms, count }) {
     target: event.labels?.target,
     fold: 'no',
   });
+  if (partOf) return h('a', { href: each }, 'repeated');
   return h('a', { href: each, title: `since ${clock(first_ms)}` }, nowrap(`${number(count)} times`));
 }
 
@@ -97,9 +106,9 @@ export function whereFrom(labels = {}) {
   return place && note(clipped(place));
 }
 
-/** @param {Repeats} repeats */
-export function eventRow(repeats) {
-  const { id, kind, event, outcome, time, producer_name } = repeats.newest;
+/** @param {Repeats} repeats @param {Look} look */
+export function eventRow(repeats, { partOf, hasStatus }) {
+  const { id, kind, event, outcome, time, height, producer_name } = repeats.newest;
   const name = clipped(
     event ? event.title || REQUESTS.get(event.type) || event.type : (kind ?? 'rejected event'),
   );
@@ -113,19 +122,25 @@ export function eventRow(repeats) {
     ],
     event?.severity_id ? severity(event.severity_id) : null,
     event && [subjectLink(event.entity_kind, event.entity_value, null, clipped), whereFrom(event.labels)],
+    hasStatus && event && standingCell(event, Number(height)),
     target && h('a', { href: href(['events'], { target }) }, clipped(target)),
     ago(time),
-    countCell(repeats),
+    countCell(repeats, partOf),
   ]);
 }
 
-/** @param {ListedEvent[]} events @param {{fold?: boolean}} [options] A folded table needs the newest event first. */
-export function eventsTable(events, { fold = true } = {}) {
+/** @param {ListedEvent[]} events @param {Look & {fold?: boolean}} [options] A folded table needs the newest event first. */
+export function eventsTable(events, { fold = true, ...look } = {}) {
   /** @type {Map<string, Repeats>} */
   const folded = new Map();
   if (fold) for (const event of events.toReversed()) foldInto(folded, event);
   const rows = fold
     ? [...folded.values()].reverse()
     : events.map((newest) => ({ newest, first_ms: msOf(newest.time), count: 1 }));
-  return h('div', { class: 'events' }, tableAround(EVENT_COLUMNS, h('tbody', {}, rows.map(eventRow))));
+  const body = h(
+    'tbody',
+    {},
+    rows.map((repeats) => eventRow(repeats, look)),
+  );
+  return h('div', { class: 'events' }, tableAround(EVENT_COLUMNS, body));
 }

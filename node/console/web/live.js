@@ -5,6 +5,7 @@ import { h, patch, replace } from './dom.js';
 import { clock, msOf, number, plural } from './format.js';
 import { EVENT_COLUMNS, eventRow, foldInto } from './listing.js';
 import { card, lead, pageHead, refusalBox, tableAround } from './parts.js';
+import { followStandings } from './standing.js';
 import { refusalAsValue } from './view.js';
 
 /** @import { Repeats } from './listing.js' */
@@ -24,9 +25,6 @@ const CATCH_UP_HEIGHTS = 1000;
 /** This index in a stream position means the end of a height. */
 const END_OF_HEIGHT = 4294967295;
 
-/** The types that are no findings, as in `proto/src/event_type.rs`. */
-const NO_FINDING = /^(Rule\.|Verdict\.|Evidence\.|Person\.Erase\.v1$)/;
-
 /** The newest rows. The screen shows them as they were at the last drawing. */
 class EventList {
   body = h('tbody');
@@ -39,33 +37,38 @@ class EventList {
   /** @type {Map<string, Lookup>} */
   #names = new Map();
   #view;
-  #filter;
+  /** @type {{since: string} | undefined} */
+  #partOf;
   #waiting = 0;
   #total = 0;
   #since = Date.now();
   #timer = 0;
 
-  /** @param {View} view @param {Query} filter */
-  constructor(view, filter) {
+  /** @param {View} view */
+  constructor(view) {
     this.#view = view;
-    this.#filter = filter;
   }
 
-  /** A node's stream has no filter for titles, targets and findings, so the list applies these. @param {ListedEvent} event */
+  /** @param {ListedEvent} event */
   add(event) {
-    const { title, target, findings } = this.#filter;
-    if (findings && NO_FINDING.test(event.event?.type ?? '')) return;
-    if (title && !event.event?.title?.toLowerCase().includes(String(title).toLowerCase())) return;
-    if (target && event.event?.labels?.target !== target) return;
-
     foldInto(this.#rows, event);
     const [oldest = ''] = this.#rows.keys();
-    if (this.#rows.size > ROWS_MAX) this.#rows.delete(oldest);
+    if (this.#rows.size > ROWS_MAX) {
+      this.#rows.delete(oldest);
+      this.stopCounting();
+    }
     if (event.event) this.#lookUp(event.event.producer);
     this.#waiting += 1;
     this.#total += 1;
     this.#since = Math.min(this.#since, msOf(event.time));
     this.drawSoon();
+  }
+
+  /** A row that was dropped, or has missed events, would show too low a count from now on. */
+  stopCounting() {
+    if (this.#partOf) return;
+    this.#partOf = { since: new Date(this.#since).toJSON() };
+    for (const repeats of this.#rows.values()) delete repeats.row;
   }
 
   /** Asks once for the name of a producer. Without an answer, its rows keep the key's id. @param {string} kid */
@@ -85,10 +88,11 @@ class EventList {
 
   /** @param {Repeats} repeats */
   #render({ newest, ...rest }) {
-    return eventRow({
-      ...rest,
-      newest: { ...newest, producer_name: this.#names.get(newest.event?.producer ?? '') },
-    });
+    const producer_name = this.#names.get(newest.event?.producer ?? '');
+    return eventRow(
+      { ...rest, newest: { ...newest, producer_name } },
+      { partOf: this.#partOf, hasStatus: true },
+    );
   }
 
   drawSoon() {
@@ -139,6 +143,7 @@ async function follow(view, list, filters) {
       const status = await view.api.json('/v1/status', {}, signal).catch(() => null);
       if (status && (after === null || status.certified - parseInt(after) > CATCH_UP_HEIGHTS)) {
         list.skipped = after !== null;
+        if (list.skipped) list.stopCounting();
         after = `${Math.max(status.certified - RECENT_HEIGHTS, status.oldest_items - 1, 0)}-${END_OF_HEIGHT}`;
       }
       let open = false;
@@ -167,7 +172,7 @@ async function follow(view, list, filters) {
 
 /** @param {View} view @param {Query} filter @param {Content} form @param {Content} controls */
 export async function showLive(view, filter, form, controls) {
-  const list = new EventList(view, filter);
+  const list = new EventList(view);
   const pause = h('button', { type: 'button' }, 'Pause');
   pause.addEventListener('click', () => {
     list.paused = !list.paused;
@@ -185,9 +190,12 @@ export async function showLive(view, filter, form, controls) {
     h('section', { class: 'card events' }, top, tableAround(EVENT_COLUMNS, list.body)),
   );
 
-  const { severity, type, kind, subject, correlation_id: correlationId } = filter;
-  const entity = subject && `${kind}:${subject}`;
-  const error = await follow(view, list, { severity, type, entity, correlationId }).catch(refusalAsValue);
+  followStandings(view, list.body);
+
+  const { severity, type, kind, subject, correlation_id, title, target, findings } = filter;
+  const label = target && `target=${target}`;
+  const query = { severity, type, kind: subject && kind, subject, correlation_id, title, label, findings };
+  const error = await follow(view, list, query).catch(refusalAsValue);
   if (error?.status === 403) throw error;
   if (error) replace(top, refusalBox(error), 'The stream has ended. Press Filter to start it again.');
 }

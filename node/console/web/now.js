@@ -6,7 +6,8 @@ import {
   gaps,
   loaded,
   partialNote,
-  reportedList,
+  proven,
+  reportedPart,
   switchNotice,
   valueOf,
   whenLoaded,
@@ -122,7 +123,7 @@ function activity(view, asked, search) {
     return h(
       'div',
       { class: 'stack', 'data-key': 'activity' },
-      pageHead(h('h2', {}, `Attacks ${range.label}`), total, reportedList(), rangeLinks(view.route, range)),
+      pageHead(h('h2', {}, `Attacks ${range.label}`), total, reportedPart(), rangeLinks(view.route, range)),
       h(
         'div',
         { class: 'columns even' },
@@ -219,7 +220,7 @@ export async function nowPage(view) {
       ),
       rows.length > 0 && card(null, h('ul', { class: 'needs' }, rows)),
       list && switchNotice(list.kill_switches, ', as the node reports'),
-      pendingCard(pending.value),
+      pendingCard(pending.value, { badge: proven }),
       drawActivity(list && h('a', { href: '#/rules' }, activeCount(Number(list.total))), loaded(read)?.hosts),
     ];
   });

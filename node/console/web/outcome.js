@@ -20,6 +20,7 @@ import { blockedTenants, waysToUnblock } from './ways.js';
 const FOLLOW_MS = 1000;
 /** The dialog names the eight agents that are furthest behind. Fleet has all of them. */
 const AGENTS_MAX = 8;
+const APPLIED = ['event.applied', 'verdict.recorded'];
 /** @type {Tone[]} */
 const WORST_FIRST = ['failed', 'warning', 'neutral', 'ok'];
 
@@ -39,7 +40,7 @@ export const STATES = {
 
 /** @param {Step} step @param {Action['state']} state */
 function stepRow({ description, event, height, outcome, result }, state) {
-  const isApplied = outcome === 'event.applied';
+  const isApplied = APPLIED.includes(outcome ?? '');
   const tone = isApplied ? 'ok' : outcome && state === 'failed' ? 'failed' : 'neutral';
   const waiting = state === 'failed' ? 'not signed' : 'no receipt yet';
   return h(
@@ -160,7 +161,7 @@ function standing(subject, { scope }, shouldPass) {
 export function heightOf({ steps }) {
   return Math.max(
     0,
-    ...steps.map(({ outcome, height }) => (outcome === 'event.applied' ? (height ?? 0) : 0)),
+    ...steps.map(({ outcome, height }) => (APPLIED.includes(outcome ?? '') ? (height ?? 0) : 0)),
   );
 }
 
@@ -213,9 +214,10 @@ export function effectOf(action, shouldPass, signal) {
       return { content: isFinal ? standing(result.value, preview, shouldPass) : null, isFinal };
     });
 
-  // No agent knows a pending rule, so none reports its end.
-  const isRejection = !ttl_ms && ends.length > 0 && ends.every((rule) => rule.startsWith('pending'));
-  if (!isRejection)
+  // No agent knows a pending rule or a verdict, so none reports on them.
+  const endsNoRule = ends.every((rule) => rule.startsWith('pending'));
+  const isUnseen = !ttl_ms && endsNoRule && (ends.length > 0 || preview.effect === 'verdict');
+  if (!isUnseen)
     keepDrawing(agentsPart, 'which agents have followed', signal, async (chain) => {
       const result = await chain.agents(signal, { tenant: scope === '*' ? null : scope });
       if (result.proof === 'failed') return { content: failedProof(result.failure), isFinal: true };

@@ -1,7 +1,7 @@
 // The list of policies, and the page of one policy: its clauses, the rules that it proposes, and its text.
 
 import { ApiError } from './api.js';
-import { failedPage, loaded, proven, valueOf, whenProven } from './badges.js';
+import { failedPage, loaded, valueOf, weakest, whenProven } from './badges.js';
 import { h, isolated, quoted } from './dom.js';
 import { filterBar, paged } from './filters.js';
 import { clock, duration, number, plural } from './format.js';
@@ -61,7 +61,7 @@ function pendingOf(pending, { policy }) {
 function badge(result, pending) {
   const other = loaded(pending);
   if (other?.proof === 'failed') return lookedUp(other.failure);
-  return proven(other?.proof === 'unchecked' ? other : result);
+  return weakest(result, other);
 }
 
 /** @param {Policy} policy */
@@ -168,9 +168,8 @@ function pendingCard(route, policy, pending) {
   const title = isShadow ? 'If it were enabled' : 'Waiting for approval';
   if (!own) return card(title, whenProven(pending, loading));
   const [shown, links] = paged(route, own, PENDING_MAX);
-  return panel(
+  return card(
     title,
-    whenProven(pending, (_, result) => proven(result)),
     shown.length > 0
       ? pendingTable(shown, loaded(pending)?.proof === 'verified')
       : empty('The shadow has no pending rule.', 'A rule appears here when enough events match a clause.'),

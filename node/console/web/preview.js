@@ -10,7 +10,7 @@ import { facts, note, prose, toned } from './parts.js';
 /**
  * @typedef {object} Preview
  * @property {Request['action']} action
- * @property {'deny' | 'allow' | 'quarantine' | 'lift' | 'suspend' | 'resume' | 'several'} effect
+ * @property {'deny' | 'allow' | 'quarantine' | 'lift' | 'suspend' | 'resume' | 'several' | 'verdict'} effect
  * @property {string} kind
  * @property {string} value
  * @property {string} scope
@@ -55,6 +55,8 @@ const VERBS = {
   reject_all: 'Reject',
   suspend: 'Suspend',
   resume: 'Resume',
+  confirm_event: 'Confirm',
+  false_positive_event: 'Mark as false positive',
 };
 const APPROVED = {
   deny: 'blocking',
@@ -68,6 +70,11 @@ export function verbOf({ action, rule }) {
   return rule === 'allow' ? 'Stop allowing' : VERBS[action];
 }
 
+/** A verdict carries no reason. @param {Request} request */
+export function needsReason({ action }) {
+  return action !== 'confirm_event' && action !== 'false_positive_event';
+}
+
 /** @param {Preview} preview */
 export function isSwitch({ effect }) {
   return effect === 'suspend' || effect === 'resume';
@@ -78,6 +85,8 @@ export function headline(preview, verb = preview.action === 'lift' ? 'End the ru
   const { action, effect, kind, value, addresses } = preview;
   if (effect === 'suspend' || effect === 'resume') return `${verb} automatic rules`;
   if (effect === 'several') return `${verb} ${plural(preview.rules.length, 'pending rule')}`;
+  if (effect === 'verdict')
+    return [`${verb}: the event about ${kind} `, h('code', { class: 'quoted' }, isolated(value))];
   const words = [verb, action === 'approve' && APPROVED[effect], !addresses && kind].filter(Boolean);
   return [words.join(' '), ' ', h('code', { class: 'quoted' }, isolated(value))];
 }
@@ -117,6 +126,11 @@ function summary(preview) {
       : ['Ends each of these pending rules in ', where, ', and blocks nothing.'];
   if (effect === 'resume')
     return ['Ends the kill switch of ', where, ', so that automatic rules and deny lists block again.'];
+  if (action === 'confirm_event') return 'Records that the detector was right. No rule changes.';
+  if (effect === 'verdict')
+    return preview.ends.length > 0
+      ? 'Records that the detector was wrong, and ends the rules that rest on this event.'
+      : 'Records that the detector was wrong. No rule rests on this event.';
   if (action === 'false_positive')
     return [
       'Ends the block of ',
@@ -154,7 +168,7 @@ function agentNames({ agents }) {
 
 /** @param {Attack} attack @returns {Content} */
 function attackName({ title, target }) {
-  return [quoted(title), target && [' against ', quoted(target)]];
+  return [quoted(title), target && [' on ', quoted(target)]];
 }
 
 /** Lists every rule that the confirmation covers. The subject is never cut. @param {Waiting[]} rules */
@@ -190,7 +204,7 @@ export function describe(preview) {
       ],
       ['Proposed by', proposer && isolated(proposer)],
       ['Because', proposed_reason && h('q', {}, isolated(proposed_reason))],
-      ['Agents', agentNames(preview)],
+      ['Agents', preview.effect !== 'verdict' && agentNames(preview)],
       ['Priority', !isSwitch(preview) && priority],
     ]),
     warnings.map((warning) => h('p', { class: 'act-warning' }, toned('warning'), prose(warning))),

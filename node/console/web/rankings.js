@@ -6,6 +6,7 @@ import { number } from './format.js';
 import { networkName } from './listing.js';
 import { card, empty, note, pill } from './parts.js';
 import { href } from './routes.js';
+import { askAbout, standingLink } from './standing.js';
 
 /** @import { AgentList, Counts, Subject } from 'answers' */
 /** @import { ApiError } from './api.js' */
@@ -53,22 +54,12 @@ function subjectOf(key) {
 }
 
 /** Adds whether each subject is blocked, as the node reports it. @param {View} view @param {Ranking} ranking */
-async function withSubjects({ api, signal }, ranking) {
+async function withSubjects(view, ranking) {
   const ranks = ranking.ranks.map(async (one) => {
     const { kind, subject } = subjectOf(one.key);
-    const path = `/v1/subjects/${encodeURIComponent(subject)}`;
-    return { ...one, subject: await api.json(path, { kind }, signal).catch(() => null) };
+    return { ...one, subject: await askAbout(view, kind, subject) };
   });
   return { ...ranking, ranks: await Promise.all(ranks) };
-}
-
-/** @param {Rank} rank */
-function blockedLink({ key, subject: answer }) {
-  const { kind, subject } = subjectOf(key);
-  let state = answer?.pending_rules.length ? 'pending' : 'not blocked';
-  if (answer?.rule) state = answer.blocked ? 'blocked' : 'allowed';
-  const look = `chip ${answer?.blocked ? 'failed' : 'neutral'}`;
-  return h('a', { class: look, href: href(['subject', kind, subject]) }, answer ? state : 'unknown');
 }
 
 /** @param {{key: string, name: string, link: string, count: number, chips?: Content}[]} rows */
@@ -162,7 +153,7 @@ export function rankings(view, count, search) {
       rankingCard('Top attackers', attackers, 'Reported addresses appear here.', (one) => ({
         name: subjectOf(one.key).subject,
         link: link(one, { subject: subjectOf(one.key).subject }),
-        chip: blockedLink(one),
+        chip: standingLink(one.subject, subjectOf(one.key).kind, subjectOf(one.key).subject),
       })),
       rankingCard('Top targets', targets, 'The label “target” names the victim.', (one) => ({
         name: one.key,

@@ -8,8 +8,9 @@ import {
   loaded,
   orReported,
   proven,
-  reportedList,
+  reportedPart,
   switchNotice,
+  unlessProven,
   valueOf,
   whenProven,
 } from './badges.js';
@@ -17,7 +18,7 @@ import { h } from './dom.js';
 import { filterBar, pager } from './filters.js';
 import { number, plural } from './format.js';
 import { isSameRule } from './history.js';
-import { card, empty, lead, note, pageHead, panel } from './parts.js';
+import { card, empty, lead, note, pageHead, panel, refusalBox } from './parts.js';
 import { bareAddress, guessSubject, href } from './routes.js';
 import { listsTable, pendingTable, rulesTable } from './ruletable.js';
 
@@ -71,7 +72,10 @@ export function waiting(pending, search = '') {
 }
 
 /** Returns nothing while no rule waits. @param {Pending} pending */
-export function pendingCard(pending, from = 0, count = FIRST_PENDING, search = '') {
+export function pendingCard(
+  pending,
+  { from = 0, count = FIRST_PENDING, search = '', badge = unlessProven } = {},
+) {
   if (!pending || (pending instanceof ApiError && pending.status === 403)) return null;
   const rules = waiting(pending, search);
   const more =
@@ -85,7 +89,7 @@ export function pendingCard(pending, from = 0, count = FIRST_PENDING, search = '
       rules.length > 0 &&
       panel(
         'Waiting for approval',
-        [more, isSelectable && selectionActions(), proven(result)],
+        [more, isSelectable && selectionActions(), badge(result)],
         pendingTable(rules.slice(from, from + count), isProven, isSelectable),
       )
     );
@@ -112,7 +116,7 @@ function allPending(view) {
           : 'Pending rules',
       ),
       filterBar(view.route, FIELDS.slice(0, 1)),
-      pendingCard(pending.value, from, PAGE_ROWS, search),
+      pendingCard(pending.value, { from, count: PAGE_ROWS, search, badge: proven }),
       pager(view.route, from + PAGE_ROWS < length ? String(from + PAGE_ROWS) : null),
     ];
   });
@@ -132,7 +136,7 @@ function titledSource(view, { search, ...rest }) {
 function titledCard(rules, isPartial) {
   return panel(
     'Rules against such an attack',
-    reportedList(),
+    reportedPart(),
     rulesTable(rules.slice(0, PAGE_ROWS)),
     rules.length > PAGE_ROWS && note(`These are the newest ${PAGE_ROWS} of ${number(rules.length)}.`),
     isPartial && note(`The search by title covers the newest ${number(TITLED_MAX)} rules.`),
@@ -202,10 +206,11 @@ export function rulesPage(view) {
         whenProven(result, ({ rules, lists = [], next_page_token }, known) => [
           rules.length > 0 && rulesTable(rules),
           lists.length > 0 && !route.query.has('from') && listsTable(lists),
-          rules.length + lists.length + further.length === 0 && none(),
+          rules.length + lists.length + further.length === 0 && (!titled || byTitle) && none(),
           pager(route, next_page_token, completeness(known)),
         ]),
       ),
+      titled?.value instanceof ApiError && card('The search by title has failed', refusalBox(titled.value)),
       further.length > 0 && titledCard(further, Boolean(byTitle?.next_page_token)),
     ];
   });

@@ -29,7 +29,7 @@ function whyCell({ title, target, reason, cause, by, by_name }) {
   if (!title || !cause) return [isolated(reason), author];
   return [
     h('a', { class: 'reported', href: href(['events'], { title, since: '30d' }) }, quoted(title)),
-    target && [' against ', quoted(target)],
+    target && [' on ', quoted(target)],
     note(isolated(reason)),
     author,
   ];

@@ -10,7 +10,7 @@ import {
   orReported,
   partialNote,
   proven,
-  reportedList,
+  reportedPart,
   scopeName,
   severity,
   switchNotice,
@@ -106,8 +106,8 @@ function whyNot({ kind, value, why, scores, as_of }, finding) {
     : 'because no recent event about it has completed a clause that blocks';
 }
 
-/** Returns the first sentence. @param {Explained} subject @param {string | null} tenant @param {boolean} isReported @param {ItemDetails | null} finding @returns {Content} */
-function conclusion(subject, tenant, isReported, finding) {
+/** Says whether the subject is blocked, and why. @param {Explained} subject @param {string | null} tenant @param {boolean} isReported @param {ItemDetails | null} finding @returns {Content} */
+export function whetherBlocked(subject, tenant, isReported, finding) {
   const { kind, value, rule, agreeing, evidence, hosts } = subject;
   const state = [
     kind,
@@ -254,11 +254,11 @@ function eventsCard({ list, total }, filter) {
         isVictim ? against : href(['events'], { ...filter, since, findings: 'false' }),
       ),
       !isVictim && linkButton('Events against it', against),
-      reportedList(),
+      reportedPart(),
     ],
     whenLoaded(list.value, (found) => [
       found.events.length > 0
-        ? eventsTable(found.events)
+        ? eventsTable(found.events, { partOf: found.next_page_token ? { since } : undefined })
         : empty(
             'No event found for this subject.',
             filter.kind === 'cidr'
@@ -305,7 +305,7 @@ function verdict(result, tenant, past, events, finding) {
       class: `card verdict ${subject.rule ? ACTION_TONES[subject.rule.action] : 'neutral'}`,
       'data-key': 'verdict',
     },
-    pageHead(lead(conclusion(subject, tenant, isReported, finding)), subjectActions(subject, tenant)),
+    pageHead(lead(whetherBlocked(subject, tenant, isReported, finding)), subjectActions(subject, tenant)),
     !isReported && !subject.rule && subject.why.startsWith(NO_CAUSE) && progress(subject, events),
     pageHead(
       isReported ? note() : note(remarks(subject, past), !subject.rule && completeness(result)),

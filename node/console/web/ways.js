@@ -8,12 +8,12 @@ import { tenantOf } from './routes.js';
 /**
  * A typed request to `cybermesh console`.
  * @typedef {object} Request
- * @property {'deny' | 'allow' | 'lift' | 'false_positive' | 'approve' | 'approve_all' | 'reject_all' | 'suspend' | 'resume'} action
+ * @property {'deny' | 'allow' | 'lift' | 'false_positive' | 'approve' | 'approve_all' | 'reject_all' | 'suspend' | 'resume' | 'confirm_event' | 'false_positive_event'} action
  * @property {string} [kind]
  * @property {string} [value]
  * @property {string | null} [scope]
  * @property {string} [rule] The action of the rule to lift.
- * @property {string} [id] The pending rule to approve.
+ * @property {string} [id] The pending rule to approve, or the event to judge.
  * @property {string[]} [ids] The pending rules to approve or to reject together.
  * @property {number} [ttl_ms]
  * @property {number} [allow_ms]

@@ -9,7 +9,7 @@ use cybermesh_model::subject::Subject;
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::consensus::Item;
 use cybermesh_proto::event::SignedEvent;
-use cybermesh_proto::event_type::FINDING_URN;
+use cybermesh_proto::event_type::{FINDING_URN, is_exempt};
 use cybermesh_proto::genesis::Reach;
 use cybermesh_proto::message::pb::event::v1::{Event, RuleRequest};
 use cybermesh_proto::message::{RULE_REQUEST_TYPE, rule_request};
@@ -19,7 +19,7 @@ use cybermesh_service::time::format_duration;
 use cybermesh_service::{Exit, Failure};
 use prost::Message as _;
 
-use super::lookups::{Liftable, actions, scope_label};
+use super::lookups::{LiftTarget, Liftable, actions, finding_behind, scope_label};
 use super::session::Session;
 
 /// An operator's rule beats automatic ones, and leaves room above it.
@@ -57,11 +57,19 @@ impl Verdict {
     pub fn event(self, subject: &Subject, finding: ItemId) -> Event {
         let event = event_about(subject, format!("Verdict.{}.v1", self.action));
         let title = format!("A finding is {}", self.words);
-        Event {
-            resource: format!("{FINDING_URN}{finding}"),
-            title,
+        naming(Event { title, ..event }, Some(finding))
+    }
+}
+
+/// Names the finding that a command is about. The executor reads the name only in a verdict. In an
+/// approval or a rejection, it lets the SDK label the finding.
+fn naming(event: Event, finding: Option<ItemId>) -> Event {
+    match finding {
+        Some(id) => Event {
+            resource: format!("{FINDING_URN}{id}"),
             ..event
-        }
+        },
+        None => event,
     }
 }
 
@@ -114,15 +122,19 @@ impl Session {
         // The request names the id, so it cannot approve a rule that has replaced this one
         // meanwhile.
         let pending = id.as_bytes().to_vec();
-        rule_event(
-            None,
-            &subject,
-            &RuleRequest {
-                action: rule.action,
-                pending,
-                ..self.terms(reason)
-            },
-        )
+        let request = RuleRequest {
+            action: rule.action,
+            pending,
+            ..self.terms(reason)
+        };
+        let event = rule_event(None, &subject, &request)?;
+        Ok(naming(event, finding_behind(rule)))
+    }
+
+    /// Builds the lift of a target. It rejects the target's proposal, if there is one.
+    pub fn lift_of(&self, target: &LiftTarget, reason: &str) -> Result<Event, Failure> {
+        let event = self.lift(target.action, &target.subject, reason)?;
+        Ok(naming(event, target.proposal))
     }
 
     /// Returns a request that has only the session's scope and a reason.
@@ -196,6 +208,7 @@ impl Session {
 
         let finding = signed.as_ref().ok_or_else(|| not_a_finding(id))?.event();
         let subject = Subject::parse(&finding.entity_kind, &finding.entity_value)
+            .filter(|_| !is_exempt(&finding.r#type))
             .ok_or_else(|| not_a_finding(id))?;
         self.check_verdict_scope(&finding.tenant)?;
         Ok(subject)
@@ -410,7 +423,7 @@ pub fn malformed_pending_rule() -> Failure {
 
 fn not_a_finding(id: ItemId) -> Failure {
     Failure::usage(
-        format!("{id} is not an event with a valid subject"),
+        format!("{id} is not a detector's event with a valid subject"),
         "pass the id of a finding",
     )
 }

@@ -7,9 +7,9 @@
 //! |---|---|---|
 //! | deny, allow, quarantine | [`Session::check_ttl`], [`Session::risk_of_block`] | [`rule_event`] |
 //! | suspend, resume | [`Session::check_ttl`] | [`rule_event`], [`Session::lift`] |
-//! | lift | [`Session::find_target`] | [`Session::lift`], [`Session::false_positive`] |
+//! | lift | [`Session::find_target`] | [`Session::lift_of`], [`Session::false_positive`] |
 //! | approve | [`Session::pending_rules`] | [`Session::approval`] |
-//! | judge | [`Session::subject_of_finding`] | [`Verdict::event`] |
+//! | judge | [`Session::subject_of_finding`], [`Session::ended_by_verdict`] | [`Verdict::event`] |
 //!
 //! [`sync`] makes a list equal to a file. Administrators sign a [`motion`], which may change
 //! [`rights`]. [`lookup`] reads tickets, revisions and the usage of quotas.
@@ -26,6 +26,7 @@ pub use commands::{
     PRIORITY_DEFAULT, Step, Verdict, malformed_pending_rule, rule_event, step_result, with_reason,
 };
 pub use lookups::{
-    about, address_count, creator, list_advice, scope_label, subject_label, summary, survives_lift,
+    LiftTarget, about, address_count, creator, finding_behind, list_advice, proposal_behind,
+    scope_label, subject_label, summary, survives_lift,
 };
 pub use session::{OPERATOR_STREAM, Session, Urgency, hint};

@@ -4,11 +4,13 @@ use cybermesh_answers::json::names::ruleaction;
 use cybermesh_answers::{ms, pb};
 use cybermesh_client::{Client, ProvenItem};
 use cybermesh_model::policy::DAY_MS;
-use cybermesh_model::rows::{Offer, Origin, RuleAction, RuleRow, keys};
+use cybermesh_model::protected::site_of;
+use cybermesh_model::rows::{Held, Offer, Origin, RuleAction, RuleRow, keys};
 use cybermesh_model::subject::Subject;
 use cybermesh_model::winner::{matches, ranked};
 use cybermesh_proto::access::ALL_TENANTS;
 use cybermesh_proto::scope::{binds, is_tenant};
+use cybermesh_proto::{Digest, ItemId};
 use cybermesh_service::{Exit, Failure};
 
 use super::session::{Session, hint};
@@ -18,6 +20,40 @@ pub(super) struct Liftable {
     /// The word for it in a message.
     noun: &'static str,
     pub(super) rule: pb::Rule,
+    /// The finding behind a pending rule.
+    proposal: Option<ItemId>,
+}
+
+impl Liftable {
+    /// Describes the rule. The text names no time, so a renewal doesn't change it.
+    fn describe(&self) -> String {
+        let Self { noun, rule, .. } = self;
+        format!("{noun} of {}: {}", creator(rule), summary(rule))
+    }
+}
+
+/// What a lift is about.
+pub struct LiftTarget {
+    /// The subject of the rules.
+    pub subject: Subject,
+    /// Their action.
+    pub action: RuleAction,
+    /// The finding behind a pending rule among them. That of a host counts only for its own scope.
+    pub proposal: Option<ItemId>,
+}
+
+/// Returns the event behind a policy's rule. An operator's rule has none.
+pub fn finding_behind(rule: &pb::Rule) -> Option<ItemId> {
+    rule.cause.as_ref()?;
+    Digest::from_hex(rule.rests_on.first()?).map(ItemId)
+}
+
+/// Returns the event behind a pending rule that waits for an operator, which a shadow's doesn't.
+pub fn proposal_behind(pending: &pb::PendingRule) -> Option<ItemId> {
+    if pending.held == Held::Shadow.name() {
+        return None;
+    }
+    finding_behind(pending.rule.as_ref()?)
 }
 
 /// Returns the question about a subject in a scope.
@@ -210,12 +246,31 @@ impl Session {
         lifted: &[RuleAction],
     ) -> Result<Vec<String>, Failure> {
         let mut texts = Vec::new();
-        for Liftable { noun, rule } in self.rules_of(subject).await? {
-            if lifted.iter().any(|action| rule.action == *action as i32) {
-                texts.push(format!("{noun} of {}: {}", creator(&rule), summary(&rule)));
+        for found in self.rules_of(subject).await? {
+            if lifted
+                .iter()
+                .any(|action| found.rule.action == *action as i32)
+            {
+                texts.push(found.describe());
             }
         }
         Ok(texts)
+    }
+
+    /// Describes all that ends if a finding is refuted: the rules of the tenant and of its hosts
+    /// that cite it, for the subject and for its /48.
+    pub async fn ended_by_verdict(
+        &mut self,
+        subject: &Subject,
+        finding: ItemId,
+    ) -> Result<Vec<String>, Failure> {
+        let mut found = self.rules_of(subject).await?;
+        if let Some(site) = site_of(subject).filter(|site| site != subject) {
+            found.extend(self.rules_of(&site).await?);
+        }
+        let id = finding.to_string();
+        found.retain(|Liftable { rule, .. }| rule.cause.is_some() && rule.rests_on.contains(&id));
+        Ok(found.iter().map(Liftable::describe).collect())
     }
 
     /// Returns what a lift of exactly this subject can end: the offer, rules and pending rules.
@@ -232,15 +287,28 @@ impl Session {
         &mut self,
         named: &Subject,
         chosen: Option<&str>,
-    ) -> Result<(Subject, RuleAction), Failure> {
+    ) -> Result<LiftTarget, Failure> {
         let mut subjects = vec![named.clone(), named.of_attacker()];
         subjects.dedup();
         for subject in subjects {
-            let mut found = actions(&self.rules_of(&subject).await?);
+            let rules = self.rules_of(&subject).await?;
+            let mut found = actions(&rules);
             found.retain(|action| chosen.is_none_or(|chosen| chosen == action.name()));
             match found.as_slice() {
                 [] => {}
-                [action] => return Ok((subject, *action)),
+                &[action] => {
+                    let proposal = rules
+                        .iter()
+                        .filter(|found| {
+                            found.rule.action == action as i32 && found.rule.scope == self.scope
+                        })
+                        .find_map(|found| found.proposal);
+                    return Ok(LiftTarget {
+                        subject,
+                        action,
+                        proposal,
+                    });
+                }
                 several => {
                     let actions: Vec<_> = several.iter().map(|action| action.name()).collect();
                     let what = format!(
@@ -261,7 +329,11 @@ impl Session {
         let Some(action) = chosen else {
             return Err(self.no_rule(named).await);
         };
-        Ok((named.clone(), action))
+        Ok(LiftTarget {
+            subject: named.clone(),
+            action,
+            proposal: None,
+        })
     }
 
     /// Returns the error for a subject that has no rule to lift.
@@ -326,7 +398,13 @@ async fn liftables(
     subject: &Subject,
 ) -> Result<(Vec<Liftable>, bool), Failure> {
     let mut found = Vec::new();
-    let mut add = |noun, rule| found.push(Liftable { noun, rule });
+    let mut add = |noun, rule| {
+        found.push(Liftable {
+            noun,
+            rule,
+            proposal: None,
+        })
+    };
 
     let offer = visible(offer(client, scope, subject).await)?;
     if let Some(Some(offer)) = &offer {
@@ -357,8 +435,13 @@ async fn liftables(
     let pending = visible(pending_rules(client, scope, Some(subject), is_reached).await)?;
     let was_denied = offer.is_none() || pending.is_none();
     for pending in pending.unwrap_or_default().pending_rules {
+        let proposal = proposal_behind(&pending);
         if let Some(rule) = pending.rule {
-            add("pending rule", rule);
+            found.push(Liftable {
+                noun: "pending rule",
+                rule,
+                proposal,
+            });
         }
     }
 

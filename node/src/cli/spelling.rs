@@ -32,9 +32,25 @@ pub(super) fn with_duration(command: Command) -> Command {
         .mut_subcommands(with_duration)
 }
 
-/// Translates the spellings that no alias can express, such as `dlq retry-all` and
-/// `audit export --output FILE`.
+/// Translates the spellings that no alias can express, such as `help rule`, `--json`,
+/// `dlq retry-all` and `audit export --output FILE`.
 pub(super) fn rewrite(mut line: Vec<OsString>) -> Vec<OsString> {
+    match line.get(1).and_then(|word| word.to_str()) {
+        Some("help") => {
+            line.remove(1);
+            line.push("--help".into());
+        }
+        Some("version") => line[1] = "--version".into(),
+        Some("completion" | "completions") => line[1] = "--completions".into(),
+        _ => {}
+    }
+
+    let mut options = line.iter().take_while(|word| *word != "--");
+    if let Some(index) = options.position(|word| word == "--json") {
+        line[index] = "--output".into();
+        line.insert(index + 1, "json".into());
+    }
+
     let words = words(&line);
     if begins_with(&words, "dlq retry-all")
         && let Some(index) = line.iter().position(|word| word == "retry-all")

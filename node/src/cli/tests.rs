@@ -246,6 +246,34 @@ fn output_format_may_stand_before_a_verb() {
 }
 
 #[test]
+fn spellings_of_other_tools_are_accepted() {
+    for (typed, meant) in [
+        ("help", "--help"),
+        ("help rule deny", "rule deny --help"),
+        ("version", "--version"),
+        ("completion zsh", "--completions zsh"),
+        ("--json status", "--output json status"),
+        ("gateway --json list", "gateway list --output json"),
+        (
+            "rule explain --kind user -- --json",
+            "rule explain --kind user -- --json",
+        ),
+        (
+            "rule explain --kind user help",
+            "rule explain --kind user help",
+        ),
+    ] {
+        let words = |line: &str| {
+            format!("cybermesh {line}")
+                .split(' ')
+                .map(Into::into)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(spelling::rewrite(words(typed)), words(meant), "{typed}");
+    }
+}
+
+#[test]
 fn volumes_refuse_a_passphrase_that_they_would_not_use() {
     assert!(refusal("cybermesh cluster init --volumes --passphrase-file secret").is_some());
 }

@@ -3,6 +3,7 @@
 pub(crate) mod agent_rows;
 pub(crate) mod dead_letter;
 pub(crate) mod filter;
+pub(crate) mod finding;
 pub(crate) mod first_changes;
 pub(crate) mod grant;
 pub(crate) mod motion;

@@ -3,10 +3,12 @@
 use cybermesh_answers::json::names::ruleaction;
 use cybermesh_answers::{ms, pb};
 use cybermesh_service::time::format_duration;
+use serde_json::{Value, json};
 
 use super::rule_rows::{creator, describe_rule};
 use crate::terminal::Answer;
 use crate::terminal::answer::shown;
+use crate::terminal::table::Table;
 
 /// An approval names 32 hex digits of the id. A proposer finds two rules with the same 16 digits in
 /// about 2^32 tries.
@@ -57,27 +59,39 @@ pub(crate) fn approve_command(pending: &pb::PendingRule) -> String {
     )
 }
 
+/// Adds the table of pending rules. To keep its lines short, the text has the attacks in a second
+/// table, and leaves out two columns that `rule approve` shows for one rule.
 pub(crate) fn with_table(answer: Answer, all: &[pb::PendingRule]) -> Answer {
-    let columns = [
-        "id",
-        "attack",
-        "pending rule",
-        "because",
-        "proposed by",
-        "open until",
-        "reason",
-    ];
-    answer.entries("pending rules", &columns, all, |pending| {
+    let row = |pending: &pb::PendingRule| {
         let rule = rule(pending);
-        let until = shown(pending.expires_at);
-        vec![
+        let cells = [
             short_id(pending),
-            shown(rule.attack()),
             effect(pending),
             pending.held.clone(),
             creator(&rule),
-            until,
+            shown(rule.attack()),
+            shown(pending.expires_at),
             rule.reason,
-        ]
-    })
+        ];
+        cells.map(Value::String).into()
+    };
+    let columns = ["id", "pending rule", "because", "proposed by"];
+    let rows = all.iter().map(row).collect();
+    let mut table = Table::new(
+        "pending rules",
+        &columns,
+        &["attack", "open until", "reason"],
+        rows,
+    );
+    table.entries = Some(all.iter().map(|pending| json!(pending)).collect());
+    let answer = answer.list(table);
+
+    let mut attacks = Vec::new();
+    for rule in all.iter().map(rule) {
+        attacks.extend(rule.attack().map(|attack| vec![rule.value, attack]));
+    }
+    if attacks.is_empty() {
+        return answer;
+    }
+    answer.table("attacks", &["subject", "attack"], attacks)
 }

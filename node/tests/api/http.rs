@@ -215,6 +215,8 @@ async fn refusals_are_problem_documents() {
         ("/v1/events/stream?from=start&since=1", 400, "api.argument"),
         ("/v1/state/ip/nonsense", 400, "api.argument"),
         ("/v1/events/stream?after=x", 400, "api.argument"),
+        ("/v1/events/stream?subjekt=x", 400, "api.argument"),
+        ("/v1/events/stream?producer=nobody", 400, "api.argument"),
         ("/v1/records/stream", 400, "api.argument"),
         (
             "/v1/records/stream?topic=control.policy.v1&entity=ip:203.0.113.7",
@@ -434,6 +436,8 @@ async fn filters_match_rejected_events_and_rank_severity_99_as_low() {
         event.r#type = "Rule.Deny.v1".into();
         event.entity_value = "2001:DB8::1".into();
     }));
+    items.push(node.event_with(10, |event| event.title = "Scan".into()));
+    items.push(node.event_with(11, |event| event.r#type = "Evidence.Found.v1".into()));
     let ids: Vec<_> = items
         .iter()
         .map(|item| item.identity().unwrap().to_string())
@@ -444,6 +448,10 @@ async fn filters_match_rejected_events_and_rank_severity_99_as_low() {
         ("correlationId=case-9", &[8][..]),
         ("type=Rule.Deny.v1", &[8]),
         ("entity=ip:2001:db8:0::1", &[8]),
+        ("subject=2001:db8:0::1&tenant=acme", &[8]),
+        ("severity=6&title=anomaly", &[7]),
+        ("findings=true&severity=6", &[7, 9]),
+        ("evidence=true", &[10]),
         ("severity=5", &[6, 7, 8]),
         ("severity=2", &[0, 3, 4, 5, 6, 7, 8]),
     ] {
@@ -461,7 +469,8 @@ async fn filters_match_rejected_events_and_rank_severity_99_as_low() {
             expected,
             "{filter}"
         );
-        assert_eq!(found.last().unwrap().1["outcome"]["code"], "rule.request");
+        let is_rejected = found.last().unwrap().1["outcome"]["code"] == "rule.request";
+        assert_eq!(is_rejected, expected.contains(&8), "{filter}");
     }
 }
 

@@ -55,7 +55,16 @@ pub(crate) fn reply_of<T>(node: &str, answer: Result<Response<T>, Status>) -> Re
         .map_err(|status| ClientError::from_status(node, &status))
 }
 
+/// What to do if the nodes belong to another cluster than the client's directory.
+pub const OTHER_CLUSTER_REMEDY: &str = "point CYBERMESH_HOME at the running cluster's directory; a cluster that was recreated has a new one";
+
 impl ClientError {
+    /// Returns whether the node has another genesis or another CA than this client trusts.
+    #[must_use]
+    pub fn is_other_cluster(&self) -> bool {
+        matches!(self, Self::InvalidReply { refusal, .. } if refusal.code == Code::ChainOther)
+    }
+
     /// Returns the error of a node that gives no answer.
     pub fn unreachable(node: &str, cause: impl Into<String>) -> Self {
         Self::Unreachable {
@@ -142,9 +151,7 @@ impl From<ClientError> for Failure {
             }
             ClientError::InvalidReply { node, refusal } if refusal.code == Code::ChainOther => {
                 let what = format!("this directory belongs to another cluster than {node}");
-                Self::failed_check(what, refusal).with_remedy(
-                    "point CYBERMESH_HOME at the running cluster's directory; a cluster that was recreated has a new one",
-                )
+                Self::failed_check(what, refusal).with_remedy(OTHER_CLUSTER_REMEDY)
             }
             // A node's refusal is no failed verification. It takes its exit code and its remedy
             // from its code.

@@ -55,7 +55,7 @@ pub use cluster::{
 pub use connect::{Channels, connect, is_loopback};
 pub use cybermesh_verify::heights::Detail;
 pub use endpoints::{Endpoint, Endpoints, LoginSettings, OwnProducer, genesis_as_hex};
-pub use error::{ClientError, unknown_outcome};
+pub use error::{ClientError, OTHER_CLUSTER_REMEDY, unknown_outcome};
 pub use heights::HeightSource;
 pub use parse_error::ParseError;
 pub use race::PATIENCE;

@@ -4,12 +4,14 @@
 //! A node proves a height only for some seconds. A read of several calls therefore begins again at
 //! a newer height when the node answers `api.pruned`.
 
-use cybermesh_answers::evidence::{LINKS_MAX, are_linked};
+use cybermesh_answers::evidence::{LINKS_MAX, applied, are_linked, is_finding};
 use cybermesh_answers::{Error, ProvenRows, Question, State};
 use cybermesh_api::pb;
 use cybermesh_model::rows::{Space, keys};
+use cybermesh_model::subject::Subject;
 use cybermesh_proto::Digest;
 use cybermesh_proto::consensus::Decision;
+use cybermesh_proto::event_type::{FINDING_URN, VERDICTS};
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_proto::{Code, ItemId};
 use cybermesh_service::Failure;
@@ -23,6 +25,8 @@ use crate::{Client, ClientError};
 
 /// A read begins at most 3 times, so that a node cannot keep a client busy for ever.
 const BEGINNINGS_MAX: u32 = 3;
+/// A search follows 10 empty pages, for the same reason.
+const EMPTY_PAGES_MAX: usize = 10;
 /// The client asks for 8 subtrees at once, so that a distant client reads many paths before the
 /// node drops the height.
 const REQUESTS_MAX: usize = 8;
@@ -190,6 +194,72 @@ impl Client {
         }
         item.has_more_links = reported.has_more_links;
         Ok(())
+    }
+
+    /// Returns the newest verdict on a proven finding. The verdict is proven, but the node could
+    /// leave a newer one out.
+    pub async fn verdict_on(&mut self, finding: &pb::Item) -> Result<Option<pb::Item>, Failure> {
+        let Some(event) = applied(finding).filter(|event| is_finding(event)) else {
+            return Ok(None);
+        };
+        let accepted = [
+            Code::EventApplied,
+            Code::EventAppliedLate,
+            Code::VerdictRecorded,
+        ];
+        let filter = pb::Filter {
+            since: finding.time,
+            tenant: event.tenant.clone(),
+            resource: format!("{FINDING_URN}{}", event.id),
+            // A verdict with another subject has no effect on the finding's rules.
+            kind: event.entity_kind.clone(),
+            subject: event.entity_value.clone(),
+            types: VERDICTS.map(|(name, _)| name.into()).into(),
+            outcomes: accepted.map(|code| code.name().into()).into(),
+            ..Default::default()
+        };
+
+        let mut request = pb::ListEventsRequest {
+            filter: Some(filter.clone()),
+            page_size: 1,
+            ..Default::default()
+        };
+        for _ in 0..EMPTY_PAGES_MAX {
+            let page = self.list_events(request.clone()).await?;
+            match (page.events.first(), page.next_page_token) {
+                (Some(listed), _) => {
+                    return self.proven_verdict(&listed.id, &filter).await.map(Some);
+                }
+                (None, Some(token)) => request.page_token = token,
+                (None, None) => return Ok(None),
+            }
+        }
+        Err(Failure::unhealthy(
+            "the search for a verdict has reached its limit",
+            "",
+        ))
+    }
+
+    /// Proves a verdict that the node has listed, and refuses one about another event.
+    async fn proven_verdict(&mut self, id: &str, filter: &pb::Filter) -> Result<pb::Item, Failure> {
+        let id = Digest::from_hex(id).ok_or_else(|| self.mismatch("a verdict has no id"))?;
+        let (item, proven) = self.event(ItemId(id)).await?;
+        let is_wanted = item.event.as_ref().is_some_and(|verdict| {
+            verdict.tenant == filter.tenant
+                && Subject::parse(&verdict.entity_kind, &verdict.entity_value)
+                    == Subject::parse(&filter.kind, &filter.subject)
+                && verdict.resource() == filter.resource
+                && filter.types.contains(&verdict.r#type)
+                && filter
+                    .outcomes
+                    .contains(&proven.verified.outcome.to_string())
+        });
+        if !is_wanted {
+            return Err(self
+                .mismatch("the listed verdict is not about this event")
+                .into());
+        }
+        Ok(item)
     }
 
     /// Returns a decision with a page of its items; height 0 means the newest certified one.

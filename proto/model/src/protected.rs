@@ -191,6 +191,12 @@ pub fn is_wider(subject: &Subject, ipv4_length: u8, ipv6_length: u8) -> bool {
     subject.kind() == Kind::Cidr && subject.net().is_some_and(is_wide)
 }
 
+/// Returns whether a subject is too wide for an automatic rule: a wildcard, or a prefix shorter
+/// than /24, or /64 in IPv6.
+pub fn is_wide(subject: &Subject) -> bool {
+    is_wider(subject, 24, 64) || subject.is_wildcard()
+}
+
 /// Returns the /48 around an IPv6 subject. Behind NAT64, all of IPv4 lies in one /48, so these
 /// addresses have none.
 pub fn site_of(subject: &Subject) -> Option<Subject> {

@@ -66,7 +66,7 @@ export const tests = {
     assert.ok(full.length - brief.length < 2420, 'the smallest ML-DSA signature would not fit');
   },
 
-  async 'the server filters by severity, type, subject and case, and the page by title and target'() {
+  async 'the server filters by severity, type, subject, case, title and target'() {
     const wanted = {
       type: 'Anomaly.Wanted.v1',
       entity_value: '192.0.2.81',
@@ -75,19 +75,21 @@ export const tests = {
       labels: { target: 'web-1' },
       trace: { correlation_id: 'wanted' },
     };
-    const filters = { severity: '4', type: wanted.type, entity: 'ip:192.0.2.81', correlationId: 'wanted' };
+    const filters = {
+      severity: '4',
+      type: wanted.type,
+      subject: '192.0.2.81',
+      correlation_id: 'wanted',
+      title: 'WANTED',
+    };
     const opened = [];
     for (const [name, value] of Object.entries(filters)) {
-      const live = await openLive(
-        new URLSearchParams({
-          [{ entity: 'subject', correlationId: 'correlation_id' }[name] ?? name]: value,
-        }),
-      );
+      const live = await openLive(new URLSearchParams({ [name]: value }));
       const asked = new URL([...live.proxy.streams][0].path, live.proxy.origin).searchParams;
       assert.deepEqual([asked.get(name), asked.get('proof')], [value, 'false']);
       opened.push(live);
     }
-    opened.push(await openLive('title=WANTED'), await openLive('target=web-1'));
+    opened.push(await openLive('target=web-1'));
     const all = await openLive();
     await all.cluster.send({ entity_value: '192.0.2.80', severity_id: 2 });
     const { id } = await all.cluster.send(wanted);

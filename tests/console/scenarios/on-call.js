@@ -121,11 +121,7 @@ export const tests = {
     await tab.concludes('53 rules wait for approval.');
 
     await tab.main.getByRole('button', { name: 'Approve', exact: true }).first().click();
-    await dialogShows(
-      tab,
-      'previewed',
-      /Malware calls its server against 192\.168\.0\.31\s+Blocks 1 address/,
-    );
+    await dialogShows(tab, 'previewed', /Malware calls its server on 192\.168\.0\.31\s+Blocks 1 address/);
     await closeDialog(tab);
 
     await tab.button('Select all').click();
@@ -135,7 +131,7 @@ export const tests = {
       tab,
       'previewed',
       'Approve 50 pending rules',
-      'Malware calls its server against 192.168.0.31',
+      'Malware calls its server on 192.168.0.31',
     );
     await expectAccessible(tab, 'preview of several rules');
     await confirm(tab, 'known malware', 'done', '50 of 50 requests applied');
@@ -143,10 +139,7 @@ export const tests = {
     assert.equal((await cluster.get('/v1/rules?newest=true&origin=requested')).total, 50);
 
     await closeDialog(tab);
-    await tab.visitUntil(
-      '/rules',
-      /Malware calls its server against 192\.168\.0\.31\s+policy .*\s+approved by/,
-    );
+    await tab.visitUntil('/rules', /Malware calls its server on 192\.168\.0\.31\s+policy .*\s+approved by/);
     const [approved] = (await cluster.get('/v1/rules?newest=true&origin=requested')).rules;
     await tab.visitUntil(
       `/subject/ip/${approved.value}`,

@@ -94,6 +94,17 @@ export const tests = {
     Object.keys(CONTENT).map((name) => [`${name} shows its data and is accessible`, pageTest(name)]),
   ),
 
+  async 'each page has one badge'() {
+    const { cluster, event } = await shared();
+    await cluster.send({ type: 'Policy.Proposed.v1', entity_value: '192.0.2.99' }, 'detector');
+    const tab = await openConsole(cluster.origin, cluster.genesis);
+    for (const [name, route] of Object.entries(routes(event))) {
+      await tab.visit(route);
+      const badges = await tab.page.locator('#page .badge:visible').allInnerTexts();
+      assert.equal(badges.length, 1, `${name}: ${badges}`);
+    }
+  },
+
   async 'an event names its outbound records'() {
     const { cluster, event } = await shared();
     const tab = await openConsole(cluster.origin, cluster.genesis);

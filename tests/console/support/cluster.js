@@ -22,7 +22,7 @@ function listen(port) {
 }
 
 /** Returns the first of 40 free ports. `reserve_ports` in tests/support/src/lib.rs explains the blocks and their lock. */
-function freePorts() {
+export function freePorts() {
   return eventually(async () => {
     const first = 10000 + 200 * randomInt(110);
     assert.ok(await listen(first + 199), 'no ports are free');
@@ -36,6 +36,7 @@ function freePorts() {
 class Cluster {
   #nodes = new Map();
   #seq = 0;
+  settings = SETTINGS;
 
   constructor(directory) {
     const endpoints = JSON.parse(readFileSync(join(directory, 'endpoints.json'), 'utf8'));
@@ -58,8 +59,15 @@ class Cluster {
     return response.json();
   }
 
-  /** Signs a finding, sends it, and returns its id, its height and the file of its receipt. */
-  async send(fields, producer = 'edge-1', outcome = 'event.applied') {
+  /** Works like `decide`, and also returns the height, once node-1 has the event. */
+  async send(...finding) {
+    const { id, receipt } = await this.decide(...finding);
+    const { height } = await eventually(() => this.get(`/v1/events/${id}`));
+    return { id, height, receipt };
+  }
+
+  /** Signs a finding, sends it, and returns its id and the file of its receipt. */
+  async decide(fields, producer = 'edge-1', outcome = 'event.applied') {
     const seq = ++this.#seq;
     const [json, signed, receipt] = ['json', 'bin', 'cmr'].map((ending) =>
       join(this.directory, `event-${seq}.${ending}`),
@@ -80,8 +88,7 @@ class Cluster {
     );
     assert.equal(sent.outcome, outcome, JSON.stringify(sent));
     const { id } = await this.ask('event', 'show', '--offline', signed);
-    const { height } = await eventually(() => this.get(`/v1/events/${id}`));
-    return { id, height, receipt };
+    return { id, receipt };
   }
 
   /** Starts the named nodes of a cluster that `cluster init` created. */
@@ -89,7 +96,7 @@ class Cluster {
     for (const name of names) {
       this.#nodes.set(
         name,
-        start(name, this.directory, ['start', '--with-parent', '--home', name], SETTINGS),
+        start(name, this.directory, ['start', '--with-parent', '--home', name], this.settings),
       );
     }
   }
@@ -115,12 +122,17 @@ export async function devCluster() {
   return Object.assign(new Cluster(directory), { printed: dev.output });
 }
 
-/** Starts a cluster with the given options of `cybermesh cluster init`. The nodes are killed after the test `t`. */
-export async function ownCluster(t, ...options) {
+/**
+ * Starts a cluster with the given options of `cybermesh cluster init`. An object among them has further settings.
+ * The nodes are killed after the test `t`.
+ */
+export async function ownCluster(t, ...given) {
+  const options = given.filter((option) => typeof option === 'string');
   const directory = mkdtempSync(join(scratch, 'cluster-'));
   const common = ['--open-keys', '--producer', 'edge-1', '--tenant', 'acme', '--port', await freePorts()];
   await run(scratch, 'cluster', 'init', '--dir', directory, ...common, ...options);
   const cluster = new Cluster(directory);
+  cluster.settings = Object.assign({}, SETTINGS, ...given.filter((option) => typeof option === 'object'));
   cluster.start(...cluster.names);
   t.after(() => cluster.kill(...cluster.names));
   // A ready node answers reads only after the first certified decision.

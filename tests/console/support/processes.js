@@ -27,9 +27,9 @@ export async function run(directory, ...args) {
 }
 
 /** Starts a command that keeps running. `output` collects its text, and `exited` resolves at its end. */
-export function start(name, directory, args, variables = {}) {
+export function start(name, directory, args, variables = {}, program = BINARY) {
   // The command leads a process group, so that `kill` also ends the nodes of `cybermesh dev`.
-  const child = spawn(BINARY, args, {
+  const child = spawn(program, args, {
     cwd: directory,
     detached: true,
     env: { ...environment, ...variables },

@@ -78,14 +78,14 @@ def chat(setup: Setup) -> str:
             )
             cluster.apply([finding])
         secret = forwarder.until("the second block", lambda: webhook.starting("Rule: deny ip `11.4.0.2`"))
-        [named] = webhook.starting(f"{DEFANGED} against `web-1`. Rule: deny ip `11.4.0.1`")
+        [named] = webhook.starting(f"{DEFANGED} on `web-1`. Rule: deny ip `11.4.0.1`")
         assert_equal("web-1" in secret[0], False, f"the target of a red event follows {named}")
 
         flood = [cluster.sign(entity_value=f"11.2.{number}.1", severity_id=4) for number in range(FLOOD)]
         cluster.applied(cluster.submit(flood, rate=50))
         cluster.apply([cluster.sign(entity_value="11.3.0.1", severity_id=3, title="Beacon", labels=victim)])
         [pending] = forwarder.until(
-            "the pending rule", lambda: webhook.starting("`Beacon` against `web-1`. Waiting")
+            "the pending rule", lambda: webhook.starting("`Beacon` on `web-1`. Waiting")
         )
         assert_in("`ip 11.3.0.1` for `acme`: `deny, by a policy`", pending, "the pending rule")
         forwarder.until("the last summary", lambda: webhook.blocks() > FLOOD + 2)

@@ -276,6 +276,25 @@ def verdict_comes_with_its_event_although_one_node_lies(cluster: Cluster) -> Non
             until("the error", lambda: "too few nodes answer" in follower.log.read_text())
 
 
+def approval_and_rejection_label_the_proposal_and_spare_the_reputation(cluster: Cluster) -> None:
+    position, proposal = cluster.tick(), FINDING | {"type": "Policy.Proposed.v1"}
+    addresses = ["203.0.113.30", "203.0.113.31"]
+    approved, rejected = (cluster.decide(proposal | {"entity_value": address}) for address in addresses)
+
+    pending = cluster.cli("rule", "list", "--pending")["pending_rules"]
+    [first] = (rule["id"] for rule in pending if rule["rule"]["value"] == addresses[0])
+    cluster.cli("rule", "approve", addresses[0], "--id", first)
+    # The first lift ends a rule that is active by now, so it rejects nothing.
+    for address in addresses:
+        cluster.cli("rule", "lift", address, "--reason", "test")
+
+    with cluster.follow("verdicts", position) as follower:
+        labels = [(line["label"], line["id"], line["event"][0]) for line in follower.first(2)]
+    assert_equal(labels, [("approve", approved, addresses[0]), ("reject", rejected, addresses[1])])
+    [detector] = (key for key in cluster.cli("gateway", "list")["detectors"] if key["name"] == "detector")
+    assert_equal((detector["activity"]["refuted"], detector["conduct_bp"]), (0, 10_000))
+
+
 def verdict_about_an_event_of_another_tenant_is_no_label(cluster: Cluster) -> None:
     key, position = cluster.home / "beta.key", cluster.tick()
     cluster.cli("key", "create", key, "--open-keys")
@@ -351,6 +370,7 @@ def main() -> int:
         expired_proofs_of_an_idle_chain_are_no_stall,
         node_cannot_drop_a_rule_from_the_list,
         verdict_comes_with_its_event_although_one_node_lies,
+        approval_and_rejection_label_the_proposal_and_spare_the_reputation,
         verdict_about_an_event_of_another_tenant_is_no_label,
         false_offsets_and_unreadable_records_hide_no_event,
         node_reveals_the_changes_that_kafka_withholds,

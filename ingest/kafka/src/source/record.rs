@@ -224,7 +224,9 @@ fn from_json(json: &[u8]) -> Result<Vec<u8>, Refusal> {
     let text = envelope
         .data_base64
         .or_else(|| unmapped.and_then(|unmapped| unmapped.cybermesh_bundle));
-    let text = text.ok_or_else(|| unsigned("the JSON object contains no bundle"))?;
+    let text = text.ok_or_else(|| {
+        unsigned("the JSON is unsigned; send it to a gateway's topic, such as ai.anomalies.json")
+    })?;
     STANDARD
         .decode(text)
         .map_err(|_| Refusal::new(Code::EventMalformed, "invalid base64"))

@@ -9,7 +9,8 @@ mod ocsf;
 mod sources;
 mod verify;
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{Args, Subcommand};
 use cybermesh_answers::plural;
@@ -41,7 +42,9 @@ enum Command {
     Follow(follow::Follow),
     /// Show the newest logins, decisions and changes.
     ///
-    /// With `--output json` or `csv`, each line also has its kind, address, tenant and reason.
+    /// The allowed calls of bridges would bury all other lines, so the list has only the newest one
+    /// for each bridge and address, unless you pass --principal. With `--output json` or `csv`, each
+    /// line also has its kind, address, tenant and reason.
     #[command(alias = "query")]
     List(List),
     /// Write the logs as JSON, CSV or OCSF.
@@ -74,17 +77,73 @@ pub(crate) fn run(arguments: Arguments) -> Result<Answer, Failure> {
     }
 }
 
+/// The newest allowed call of each bridge from each address. A stolen certificate thus still shows.
+#[derive(Default)]
+struct BridgeCalls {
+    principals: BTreeSet<String>,
+    newest: BTreeMap<(String, String), (String, Record)>,
+    left_out: u64,
+}
+
+impl BridgeCalls {
+    /// Beyond 256 pairs of bridge and address, which a lying node could invent, no line is folded.
+    const CALLERS_MAX: usize = 256;
+
+    /// Takes a line if it is the allowed call of a bridge, and returns whether it has done so.
+    fn fold(&mut self, log: &str, record: &Record) -> bool {
+        if log == CHAIN || !record.is_ok() || !self.principals.contains(&record.principal) {
+            return false;
+        }
+        let has_space = self.newest.len() < Self::CALLERS_MAX;
+        let line = (log.to_owned(), record.clone());
+        match self
+            .newest
+            .entry((record.principal.clone(), record.from.clone()))
+        {
+            Entry::Vacant(_) if !has_space => return false,
+            Entry::Vacant(first) => {
+                first.insert(line);
+            }
+            Entry::Occupied(mut known) => {
+                self.left_out += 1;
+                if known.get().1.at <= record.at {
+                    known.insert(line);
+                }
+            }
+        }
+        true
+    }
+}
+
 fn list(arguments: &List) -> Result<Answer, Failure> {
     let mut newest = BTreeMap::new();
     let mut matches = 0_u64;
-    let notes = arguments.selection.read(|log, record| {
+    let mut add = |log: String, record: Record| {
         matches += 1;
-        newest.insert((record.at.clone(), matches), (log.to_owned(), record));
+        newest.insert((record.at.clone(), matches), (log, record));
         if newest.len() > arguments.limit {
             newest.pop_first();
         }
+    };
+
+    let mut bridges = BridgeCalls {
+        principals: arguments.selection.unnamed_bridges(),
+        ..BridgeCalls::default()
+    };
+    let notes = arguments.selection.read(|log, record| {
+        if !bridges.fold(log, &record) {
+            add(log.to_owned(), record);
+        }
         Ok(())
     })?;
+    let BridgeCalls {
+        newest: calls,
+        left_out,
+        ..
+    } = bridges;
+    for (log, record) in calls.into_values() {
+        add(log, record);
+    }
 
     let headline = match matches {
         0 => "no line matches".to_owned(),
@@ -144,7 +203,14 @@ fn list(arguments: &List) -> Result<Answer, Failure> {
     );
     // A time fits, and one long object does not widen all lines.
     table.width_max = 24;
-    Ok(attach(notes, Answer::new(headline).list(table)))
+    let left_out = (left_out > 0).then(|| {
+        format!(
+            "{} with earlier calls of bridges; name one with --principal",
+            plural(left_out, "line")
+        )
+    });
+    let answer = Answer::new(headline).optional("left out", left_out);
+    Ok(attach(notes, answer.list(table)))
 }
 
 /// The numbers of accepted and of refused entries, by name.

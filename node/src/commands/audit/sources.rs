@@ -2,15 +2,19 @@
 //!
 //! Reading a node's log makes that log grow, so each read ends at the size that it saw first.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use cybermesh_auditor::audit_log::{CHAIN, Node, Notes, read_chain};
 use cybermesh_client::{AGE_MS_MAX, Client, ClientError, behind, require_audit};
+use cybermesh_model::rows::{PrincipalRow, Space};
 use cybermesh_node_api::access::LOCAL;
 use cybermesh_node_api::audit::{AllLines, Checker, Filter, Line, Record, Summary};
-use cybermesh_proto::access::is_principal;
+use cybermesh_operator::hint;
+use cybermesh_operator::rights::ProvenRights;
+use cybermesh_proto::access::{BRIDGE_ROLE, is_principal};
 use cybermesh_proto::audit::AuditLeaf;
 use cybermesh_server::home::AUDIT;
 use cybermesh_service::process::block_on;
@@ -68,6 +72,26 @@ fn parse_principal(text: &str) -> Result<String, &'static str> {
 }
 
 impl Selection {
+    /// Returns the principals whose only role is `bridge`, unless the options name a principal. The
+    /// set is empty if no node proves the rights.
+    pub(super) fn unnamed_bridges(&self) -> BTreeSet<String> {
+        if self.principal.is_some() || self.agent.is_some() || self.home.is_some() {
+            return BTreeSet::new();
+        }
+        let Ok(cluster) = self.nodes.find() else {
+            return BTreeSet::new();
+        };
+        let list =
+            async |mut rights: ProvenRights| rights.list::<PrincipalRow>(Space::Principals).await;
+        let principals = block_on(async { Ok(hint(ProvenRights::read(&cluster, list)).await) });
+        let mut principals = principals.ok().flatten().unwrap_or_default();
+        principals.retain(|_, row| {
+            let mut roles = row.grants.iter().map(|grant| grant.role.as_str());
+            !row.grants.is_empty() && roles.all(|role| role == BRIDGE_ROLE)
+        });
+        principals.into_keys().collect()
+    }
+
     /// Passes each selected record to `visit`, with the name of its log. The chain comes first,
     /// then each node.
     pub(super) fn read(

@@ -185,6 +185,16 @@ fn open_event<'a>(entry: &'a DlqEntry, outcomes: &Outcomes) -> Option<&'a Signed
     })
 }
 
+/// Returns the subject that an unsigned event in JSON names.
+fn claimed_subject(entry: &DlqEntry) -> Option<String> {
+    let json: serde_json::Value = serde_json::from_slice(entry.content()).ok()?;
+    let (kind, value) = (
+        json["entity_kind"].as_str()?,
+        json["entity_value"].as_str()?,
+    );
+    Some(printable(&format!("{kind:.16} {value:.64}")))
+}
+
 fn row(entry: &DlqEntry, outcomes: Option<&Outcomes>) -> Vec<String> {
     let event = outcomes
         .and_then(|known| open_event(entry, known))
@@ -203,10 +213,11 @@ fn row(entry: &DlqEntry, outcomes: Option<&Outcomes>) -> Vec<String> {
     } else {
         String::new()
     };
-    let subject = format!("{}{more}", event.map(show::subject).unwrap_or_default());
+    let subject = event.map(show::subject).or_else(|| claimed_subject(entry));
+    let subject = format!("{}{more}", subject.unwrap_or_default());
 
     // The note of a bundle names the event at fault, which need not be the event of this row.
-    let has_message = entry.code == Code::PolicyDenied.name() || others > 0 || entry.is_unsigned();
+    let has_message = entry.code == Code::PolicyDenied.name() || others > 0 || event.is_none();
     let message = if has_message {
         printable(&entry.note)
     } else {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use cybermesh_answers::evidence::TYPE_PREFIX;
+use cybermesh_answers::evidence::{TYPE_PREFIX, applied, is_finding};
 use cybermesh_answers::{format_bp, pb, plural};
 use cybermesh_client::Client;
 use cybermesh_client::prefix::Prefix;
@@ -14,6 +14,7 @@ use cybermesh_keys::{Fast, read_public_file};
 use cybermesh_model::subject::Subject;
 use cybermesh_operator::about;
 use cybermesh_proto::event::{Demand, SignedEvent, Signer};
+use cybermesh_proto::event_type::VERDICTS;
 use cybermesh_proto::limits::BUNDLE_BYTES_MAX;
 use cybermesh_proto::{Code, Digest};
 use cybermesh_service::process::block_on;
@@ -21,9 +22,10 @@ use cybermesh_service::{Exit, Failure, files};
 
 use super::decrypt::Decryption;
 use crate::shared::agent_rows::{subject, with_content};
+use crate::shared::finding::with_standing;
 use crate::shared::nodes::{BrokerArgs, NodeArgs, with_height};
 use crate::shared::{dead_letter, outcome};
-use crate::terminal::answer::{Answer, severity_name};
+use crate::terminal::answer::{Answer, severity_name, shown};
 
 #[derive(clap::Args)]
 pub(super) struct Show {
@@ -75,6 +77,13 @@ pub(super) fn run(arguments: &Show) -> Result<Answer, Failure> {
             Err(failure) if failure.exit == Exit::VerificationFailed => return Err(failure),
             // The event is proven, also if the node is too busy to search.
             Err(failure) => answer.of(&item).field("links unknown", failure.what),
+        };
+        let answer = match client.verdict_on(&item).await {
+            Ok(verdict) => answer.optional("verdict", verdict.as_ref().and_then(describe_verdict)),
+            Err(failure) if failure.exit == Exit::VerificationFailed => return Err(failure),
+            // A producer may read the event that it has submitted, and no other.
+            Err(failure) if failure.exit == Exit::Access => answer,
+            Err(failure) => answer.field("verdict unknown", failure.what),
         };
         Ok((answer, proven))
     }));
@@ -183,8 +192,25 @@ async fn decided(client: &mut Client, answer: Answer, item: &pb::Item) -> Result
     };
     match client.ask(about(&scored, Some(&event.tenant))).await {
         Err(failure) if matches!(failure.exit, Exit::Access | Exit::NotFound) => Ok(answer),
-        subject => Ok(with_weight(answer, &subject?, &event.id)),
+        Err(failure) => Err(failure),
+        Ok(subject) if applied(item).is_some_and(is_finding) => {
+            let answer = with_standing(answer, client, item, &subject).await;
+            Ok(with_weight(answer, &subject, &event.id))
+        }
+        Ok(subject) => Ok(with_weight(answer, &subject, &event.id)),
     }
+}
+
+fn describe_verdict(verdict: &pb::Item) -> Option<String> {
+    let event = verdict.event.as_ref()?;
+    let (_, name) = VERDICTS.iter().find(|(known, _)| *known == event.r#type)?;
+    Some(format!(
+        "{}, by {} at {} (event {:.16}, the newest that the node reports)",
+        name.replace('_', " "),
+        verdict.producer_name(),
+        shown(verdict.time),
+        verdict.id
+    ))
 }
 
 /// Adds the linked events: the findings that a piece of evidence supports, or a finding's evidence.

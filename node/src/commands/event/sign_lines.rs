@@ -113,10 +113,10 @@ impl<'a> LineSigner<'a> {
 
             let mut drafts = Vec::new();
             for line in &lines {
-                line_number += 1;
                 if !line.trim_ascii().is_empty() {
-                    drafts.push((line_number, self.draft(line)));
+                    drafts.push((line_number + 1, self.draft(line)));
                 }
+                line_number += line.split_inclusive(|byte| *byte == b'\n').count() as u64;
             }
 
             // A key has one tenant, so one call to a node serves all lines.
@@ -326,26 +326,43 @@ fn is_critical(line: &[u8]) -> bool {
         .is_ok_and(|Severity { severity_id }| BundlePosition::is_critical(severity_id))
 }
 
-/// Waits for one line, and adds the whole lines that have arrived with it. A line above the limit
-/// is cut just beyond it.
+/// Waits for one line, and adds the whole lines that have arrived with it. An indented object, as
+/// `jq .` writes it, counts as one line.
 fn arrived_lines(source: &mut BufReader<impl Read>) -> io::Result<Vec<Vec<u8>>> {
     let mut lines = Vec::new();
-    while lines.is_empty() || source.buffer().contains(&b'\n') {
+    // The rest of an open object may be slow to come, and the lines before it must not wait.
+    let is_ready = |buffer: &[u8]| {
+        let end = buffer.iter().position(|byte| *byte == b'\n');
+        end.is_some_and(|end| !opens_object(&buffer[..end]))
+    };
+    while lines.is_empty() || is_ready(source.buffer()) {
         let mut line = Vec::new();
-        if source
-            .by_ref()
-            .take(DRAFT_BYTES_MAX as u64 + 1)
-            .read_until(b'\n', &mut line)?
-            == 0
-        {
+        if append_line(source, &mut line)? == 0 {
             break;
         }
-        if line.len() > DRAFT_BYTES_MAX && !line.ends_with(b"\n") {
-            source.skip_until(b'\n')?;
+        // An object that is merely cut off must not swallow the events after it.
+        let mut is_open = opens_object(&line);
+        while is_open && matches!(source.fill_buf()?.first(), Some(b' ' | b'\t' | b'}')) {
+            append_line(source, &mut line)?;
+            is_open = line.len() <= DRAFT_BYTES_MAX && !line.trim_ascii_end().ends_with(b"\n}");
         }
         lines.push(line);
     }
     Ok(lines)
+}
+
+fn opens_object(line: &[u8]) -> bool {
+    line.starts_with(b"{") && !line.trim_ascii_end().ends_with(b"}")
+}
+
+/// Appends the next line, and returns its length. A text above the limit is cut just beyond it.
+fn append_line(source: &mut BufReader<impl Read>, text: &mut Vec<u8>) -> io::Result<usize> {
+    let left = (DRAFT_BYTES_MAX + 1).saturating_sub(text.len());
+    let length = source.by_ref().take(left as u64).read_until(b'\n', text)?;
+    if text.len() > DRAFT_BYTES_MAX && !text.ends_with(b"\n") {
+        source.skip_until(b'\n')?;
+    }
+    Ok(length)
 }
 
 pub(super) fn warn_without_confidence<'a>(events: impl IntoIterator<Item = &'a Event>) {
@@ -363,6 +380,29 @@ pub(super) fn warn_without_confidence<'a>(events: impl IntoIterator<Item = &'a E
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn indented_object_is_one_line_and_a_cut_one_swallows_no_other() {
+        // A call ends before each open object, because it might have to wait for the rest.
+        let arrivals: [&[&str]; 4] = [
+            &[
+                "{\n  \"a\": {\n    \"b\": 1\n  }\n}\n",
+                " {\"indented\": 1}\n",
+            ],
+            &["{\"a\": 1,\n \"b\": {}}\n"],
+            &["{\"cut\n", "{\"c\": 1}\n"],
+            &["{\n  \"a\": 1\n}"],
+        ];
+        let text = arrivals.concat().concat();
+        let mut source = BufReader::new(text.as_bytes());
+        for expected in arrivals {
+            let lines = arrived_lines(&mut source).unwrap();
+            assert!(
+                lines.iter().eq(expected.iter().map(|line| line.as_bytes())),
+                "{expected:?}"
+            );
+        }
+    }
 
     #[test]
     fn lines_linger_until_a_critical_one_or_the_end_of_the_input() {

@@ -112,6 +112,7 @@ pub(super) async fn run(arguments: &Approve) -> Result<Answer, Failure> {
             .field("proposed by", creator(&rule))
             .field("reason", rule.reason)
             .field("pending because", &pending.held)
+            .optional("open until", pending.expires_at)
             .field("id", pending::short_id(pending))
             .field("next", pending::approve_command(pending));
         return Ok(if *dry_run {

@@ -7,7 +7,7 @@ use clap::Args;
 use cybermesh_model::rows::RuleRow;
 use cybermesh_model::subject::Subject;
 use cybermesh_operator::{
-    Session, Urgency, hint, list_advice, scope_label, step_result, survives_lift,
+    LiftTarget, Session, Urgency, hint, list_advice, scope_label, step_result, survives_lift,
 };
 use cybermesh_service::{Exit, Failure};
 
@@ -62,9 +62,11 @@ pub(super) async fn run(arguments: &Lift) -> Result<Answer, Failure> {
         return false_positive(&mut session, &named, reason, *allow).await;
     }
 
-    let (subject, action) = session.find_target(&named, action.as_deref()).await?;
-
-    let event = session.lift(action, &subject, reason)?;
+    let target = session.find_target(&named, action.as_deref()).await?;
+    let event = session.lift_of(&target, reason)?;
+    let LiftTarget {
+        subject, action, ..
+    } = target;
     let done = format!(
         "rule lifted: {} {subject}, for {}",
         action.name(),

@@ -3,7 +3,6 @@
 
 mod approve;
 mod coverage;
-mod finding;
 mod history;
 mod lift;
 mod request;
@@ -25,7 +24,7 @@ use crate::shared::nodes::{NodeArgs, with_proof};
 use crate::shared::rule_rows::{
     COLUMNS, Target, creator, describe_switch, line, parse_scope, summary, until,
 };
-use crate::shared::{outcome, pending};
+use crate::shared::{finding, outcome, pending};
 use crate::terminal::answer::{severity_name, shown};
 use crate::terminal::{Answer, Format};
 

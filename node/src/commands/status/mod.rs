@@ -168,6 +168,10 @@ impl<'a> Overview<'a> {
         StatusFacts {
             replies,
             denials: denials.count(),
+            is_other_cluster: self
+                .replies
+                .iter()
+                .all(|reply| reply.as_ref().is_err_and(ClientError::is_other_cluster)),
             unlisted: self.unlisted.clone(),
             validators: self
                 .furthest

@@ -7,6 +7,7 @@
 //! with that node's name.
 
 use cybermesh_api::pb;
+use cybermesh_client::OTHER_CLUSTER_REMEDY;
 use cybermesh_proto::consensus::faults;
 use cybermesh_service::certificates::{Loaded, RENEWAL_MS};
 use cybermesh_service::time::{format_duration, utc_from_ms};
@@ -33,6 +34,8 @@ pub(super) struct StatusFacts<'a> {
     pub(super) replies: Vec<Reply<'a>>,
     /// The number of those nodes that have refused this client.
     pub(super) denials: usize,
+    /// Whether all of those nodes belong to another cluster than the client's directory.
+    pub(super) is_other_cluster: bool,
     /// The validators that were not asked, because `endpoints.json` does not name them.
     pub(super) unlisted: Vec<&'a str>,
     /// The proven number of validators, or else that of the listed nodes.
@@ -112,6 +115,7 @@ impl StatusFacts<'_> {
             _ if self.is_refused() => {
                 "the nodes refuse this client, so the cluster's state is unknown".into()
             }
+            _ if self.is_other_cluster => "this directory belongs to another cluster".into(),
             Some(cause) if cause.check == NO_ANSWER && cause.reported_by.is_empty() => {
                 "no node answers this computer, so the cluster is down or out of reach".into()
             }
@@ -205,9 +209,13 @@ impl StatusFacts<'_> {
             .first()
             .filter(|_| errors.len() == self.replies.len())
         {
-            let next = format!(
-                "check this computer's network, certificate and genesis hash, and then the nodes; see {RUNBOOKS}#nodedown"
-            );
+            let next = if self.is_other_cluster {
+                OTHER_CLUSTER_REMEDY.into()
+            } else {
+                format!(
+                    "check this computer's network, certificate and genesis hash, and then the nodes; see {RUNBOOKS}#nodedown"
+                )
+            };
             return Some(Trouble::own(
                 NO_ANSWER,
                 format!("{name}: {}", clipped(error)),
@@ -426,6 +434,7 @@ mod tests {
         StatusFacts {
             replies: NAMES.into_iter().zip(replies).collect(),
             denials: 0,
+            is_other_cluster: false,
             unlisted: Vec::new(),
             validators: 4,
             proven_ms: Some(NOW_MS),

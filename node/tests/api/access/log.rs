@@ -220,7 +220,7 @@ async fn log_has_no_name_for_which_a_client_has_asked() {
         ),
         (
             "/v1/events/stream?from=tail&correlationId=zelda",
-            "control.events.v1 ?",
+            "control.events.v1 case ?",
         ),
         (
             "/v1/top/types?kind=host&subject=zelda",

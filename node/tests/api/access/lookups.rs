@@ -92,3 +92,32 @@ async fn list_of_detectors_says_that_verdicts_are_missing_while_the_budget_is_em
         assert!(wait.goes_on().await, "the list stays complete");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn search_of_rules_by_title_reports_a_busy_index_and_never_misses_the_rule() {
+    let mut node = Node::new();
+    let old = node.event_with(1, |event| {
+        event.title = "Log4j".into();
+        event.entity_value = "203.0.113.9".into();
+    });
+    node.decide(vec![old]);
+    let _guard = bury_and_drain(&mut node, 2);
+    let local = serve(node.engine.clone(), settings()).await;
+
+    let wait = Wait::begin();
+    loop {
+        let list = local
+            .get("/v1/rules?newest=true&title=log4j")
+            .await
+            .json()
+            .await;
+        if list["code"] == "api.rate" {
+            break;
+        }
+        assert_eq!(list["rules"][0]["value"], "203.0.113.9", "{list}");
+        assert!(wait.goes_on().await, "the budget is never empty");
+    }
+    // A list without a search only shows titles, so it still has all rules.
+    let list = local.get("/v1/rules?newest=true").await.json().await;
+    assert_eq!(list["total"], 2, "{list}");
+}

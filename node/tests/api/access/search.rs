@@ -168,7 +168,7 @@ fn groups_of<'a>(
         let key = match by {
             pb::Group::Subjects => row.subject.clone(),
             pb::Group::Types => row.event.r#type.clone(),
-            pb::Group::Titles => row.event.title.clone(),
+            pb::Group::Titles => row.title().into(),
             pb::Group::Targets => "web-1".into(),
             pb::Group::Producers => row.kid.clone(),
             _ => (time_of(row.height) / step_ms * step_ms).to_string(),
@@ -207,7 +207,7 @@ async fn expect_top_lists(world: &mut World) {
             ] {
                 let mut rows = world.expected(&member, &filter);
                 rows.retain(|row| match by {
-                    Titles => !row.event.title.is_empty(),
+                    Titles => !row.title().is_empty(),
                     Targets => row.event.labels.iter().any(|label| label.name == "target"),
                     _ => true,
                 });
@@ -273,6 +273,34 @@ async fn expect_top_lists(world: &mut World) {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_search_equals_a_filter_over_the_readable_events() {
     expect_searches(&mut World::grown(1)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stream_takes_every_filter_of_the_list_and_selects_the_same_events() {
+    let mut world = World::grown(7);
+    let mut with_events = 0;
+    for member in world.members().await {
+        for filter in world.filters(&member) {
+            let expected = world.expected(&member, &filter);
+            let expected: Vec<_> = expected
+                .iter()
+                .map(|row| row.summary()[0].clone())
+                .collect();
+            with_events += usize::from(!expected.is_empty());
+
+            let path = format!("/v1/events/stream?{}&proof=false", query_of(&filter));
+            let messages = member.client.get(&path).await.messages().await;
+            let streamed: Vec<_> = messages
+                .iter()
+                .map(|message| message.data["id"].clone())
+                .collect();
+            assert_eq!(streamed, expected, "{path} {:?}", member.grants);
+        }
+    }
+    assert!(
+        with_events > 2 * FILTERS,
+        "only {with_events} streams had an event"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -65,6 +65,14 @@ pub const fn time_of(height: u64) -> u64 {
 }
 
 impl Row {
+    /// Returns the title by which the event is found and ranked.
+    pub fn title(&self) -> &str {
+        match (self.event.title.as_str(), self.event.r#type.as_str()) {
+            ("", "Anomaly.Found.v1") => "Anomaly.Found.v1",
+            (title, _) => title,
+        }
+    }
+
     fn matches(&self, filter: &pb::Filter) -> bool {
         let event = &self.event;
         let any = |wanted: &[String], found: &[&str]| {
@@ -91,8 +99,8 @@ impl Row {
                     event.severity_id
                 }
             && filter.labels.iter().all(has_label)
-            && event
-                .title
+            && self
+                .title()
                 .to_uppercase()
                 .contains(&filter.title.to_uppercase())
             && same(&filter.resource, &event.resource)
@@ -355,7 +363,9 @@ impl World {
                 value.into()
             },
             correlation_id: some(rng, &CASES).pop().unwrap_or_default(),
-            title: some(rng, &["sCAN", "4j a"]).pop().unwrap_or_default(),
+            title: some(rng, &["sCAN", "4j a", "y.found"])
+                .pop()
+                .unwrap_or_default(),
             findings: false,
             evidence: false,
         }

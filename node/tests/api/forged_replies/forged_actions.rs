@@ -2,6 +2,7 @@
 //! counts the signatures.
 
 mod several;
+mod verdicts;
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};

@@ -451,8 +451,11 @@ fn false_positive_ends_the_rule_and_leaves_the_score(dev: &Dev, [first, second]:
       subject  ip 203.0.113.7
       producer  edge-1 ([ID])
       claims  the severity critical, with a confidence of 90 %
+      now  ip 203.0.113.7 is not blocked
+      why  no operator and no policy blocks the subject now; a rule or pending rule was lifted at [TIME]
       proven  height [N], [TIME] ([AGE] ago)
       weighs  nothing in its subject's score, which has each producer's strongest unrefuted finding
+      verdict  false positive, by operator at [TIME] (event [ID], the newest that the node reports)
     ");
 
     let explained = dev.cli(format!("rule explain {SUBJECT} --scope acme")).ok();

@@ -125,6 +125,7 @@ fn approval_of_a_policy_covers_two_bundles_and_never_the_48(dev: &Dev) {
       proposed by  policy acme/flood
       reason  policy acme/flood revision 1, clause all: 1 event, offence 1
       pending because  too many in one /48
+      open until  [TIME]
       id  [ID]
       next  cybermesh rule approve --id [ID] --scope 'acme' 2001:db8:7::/48
     ");
@@ -230,8 +231,8 @@ fn tenth_refuted_rule_casts_doubt_on_the_key(dev: &Dev, detector: &mut Producer)
       policy  clause  counted  within  last rule ended
       */anomalies  critical  0 of 1  –
 
-      id  attack  pending rule  because  proposed by  open until  reason
-      [ID]  –  deny ip 198.51.100.11, for tenant acme, priority 100, lasting [DURATION]  propose_if holds  policy */anomalies  [TIME]  policy */anomalies revision 10, clause critical: 1 event, offence 1
+      id  pending rule  because  proposed by
+      [ID]  deny ip 198.51.100.11, for tenant acme, priority 100, lasting [DURATION]  propose_if holds  policy */anomalies
     ");
 }
 

@@ -399,8 +399,8 @@ fn address_finds_the_rules_of_its_64(dev: &Dev) {
       policy  clause  counted  within  last rule ended
       acme/sharing  ask  0 of 1  –
 
-      id  attack  pending rule  because  proposed by  open until  reason
-      [ID]  –  deny cidr 2001:db8:7::/64, for tenant acme, priority 100, lasting [DURATION]  proposed by its policy  policy acme/sharing  [TIME]  policy acme/sharing revision 1, clause ask: 1 event, offence 1
+      id  pending rule  because  proposed by
+      [ID]  deny cidr 2001:db8:7::/64, for tenant acme, priority 100, lasting [DURATION]  proposed by its policy  policy acme/sharing
     ");
     approve(dev, "2001:db8:7::9", "approved: deny cidr 2001:db8:7::/64");
     act(

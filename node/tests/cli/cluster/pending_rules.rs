@@ -168,8 +168,8 @@ fn rule_of_a_policy_names_its_cause_and_can_be_lifted(dev: &Dev) {
       acme/ssh  guessing  1 of 2  1h  –
       acme/trial  any  0 of 1  –
 
-      id  attack  pending rule  because  proposed by  open until  reason
-      [ID]  –  deny ip 203.0.113.7, for tenant acme, priority 100, lasting [DURATION]  shadow  policy acme/trial  [TIME]  policy acme/trial revision 2, clause any: 1 event, offence 1
+      id  pending rule  because  proposed by
+      [ID]  deny ip 203.0.113.7, for tenant acme, priority 100, lasting [DURATION]  shadow  policy acme/trial
     ");
     let second = send_finding(dev, 2, "203.0.113.7", "ssh");
     let explained = dev.cli("rule explain 203.0.113.7").ok();
@@ -190,8 +190,8 @@ fn rule_of_a_policy_names_its_cause_and_can_be_lifted(dev: &Dev) {
       event  title  detector  severity  decided at
       [ID]  Login.Fail.v1  key edge-1  unknown  [TIME]
 
-      id  attack  pending rule  because  proposed by  open until  reason
-      [ID]  –  deny ip 203.0.113.7, for tenant acme, priority 100, lasting [DURATION]  shadow  policy acme/trial  [TIME]  policy acme/trial revision 2, clause any: 1 event, offence 1
+      id  pending rule  because  proposed by
+      [ID]  deny ip 203.0.113.7, for tenant acme, priority 100, lasting [DURATION]  shadow  policy acme/trial
     ");
     let short_id = &second["event_id"].as_str().unwrap()[..16];
     assert!(
@@ -421,8 +421,8 @@ fn rule_for_all_needs_the_key_of_another_owner(dev: &Dev) {
       proven  height [N], [TIME] ([AGE] ago)
       complete for  every tenant
 
-      id  attack  pending rule  because  proposed by  open until  reason
-      [ID]  –  deny ip 198.51.100.7, for all tenants, priority 500, lasting 60 min  needs a second operator  operator  [TIME]  worm
+      id  pending rule  because  proposed by
+      [ID]  deny ip 198.51.100.7, for all tenants, priority 500, lasting 60 min  needs a second operator  operator
     ");
 
     for key in ["operator.key", "spare.key"] {
@@ -512,6 +512,7 @@ fn approval_without_a_long_id_only_shows_the_rule(dev: &Dev, request: &Value) {
       proposed by  operator
       reason  carrier
       pending because  needs a second operator
+      open until  [TIME]
       id  [ID]
       next  cybermesh rule approve --id [ID] --scope 'acme' 100.64.0.0/10
     --- exit code 2

@@ -68,14 +68,16 @@ impl pb::Rule {
         }
     }
 
-    /// Names the attack behind the rule and its target, if the answer has them.
+    /// Names the attack behind the rule and its target, if the answer has them. The target may
+    /// have made the connection, so the words imply no direction.
     #[must_use]
     pub fn attack(&self) -> Option<String> {
         let title = self.title.as_ref()?;
-        Some(self.target.as_ref().map_or_else(
-            || title.clone(),
-            |target| format!("{title} against {target}"),
-        ))
+        Some(
+            self.target
+                .as_ref()
+                .map_or_else(|| title.clone(), |target| format!("{title} on {target}")),
+        )
     }
 }
 

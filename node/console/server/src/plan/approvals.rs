@@ -3,23 +3,27 @@
 //!
 //! **Guarantees.** The request names each rule by its whole id, which is the hash of its row. If
 //! one of them has ended or changed at the confirmation, nothing is signed. A rule that would need
-//! a warning of its own is refused, so that a long list cannot hide a wide prefix, an `allow`, or
-//! the end of an active block.
+//! a warning of its own is refused, so that a long list cannot hide a huge prefix, an `allow`, or
+//! the end of an active block. The other wide subjects are named as a risk, which the analyst must
+//! accept.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cybermesh_answers::{TARGET_LABEL, ms, pb};
+use cybermesh_model::protected::is_wide;
 use cybermesh_model::rows::{Held, Origin, RuleAction, RuleRow, keys};
 use cybermesh_model::subject::Subject;
-use cybermesh_operator::{Session, creator, hint, summary};
+use cybermesh_operator::{
+    LiftTarget, Session, creator, finding_behind, hint, proposal_behind, summary,
+};
+use cybermesh_proto::ItemId;
 use cybermesh_proto::scope::tenant_of;
-use cybermesh_proto::{Digest, ItemId};
 use cybermesh_service::Failure;
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::{NO_REASON, Plan, subject_of};
+use super::{NO_REASON, Plan, WIDE, subject_of};
 
 /// One preview has at most 50 rules, which a person can still read, and which one page of the
 /// console lists.
@@ -45,25 +49,20 @@ pub(crate) struct Waiting {
     proposer: String,
     attack: Option<Attack>,
     #[serde(skip)]
-    cited: Option<String>,
+    cited: Option<ItemId>,
 }
 
 impl Attack {
-    /// Returns the id of the event behind a policy's rule. An operator's rule answers no attack.
-    pub(crate) fn cited_by(rule: &pb::Rule) -> Option<String> {
-        rule.cause.as_ref().and(rule.rests_on.first().cloned())
-    }
-
     pub(crate) async fn read(
         session: &mut Session,
-        cited: Option<&str>,
+        cited: Option<ItemId>,
     ) -> Result<Option<Self>, Failure> {
-        let Some(id) = cited.and_then(Digest::from_hex) else {
+        let Some(id) = cited else {
             return Ok(None);
         };
         let (item, _) = session
             .cluster
-            .read(async |mut client| client.event(ItemId(id)).await)
+            .read(async |mut client| client.event(id).await)
             .await?;
         Ok(item.event.map(|mut event| Self {
             target: event.labels.remove(TARGET_LABEL),
@@ -92,6 +91,7 @@ impl Plan {
             .state(|state| state.active_policies(&tenant))
             .await?;
 
+        let mut wide = Vec::new();
         for id in ids {
             let pending = all
                 .iter()
@@ -119,6 +119,9 @@ impl Plan {
                 if let Some(risk) = session.far_reach(&subject).or(spared) {
                     return Err(needs_own_preview(&subject, risk));
                 }
+                if is_wide(&subject) {
+                    wide.push(subject.value.to_string());
+                }
                 self.steps.push((
                     format!("approve {subject}"),
                     session.approval(pending, NO_REASON)?,
@@ -133,10 +136,22 @@ impl Plan {
                 // One lift ends all pending rules of its subject and action.
                 if !self.rejected.contains(&(subject.clone(), action)) {
                     self.rejected.push((subject.clone(), action));
-                    self.steps.push((
-                        format!("reject {subject}"),
-                        session.lift(action, &subject, NO_REASON)?,
-                    ));
+                    let is_alike = |other: &pb::Rule| {
+                        (&other.kind, &other.value, other.action)
+                            == (&rule.kind, &rule.value, rule.action)
+                    };
+                    let proposal = all
+                        .iter()
+                        .filter(|other| other.rule.as_ref().is_some_and(is_alike))
+                        .find_map(proposal_behind);
+                    let step = format!("reject {subject}");
+                    let target = LiftTarget {
+                        subject,
+                        action,
+                        proposal,
+                    };
+                    self.steps
+                        .push((step, session.lift_of(&target, NO_REASON)?));
                 }
             }
 
@@ -147,11 +162,17 @@ impl Plan {
                 ttl_ms: lifetime_ms.min(session.parameters.requested_ttl_max_ms),
                 proposer: creator(&rule),
                 attack: None,
-                cited: Attack::cited_by(&rule),
+                cited: finding_behind(&rule),
                 kind: rule.kind,
                 value: rule.value,
             });
         }
+
+        self.preview.risk = match wide.as_slice() {
+            [] => None,
+            [only] => Some(format!("{only} {WIDE}")),
+            several => Some(format!("each of {} {WIDE}", several.join(", "))),
+        };
         Ok(())
     }
 
@@ -172,10 +193,7 @@ impl Plan {
     pub(crate) async fn add_hints_for_several(&mut self, session: &mut Session, approves: bool) {
         let attacks = async {
             for rule in &mut self.preview.rules {
-                rule.attack = Attack::read(session, rule.cited.as_deref())
-                    .await
-                    .ok()
-                    .flatten();
+                rule.attack = Attack::read(session, rule.cited).await.ok().flatten();
             }
         };
         if timeout(ATTACKS_TIMEOUT, attacks).await.is_err() {

@@ -5,18 +5,21 @@
 //! missing.
 
 mod approvals;
+mod verdicts;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cybermesh_answers::{ms, parse_subject, pb};
+use cybermesh_model::protected::is_wide;
 use cybermesh_model::rows::{Origin, RuleAction, RuleRow, keys};
 use cybermesh_model::subject::Subject;
 use cybermesh_model::winner::overrides;
 use cybermesh_operator::{
-    PRIORITY_DEFAULT, Session, Step, Urgency, address_count, creator, hint, malformed_pending_rule,
-    rule_event, scope_label, summary, survives_lift,
+    LiftTarget, PRIORITY_DEFAULT, Session, Step, Urgency, address_count, creator, finding_behind,
+    hint, malformed_pending_rule, rule_event, scope_label, summary, survives_lift,
 };
+use cybermesh_proto::ItemId;
 use cybermesh_proto::message::pb::event::v1::RuleRequest;
 use cybermesh_proto::scope::{is_scope, is_tenant};
 use cybermesh_service::Failure;
@@ -29,6 +32,8 @@ use self::approvals::{Attack, Waiting};
 
 /// The confirmation replaces this reason.
 pub(crate) const NO_REASON: &str = "not given";
+/// The risk of a subject that the executor would never block without an operator.
+const WIDE: &str = "is a wildcard, or wider than /24 (IPv6: /64)";
 /// A preview names 20 agents, which fit into a dialog.
 const NAMES_MAX: usize = 20;
 /// The comparison with all other rules gets 2 s, because an analyst waits for the dialog.
@@ -47,6 +52,10 @@ enum Verb {
     RejectAll,
     Suspend,
     Resume,
+    /// The verdict that one event is true.
+    ConfirmEvent,
+    /// The verdict that one event is a false positive.
+    FalsePositiveEvent,
 }
 
 /// A page's request. Its values may come from a lying node, so only the preview says what the key
@@ -63,7 +72,7 @@ pub(crate) struct Request {
     priority: Option<u32>,
     /// The action of the rule to lift.
     rule: Option<String>,
-    /// The whole id of the pending rule to approve.
+    /// The whole id of the pending rule to approve, or of the event to judge.
     id: Option<String>,
     /// The whole ids of several pending rules to approve or to reject.
     #[serde(default)]
@@ -73,7 +82,11 @@ pub(crate) struct Request {
 impl Request {
     pub(crate) const fn urgency(&self) -> Urgency {
         match self.action {
-            Verb::Lift | Verb::FalsePositive | Verb::Suspend | Verb::Resume => Urgency::Urgent,
+            Verb::Lift
+            | Verb::FalsePositive
+            | Verb::FalsePositiveEvent
+            | Verb::Suspend
+            | Verb::Resume => Urgency::Urgent,
             _ => Urgency::Normal,
         }
     }
@@ -91,7 +104,7 @@ pub(crate) struct Preview {
     priority: Option<u32>,
     proposer: Option<String>,
     proposed_reason: Option<String>,
-    /// The attack behind the pending rule.
+    /// The attack behind the pending rule, or the judged one.
     pub(crate) attack: Option<Attack>,
     /// The pending rules of a request about several.
     pub(crate) rules: Vec<Waiting>,
@@ -116,8 +129,8 @@ pub(crate) struct Plan {
     pub(crate) rejected: Vec<(Subject, RuleAction)>,
     /// The action of the rule that the plan makes or lifts.
     action: RuleAction,
-    /// The event behind the pending rule that the plan approves.
-    cited: Option<String>,
+    /// The event behind the pending rule that the plan approves, or the one that it judges.
+    cited: Option<ItemId>,
 }
 
 impl Plan {
@@ -135,12 +148,13 @@ impl Plan {
         }
         session.set_scope(request.scope.as_deref())?;
 
-        let subject = match (request.action, request.value.as_deref().unwrap_or_default()) {
-            (
-                Verb::Approve | Verb::ApproveAll | Verb::RejectAll | Verb::Suspend | Verb::Resume,
-                _,
-            ) => Subject::automatic_rules(),
-            (_, value) => subject_of(request.kind.as_deref().unwrap_or_default(), value)?,
+        // The other requests name no subject, or name it through an id.
+        let subject = match request.action {
+            Verb::Deny | Verb::Allow | Verb::Lift | Verb::FalsePositive => subject_of(
+                request.kind.as_deref().unwrap_or_default(),
+                request.value.as_deref().unwrap_or_default(),
+            )?,
+            _ => Subject::automatic_rules(),
         };
         let Request { action, ttl_ms, .. } = *request;
         let preview = Preview {
@@ -167,6 +181,11 @@ impl Plan {
             Verb::FalsePositive => plan.false_positive(session, ttl_ms).await?,
             Verb::Approve => plan.approve(session, request.id.as_deref()).await?,
             Verb::Resume => plan.resume(session)?,
+            Verb::ConfirmEvent | Verb::FalsePositiveEvent => {
+                plan.judge(session, request.id.as_deref()).await?;
+                plan.name_subject(session);
+                return Ok(plan);
+            }
             Verb::ApproveAll | Verb::RejectAll => {
                 plan.preview.effect = "several";
                 plan.preview.scope = session.scope.clone();
@@ -183,16 +202,22 @@ impl Plan {
         } else {
             None
         };
+        // The approver didn't choose the subject, and may overlook how much it covers.
+        let is_wide_proposal = action == Verb::Approve && is_block && is_wide(&plan.subject);
         plan.preview.risk = risk
             .or(reach)
+            .or(is_wide_proposal.then_some(WIDE))
             .map(|risk| format!("{} {risk}", plan.subject.value));
         plan.may_wait &= reach.is_some() && session.parameters.approvals > 1;
-
-        plan.preview.kind = plan.subject.kind.to_string();
-        plan.preview.value = plan.subject.value.to_string();
-        plan.preview.scope = session.scope.clone();
-        plan.preview.addresses = address_count(&plan.subject);
+        plan.name_subject(session);
         Ok(plan)
+    }
+
+    fn name_subject(&mut self, session: &Session) {
+        self.preview.kind = self.subject.kind.to_string();
+        self.preview.value = self.subject.value.to_string();
+        self.preview.scope = session.scope.clone();
+        self.preview.addresses = address_count(&self.subject);
     }
 
     pub(crate) fn is_kill_switch(&self) -> bool {
@@ -248,7 +273,11 @@ impl Plan {
     }
 
     async fn lift(&mut self, session: &mut Session, rule: Option<&str>) -> Result<(), Failure> {
-        let (subject, action) = session.find_target(&self.subject, rule).await?;
+        let target = session.find_target(&self.subject, rule).await?;
+        let event = session.lift_of(&target, NO_REASON)?;
+        let LiftTarget {
+            subject, action, ..
+        } = target;
         self.preview
             .ends
             .extend(session.ended_by_lift(&subject, &[action]).await?);
@@ -256,10 +285,8 @@ impl Plan {
             return Err(session.no_rule(&subject).await);
         }
 
-        self.steps.push((
-            format!("lift the {}", action.name()),
-            session.lift(action, &subject, NO_REASON)?,
-        ));
+        self.steps
+            .push((format!("lift the {}", action.name()), event));
         self.may_wait = action == RuleAction::Allow;
         self.action = action;
         self.subject = subject;
@@ -311,7 +338,7 @@ impl Plan {
         }
         // The first operator who approves a policy's rule counts as its proposer.
         self.may_wait = rule.by.is_none();
-        self.cited = Attack::cited_by(&rule);
+        self.cited = finding_behind(&rule);
         self.preview.proposer = Some(creator(&rule));
         self.preview.proposed_reason = Some(rule.reason);
         self.steps.push((
@@ -330,6 +357,11 @@ impl Plan {
             self.warn(
                 "The node has refused to show some pending rules or offers, which may also end.",
             );
+        }
+
+        self.preview.attack = hint(Attack::read(session, self.cited)).await.flatten();
+        if self.preview.effect == verdicts::EFFECT {
+            return self.add_hints_for_verdict(session).await;
         }
 
         let question = pb::ListAgentsRequest {
@@ -353,9 +385,6 @@ impl Plan {
             None => self.warn("The agents could not be read."),
         }
 
-        self.preview.attack = hint(Attack::read(session, self.cited.as_deref()))
-            .await
-            .flatten();
         if self.is_about_several() {
             return self
                 .add_hints_for_several(session, self.preview.action == Verb::ApproveAll)

@@ -212,6 +212,28 @@ async fn rejection_stops_before_a_subject_that_was_blocked_meanwhile() {
         .await;
     assert_eq!(desk.confirm(&action).await, OK);
     desk.wait_for_submissions(1);
+    let lift = desk.signed()[0].bundle().unwrap().first().event().clone();
+    let pending = desk
+        .proxied
+        .client
+        .ask(pb::ListPendingRulesRequest::default())
+        .await
+        .unwrap();
+    let mut rules = pending
+        .pending_rules
+        .into_iter()
+        .filter_map(|pending| pending.rule);
+    let proposal = rules
+        .find(|rule| rule.value == SERVERS[0])
+        .unwrap()
+        .rests_on
+        .remove(0);
+    assert_eq!(
+        lift.resource,
+        format!("urn:cybermesh:event:{proposal}"),
+        "the SDK's label"
+    );
+
     desk.deny_directly(3, "44.1.0.2/32");
     desk.release();
 
@@ -250,4 +272,47 @@ async fn only_the_kill_switch_overtakes_a_list_and_it_stops_the_remaining_steps(
         desk.until(&action, "failed").await["steps"][1]["event"],
         Value::Null
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn approval_names_each_subject_that_the_executor_holds_back_as_wide() {
+    let (mut desk, mut ids) = Desk::with_pending_rules().await;
+    let subjects = [
+        ("host", "*.co.uk"),
+        ("cidr", "44.2.0.0/16"),
+        ("cidr", "44.3.0.0/24"),
+    ];
+    for (seq, (kind, value)) in (3..).zip(subjects) {
+        let item = desk.node.event_with(seq, |event| {
+            (event.entity_kind, event.entity_value) = (kind.into(), value.into());
+            (event.created_at_ms, event.severity_id) = (now_ms(), 2);
+        });
+        desk.node.decide(vec![item]);
+        ids.push(desk.pending_id(value).await);
+    }
+
+    let single = desk
+        .preview(json!({ "action": "approve", "id": ids[2] }))
+        .await;
+    assert_eq!(
+        single["preview"]["risk"],
+        "*.co.uk is a wildcard, or wider than /24 (IPv6: /64)"
+    );
+    let action = desk
+        .preview(json!({ "action": "approve_all", "ids": ids }))
+        .await;
+    assert_eq!(
+        action["preview"]["risk"],
+        "each of *.co.uk, 44.2.0.0/16 is a wildcard, or wider than /24 (IPv6: /64)"
+    );
+
+    let path = format!("{}/confirm", path_of(&action));
+    let reply = post(
+        &desk.console.browser,
+        &path,
+        json!({ "reason": "ticket 7" }),
+    )
+    .await;
+    assert_eq!(reply.answer().await, REFUSED);
+    desk.assert_unsigned(&action, "previewed").await;
 }

@@ -36,6 +36,13 @@ fn read_costs_one_node_and_a_common_failure_is_reported_once() {
             .starts_with("error: this directory belongs to another cluster"),
         "{foreign:?}"
     );
+    let status = site.cli("status").exits(3);
+    assert!(
+        status
+            .stdout
+            .contains("this directory belongs to another cluster"),
+        "{status:?}"
+    );
 }
 
 fn healthy_read_reaches_only_the_first_node(site: &Site) {

@@ -70,7 +70,10 @@ impl FromRequestParts<Arc<AppState>> for Call {
 
 impl Call {
     /// Parses the chosen parameters. A refusal begins with the name of the field.
-    fn parse<T: DeserializeOwned>(&self, is_chosen: fn(&str) -> bool) -> Result<T, Problem> {
+    pub(super) fn parse<T: DeserializeOwned>(
+        &self,
+        is_chosen: fn(&str) -> bool,
+    ) -> Result<T, Problem> {
         let chosen: Vec<_> = self
             .pairs
             .iter()
@@ -97,7 +100,7 @@ impl Call {
 }
 
 /// Parses ms since 1970, a time of RFC 3339, or an age.
-pub(super) fn time_ms(name: &str, text: &str) -> Result<u64, Problem> {
+fn time_ms(name: &str, text: &str) -> Result<u64, Problem> {
     text.parse()
         .or_else(|_| parse_time(text))
         .map_err(|remedy| Problem::argument(format!("{name}: {remedy}")))

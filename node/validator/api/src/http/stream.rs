@@ -6,11 +6,13 @@
 
 use std::convert::Infallible;
 use std::fmt::Write as _;
+use std::mem::take;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use cybermesh_answers::{ms, parse_scope, parse_subject, pb};
 use cybermesh_executor::context::outbound;
 use cybermesh_model::chain::Topic;
 use cybermesh_proto::{Code, Refusal};
@@ -21,8 +23,8 @@ use serde::Deserialize;
 use tokio::time::Instant;
 use utoipa::{IntoParams, ToSchema};
 
-use super::client::{Client, Params, Reply};
-use super::query::time_ms;
+use super::client::{Client, Reply};
+use super::query::Call;
 use crate::query::feed::FeedData;
 use crate::query::watch::{Selection, Start, Step, Subscription};
 use crate::reads::needs;
@@ -32,32 +34,24 @@ const EVENTS: &str = "control.events.v1";
 /// A client has 30 s to read one chunk.
 const LAG_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The query parameters of a stream: topic, filters and start position.
+/// The parameters of a stream beside those of a list's filter.
 #[derive(Clone, Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-#[serde(deny_unknown_fields)]
 pub(super) struct StreamQuery {
     /// The outbound topic, such as `control.policy.v1`.
     #[param(required = true, value_type = String)]
     topic: Option<String>,
-    /// The case to match. Only streams of events accept this filter and the next three.
+    /// Another spelling of `correlation_id`.
     #[serde(rename = "correlationId")]
     correlation: Option<String>,
-    /// The subject to match, as `kind:value`.
+    /// Another spelling of `kind` and `subject`, as `kind:value`.
     entity: Option<String>,
-    /// The event type to match.
-    r#type: Option<String>,
-    /// The minimum OCSF severity. Severity 99 (other) ranks as 2 (low).
-    severity: Option<u32>,
     /// The ID to resume after. The `Last-Event-ID` header takes precedence.
     #[param(pattern = "^[0-9]{1,19}-[0-9]{1,9}$")]
     after: Option<String>,
-    /// The start without an ID: `tail`, or `start` for the oldest retained height.
+    /// The start without an ID or `since`: `tail`, or `start` for the oldest retained height.
     #[param(pattern = "^(tail|start)$")]
     from: Option<String>,
-    /// The start without an ID, as the time of a decision: ms since 1970, RFC 3339, or an age such
-    /// as `2h`.
-    since: Option<String>,
     /// Whether messages carry their `record` or `proof`. The default is true.
     proof: Option<bool>,
     /// The `trace.user` to match, which only the token can set.
@@ -66,8 +60,7 @@ pub(super) struct StreamQuery {
 }
 
 impl StreamQuery {
-    /// Returns whether the stream at `path` uses a parameter. All streams parse their parameters as
-    /// this one type.
+    /// Returns whether the stream at `path` uses a parameter. All streams parse the same ones.
     pub(super) fn applies(path: &str, parameter: &str) -> bool {
         match parameter {
             "topic" => path == "/v1/records/stream",
@@ -76,12 +69,32 @@ impl StreamQuery {
         }
     }
 
-    const fn has_filter(&self) -> bool {
-        self.entity.is_some()
-            || self.correlation.is_some()
-            || self.r#type.is_some()
-            || self.user.is_some()
-            || self.severity.is_some()
+    fn has(parameter: &str) -> bool {
+        ["topic", "correlationId", "entity", "after", "from", "proof"].contains(&parameter)
+    }
+
+    fn of(call: &Call) -> Reply<Self> {
+        call.parse(Self::has)
+    }
+
+    /// Returns the filter of a call, with the other spellings.
+    fn filter(&self, call: &Call) -> Reply<pb::Filter> {
+        let mut filter: pb::Filter = call.parse(|name| !Self::has(name))?;
+        if let Some(case) = &self.correlation {
+            filter.correlation_id.clone_from(case);
+        }
+        if let Some(entity) = &self.entity {
+            let Some((kind, value)) = entity
+                .split_once(':')
+                .filter(|(_, value)| !value.is_empty())
+            else {
+                return Err(Problem::argument(
+                    "entity: expected a subject, as <kind>:<value>",
+                ));
+            };
+            (filter.kind, filter.subject) = (kind.into(), value.into());
+        }
+        Ok(filter)
     }
 }
 
@@ -106,15 +119,16 @@ impl IntoResponse for EventStream {
 /// Streams the certified decisions with their proofs.
 #[utoipa::path(
     get, path = "/v1/decisions/stream",
-    params(StreamQuery),
+    params(StreamQuery, pb::Filter),
     responses((status = OK, body = EventStream, content_type = "text/event-stream")),
 )]
-pub(super) async fn stream_decisions(client: Client, query: Params<StreamQuery>) -> Reply {
+pub(super) async fn stream_decisions(client: Client, call: Call) -> Reply {
     open(
         client,
+        &call,
         StreamQuery {
             topic: None,
-            ..query?.0
+            ..StreamQuery::of(&call)?
         },
         "decision",
     )
@@ -124,15 +138,16 @@ pub(super) async fn stream_decisions(client: Client, query: Params<StreamQuery>)
 /// Streams the decided events with their outcomes. `/events/stream` is another name of this path.
 #[utoipa::path(
     get, path = "/v1/events/stream",
-    params(StreamQuery),
+    params(StreamQuery, pb::Filter),
     responses((status = OK, body = EventStream, content_type = "text/event-stream")),
 )]
-pub(super) async fn stream_events(client: Client, query: Params<StreamQuery>) -> Reply {
+pub(super) async fn stream_events(client: Client, call: Call) -> Reply {
     open(
         client,
+        &call,
         StreamQuery {
             topic: Some(EVENTS.into()),
-            ..query?.0
+            ..StreamQuery::of(&call)?
         },
         "event",
     )
@@ -145,10 +160,10 @@ pub(super) async fn stream_events(client: Client, query: Params<StreamQuery>) ->
 /// answers 501.
 #[utoipa::path(
     get, path = "/events/stream/user",
-    params(StreamQuery),
+    params(StreamQuery, pb::Filter),
     responses((status = OK, body = EventStream, content_type = "text/event-stream")),
 )]
-pub(super) async fn stream_user_events(client: Client, query: Params<StreamQuery>) -> Reply {
+pub(super) async fn stream_user_events(client: Client, call: Call) -> Reply {
     let rights = &client.rights;
     if rights.access().settings.issuers.is_empty() {
         return Err(Refusal::new(
@@ -169,19 +184,19 @@ pub(super) async fn stream_user_events(client: Client, query: Params<StreamQuery
     let params = StreamQuery {
         topic: Some(EVENTS.into()),
         user: Some(user.to_owned()),
-        ..query?.0
+        ..StreamQuery::of(&call)?
     };
-    open(client, params, "event").await
+    open(client, &call, params, "event").await
 }
 
 /// Streams the records of an outbound topic.
 #[utoipa::path(
     get, path = "/v1/records/stream",
-    params(StreamQuery),
+    params(StreamQuery, pb::Filter),
     responses((status = OK, body = EventStream, content_type = "text/event-stream")),
 )]
-pub(super) async fn stream_records(client: Client, query: Params<StreamQuery>) -> Reply {
-    let params = query?.0;
+pub(super) async fn stream_records(client: Client, call: Call) -> Reply {
+    let params = StreamQuery::of(&call)?;
     let Some(topic) = params.topic.as_deref().and_then(Topic::named) else {
         let note = "topic: specify an outbound topic such as control.events.v1 or control.policy.v1; for commits and epochs use /v1/decisions/stream";
         return Err(Problem::argument(note));
@@ -197,6 +212,7 @@ pub(super) async fn stream_records(client: Client, query: Params<StreamQuery>) -
             rights: rights.clone(),
             ..client
         },
+        &call,
         params,
         "record",
     )
@@ -205,53 +221,48 @@ pub(super) async fn stream_records(client: Client, query: Params<StreamQuery>) -
     opened
 }
 
-async fn open(client: Client, params: StreamQuery, name: &'static str) -> Reply {
+async fn open(client: Client, call: &Call, params: StreamQuery, name: &'static str) -> Reply {
     let Client {
         app,
         rights,
         account,
         last_event_id,
     } = client;
-    if params.has_filter() && params.topic.as_deref() != Some(EVENTS) {
-        let note = "the filters correlationId, entity, type and severity apply only to events; remove them";
+    let mut filter = params.filter(call)?;
+    let since = filter.since.take();
+    let StreamQuery {
+        topic,
+        after,
+        from,
+        proof,
+        user,
+        ..
+    } = params;
+    if filter != pb::Filter::default() && topic.as_deref() != Some(EVENTS) {
+        let note = "only streams of events take filters; remove all but `since`";
         return Err(Problem::argument(note));
     }
 
-    let StreamQuery {
-        topic,
-        correlation,
-        entity,
-        r#type,
-        severity,
-        after,
-        from,
-        since,
-        proof,
-        user,
-    } = params;
-    let subject = entity.map(|entity| {
-        let subject = entity
-            .split_once(':')
-            .and_then(|(kind, value)| cybermesh_answers::parse_subject(value, kind).ok());
-        subject
-            .ok_or_else(|| Problem::argument("entity: expected a valid subject, as <kind>:<value>"))
-    });
-    let topic = topic.as_deref().and_then(Topic::named);
-    let severity = severity.unwrap_or(0);
+    let mut subject = None;
+    if !filter.subject.is_empty() {
+        subject = Some(parse_subject(
+            &take(&mut filter.subject),
+            &take(&mut filter.kind),
+        )?);
+    }
     let selection = Selection {
-        topic,
-        scope: None,
-        subject: subject.transpose()?,
-        correlation,
-        r#type,
+        topic: topic.as_deref().and_then(Topic::named),
+        scope: parse_scope(&filter.tenant)?.map(str::to_owned),
+        subject,
         user,
-        severity,
+        filter,
+        producers: Vec::new(),
     };
 
     let start = match (last_event_id.or(after), from.as_deref(), since) {
         (_, Some(_), Some(_)) => return Err(Problem::argument("specify either `from` or `since`")),
         (Some(id), ..) => Start::After(id),
-        (None, None, Some(since)) => Start::Since(time_ms("since", &since)?),
+        (None, None, Some(_)) => Start::Since(ms(since)),
         (None, None | Some("tail"), None) => Start::Next,
         (None, Some("start"), None) => Start::Oldest,
         (None, Some(_), None) => return Err(Problem::argument("from: expected `tail` or `start`")),

@@ -29,6 +29,7 @@ use crate::metered::Protocol;
 use crate::reads::visibility::Audience;
 use crate::reads::{Cost, ReadPool};
 use crate::runtime::lock;
+use crate::search::titles::title_of;
 use crate::transport::budget::{Account, Charge};
 
 /// The cache keeps 64 MiB of JSON, so streams at the tip of the chain share one read per height.
@@ -98,6 +99,14 @@ pub(crate) struct FilterFields {
     pub(super) correlation: String,
     pub(super) user: String,
     pub(super) severity: u32,
+    pub(super) time_ms: u64,
+    pub(super) producer: Vec<u8>,
+    pub(super) outcome: String,
+    /// Each label as `name=value`.
+    pub(super) labels: Vec<String>,
+    pub(super) resource: String,
+    /// The title in lower case.
+    pub(super) title: String,
 }
 
 /// The shared source of entries for all streams.
@@ -216,7 +225,10 @@ fn entry(record: pb::Record, topic: Topic, sent: ProvenRecord, protocol: Protoco
             subject: Subject::parse(kind, value),
             ..Default::default()
         }),
-        None => sent.item.as_ref().and_then(filter_fields),
+        None => sent
+            .item
+            .as_ref()
+            .and_then(|item| filter_fields(item, &record)),
     };
     // The fields derive from the leaf alone, so they have the audience of the leaf.
     let audience = Audience::of_record(topic, &sent.leaf.value, sent.item.as_ref());
@@ -242,10 +254,11 @@ fn entry(record: pb::Record, topic: Topic, sent: ProvenRecord, protocol: Protoco
 }
 
 /// The filter fields come from the item, so filters also match rejected events.
-fn filter_fields(item: &Transaction) -> Option<FilterFields> {
+fn filter_fields(item: &Transaction, record: &pb::Record) -> Option<FilterFields> {
     let signed = item.event()?;
     let fields = signed.event();
     let trace = fields.trace.clone().unwrap_or_default();
+    let labels = fields.labels.iter();
     Some(FilterFields {
         scope: fields.tenant.clone(),
         subject: Subject::parse(&fields.entity_kind, &fields.entity_value),
@@ -253,6 +266,14 @@ fn filter_fields(item: &Transaction) -> Option<FilterFields> {
         correlation: trace.correlation_id,
         user: trace.user,
         severity: fields.severity_id,
+        time_ms: record.time_ms,
+        producer: signed.producer().0.as_bytes().to_vec(),
+        outcome: record.outcome.clone().unwrap_or_default().code,
+        labels: labels
+            .map(|label| format!("{}={}", label.name, label.value))
+            .collect(),
+        resource: fields.resource.clone(),
+        title: title_of(fields).to_lowercase(),
     })
 }
 

@@ -19,6 +19,7 @@ use cybermesh_proto::access::{ALL_TENANTS, BRIDGE_ROLE, Label, Permission};
 use cybermesh_proto::scope::tenant_of;
 use cybermesh_proto::wire::encode_canonical;
 use cybermesh_proto::{Digest, Height, ItemId};
+use cybermesh_state::{ItemPosition, StateError};
 use tokio::sync::watch::Receiver;
 use tonic::Status;
 
@@ -35,6 +36,15 @@ use feed::Feed;
 
 /// An answer has 50 titles, because each takes the read of a batch.
 const TITLES_MAX: usize = 50;
+
+/// The purpose for which an answer reads the titles of its rules.
+#[derive(Clone, Copy, PartialEq)]
+enum Titles {
+    /// The first rules get theirs, as far as the index isn't busy.
+    ToShow,
+    /// A missing title would hide a match, so a busy index fails the call.
+    ForSearch,
+}
 
 /// The facts about the answering node that its engine does not know.
 #[derive(Clone)]
@@ -122,7 +132,7 @@ impl Queries {
             rights,
             subject.rule.as_mut_slice(),
             &mut subject.pending_rules,
-            TITLES_MAX,
+            Titles::ToShow,
         )
         .await?;
         Ok(subject)
@@ -147,14 +157,14 @@ impl Queries {
             .ask(rights, Space::Rules, &request.tenant, &request)
             .await?;
         if !wanted.is_empty() {
-            self.add_titles(rights, &mut list.rules, &mut [], usize::MAX)
+            self.add_titles(rights, &mut list.rules, &mut [], Titles::ForSearch)
                 .await?;
             list.rules
                 .retain(|rule| rule.title().to_lowercase().contains(&wanted));
             list.total = None;
             list.lists.clear();
         } else if request.newest {
-            self.add_titles(rights, &mut list.rules, &mut [], TITLES_MAX)
+            self.add_titles(rights, &mut list.rules, &mut [], Titles::ToShow)
                 .await?;
         }
         Ok(list)
@@ -167,8 +177,12 @@ impl Queries {
         rights: &Rights,
         rules: &mut [pb::Rule],
         pending: &mut [pb::PendingRule],
-        rules_max: usize,
+        titles: Titles,
     ) -> Result<(), Status> {
+        let rules_max = match titles {
+            Titles::ToShow => TITLES_MAX,
+            Titles::ForSearch => usize::MAX,
+        };
         // Only an automatic rule has a cause.
         let mut automatic: Vec<_> = rules
             .iter_mut()
@@ -191,8 +205,23 @@ impl Queries {
         } else {
             Cost::Rows
         };
-        let read =
-            move |view: &ClientView| Ok(events.iter().map(|id| attack(view, (*id)?)).collect());
+        let read = move |view: &ClientView| {
+            let mut attacks = Vec::new();
+            for id in &events {
+                attacks.push(
+                    match id.map(|id| view.lookup().first_final(&id, Height::ZERO)) {
+                        Some(Ok(Some(position))) => attack(view, position),
+                        Some(Err(busy @ StateError::Busy { .. }))
+                            if titles == Titles::ForSearch =>
+                        {
+                            return Err(busy.into());
+                        }
+                        _ => None,
+                    },
+                );
+            }
+            Ok(attacks)
+        };
         let attacks: Vec<Option<Attack>> = self.reads.run(rights, cost, read).await?;
 
         for (rule, attack) in automatic.iter_mut().zip(attacks) {
@@ -212,7 +241,7 @@ impl Queries {
         let mut list = self
             .ask(rights, Space::Pending, &request.tenant, &request)
             .await?;
-        self.add_titles(rights, &mut [], &mut list.pending_rules, TITLES_MAX)
+        self.add_titles(rights, &mut [], &mut list.pending_rules, Titles::ToShow)
             .await?;
         Ok(list)
     }
@@ -429,8 +458,7 @@ fn first_event(rule: &pb::Rule) -> Option<ItemId> {
 }
 
 /// Returns the title and the target of an event that the client may read.
-fn attack(view: &ClientView, id: ItemId) -> Option<Attack> {
-    let position = view.lookup().first_final(&id, Height::ZERO).ok()??;
+fn attack(view: &ClientView, position: ItemPosition) -> Option<Attack> {
     let item = view.transaction(position).ok()?;
     if !view.sees(&Audience::of_transaction(&item)) {
         return None;

@@ -9,10 +9,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cybermesh_answers::argument;
+use cybermesh_answers::evidence::TYPE_PREFIX;
+use cybermesh_answers::{argument, ms, pb};
 use cybermesh_executor::context::outbound;
 use cybermesh_model::chain::Topic;
 use cybermesh_model::subject::Subject;
+use cybermesh_proto::event_type::{is_evidence, is_exempt};
 use cybermesh_proto::refusal::ensure;
 use cybermesh_proto::scope::{binds, tenant_of};
 use cybermesh_proto::{Code, Height, Refusal};
@@ -22,12 +24,12 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::Queries;
-use super::feed::{Feed, FeedCursor, FeedData, FeedEntry, FeedPage};
+use super::feed::{Feed, FeedCursor, FeedData, FeedEntry, FeedPage, FilterFields};
 use crate::access::Rights;
 use crate::reads::rows::{check_scope, nameless};
 use crate::reads::{ClientView, Cost, ReadPool};
 use crate::runtime::refused;
-use crate::search::filter::{parse_position, severity_rank};
+use crate::search::filter::{conditions, describe, has_kind, parse_position, severity_rank};
 use crate::search::first_height;
 use crate::transport::budget::Account;
 
@@ -44,10 +46,11 @@ pub(crate) struct Selection {
     pub(crate) topic: Option<Topic>,
     pub(crate) scope: Option<String>,
     pub(crate) subject: Option<Subject>,
-    pub(crate) correlation: Option<String>,
-    pub(crate) r#type: Option<String>,
     pub(crate) user: Option<String>,
-    pub(crate) severity: u32,
+    /// The further conditions of a stream of events, apart from the start and the subject.
+    pub(crate) filter: pb::Filter,
+    /// The keys of the filter's producers, as they were when the stream began.
+    pub(crate) producers: Vec<Vec<u8>>,
 }
 
 impl Selection {
@@ -75,18 +78,41 @@ impl Selection {
             return false;
         }
 
-        self.correlation
+        self.user
             .as_ref()
-            .is_none_or(|wanted| *wanted == fields.correlation)
-            && self
-                .user
-                .as_ref()
-                .is_none_or(|wanted| *wanted == fields.user)
-            && self
-                .r#type
-                .as_ref()
-                .is_none_or(|wanted| *wanted == fields.r#type)
-            && severity_rank(fields.severity) >= self.severity
+            .is_none_or(|wanted| *wanted == fields.user)
+            && self.passes_filter(fields)
+    }
+
+    /// Applies the filter as a search does with its index.
+    fn passes_filter(&self, found: &FilterFields) -> bool {
+        let filter = &self.filter;
+        let is = |wanted: &String, found: &String| wanted.is_empty() || wanted == found;
+        let is_among =
+            |wanted: &[String], found: &String| wanted.is_empty() || wanted.contains(found);
+        let is_of_kind = |subject: &Subject| {
+            has_kind(
+                (subject.kind.as_str(), subject.value.as_str()),
+                &filter.kind,
+            )
+        };
+        let event_type = &found.r#type;
+
+        is(&filter.correlation_id, &found.correlation)
+            && is(&filter.resource, &found.resource)
+            && is_among(&filter.types, event_type)
+            && is_among(&filter.outcomes, &found.outcome)
+            && (filter.producers.is_empty() || self.producers.contains(&found.producer))
+            && (filter.kind.is_empty() || found.subject.as_ref().is_some_and(is_of_kind))
+            && (filter.until.is_none() || found.time_ms < ms(filter.until))
+            && (!filter.findings || !is_exempt(event_type) && !is_evidence(event_type))
+            && (!filter.evidence || event_type.starts_with(TYPE_PREFIX))
+            && filter
+                .labels
+                .iter()
+                .all(|label| found.labels.contains(label))
+            && found.title.contains(&filter.title)
+            && severity_rank(found.severity) >= filter.severity
     }
 
     /// Names the selection for the audit log.
@@ -98,11 +124,8 @@ impl Selection {
             .subject
             .as_ref()
             .map(|Subject { kind, value }| format!("{kind}:{}", nameless(value.as_str())));
-        let case = self
-            .correlation
-            .as_deref()
-            .map(|case| nameless(case).to_owned());
-        [topic, subject, case, self.r#type.clone()]
+        let filter = Some(describe(&self.filter)).filter(|text| !text.is_empty());
+        [topic, subject, filter]
             .into_iter()
             .flatten()
             .collect::<Vec<_>>()
@@ -153,7 +176,7 @@ impl Subscription {
         queries: &Queries,
         rights: Rights,
         account: Arc<Account>,
-        selection: Selection,
+        mut selection: Selection,
         start: Start,
     ) -> Result<Self, Status> {
         let reads = Arc::clone(&queries.reads);
@@ -188,6 +211,23 @@ impl Subscription {
                 }?)
             };
             reads.run(&rights, Cost::Rows, check).await?;
+        }
+
+        if selection.filter != pb::Filter::default() {
+            // Building the conditions of a search refuses the same mistakes as a list.
+            let filter = selection.filter.clone();
+            // Finding a producer by its name reads all keys.
+            let cost = if filter.producers.is_empty() {
+                Cost::Rows
+            } else {
+                Cost::Search
+            };
+            let check = move |view: &ClientView| {
+                conditions(&filter)?;
+                view.keys_of(&filter.producers)
+            };
+            selection.producers = reads.run(&rights, cost, check).await?;
+            selection.filter.title = selection.filter.title.to_lowercase();
         }
 
         let feed = Arc::clone(&queries.feed);

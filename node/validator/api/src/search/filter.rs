@@ -73,7 +73,7 @@ pub(super) fn times(filter: &pb::Filter) -> Result<Range<u64>, Refusal> {
 
 /// Names a filter for the audit log. The times come first, because the log cuts off the end of a
 /// long text.
-pub(super) fn describe(filter: &pb::Filter) -> String {
+pub(crate) fn describe(filter: &pb::Filter) -> String {
     let time = |time: Option<Timestamp>| time.map(|time| time.to_string()).unwrap_or_default();
     let labels = filter.labels.iter().map(|label| {
         let (name, value) = label.split_once('=').unwrap_or(("", label));
@@ -176,7 +176,7 @@ impl ClientView {
 
     /// Returns the IDs of the named keys. The name of an owner stands for all of its keys,
     /// including revoked ones.
-    fn keys_of(&self, producers: &[String]) -> Result<Vec<Vec<u8>>, ReadError> {
+    pub(crate) fn keys_of(&self, producers: &[String]) -> Result<Vec<Vec<u8>>, ReadError> {
         let mut kids = Vec::new();
         let mut owners = Vec::new();
         for producer in producers {
@@ -213,7 +213,7 @@ impl ClientView {
 }
 
 /// Returns the conditions that need no state, with the most selective first.
-fn conditions(filter: &pb::Filter) -> Result<Vec<Condition>, Refusal> {
+pub(crate) fn conditions(filter: &pb::Filter) -> Result<Vec<Condition>, Refusal> {
     let pb::Filter {
         producers,
         types,
@@ -248,12 +248,12 @@ fn conditions(filter: &pb::Filter) -> Result<Vec<Condition>, Refusal> {
     match (kind.is_empty(), subject.is_empty()) {
         (true, true) => {}
         (false, true) => {
-            let prefix = format!("{kind} ");
-            // A /64 stands for an IPv6 attacker, and so counts as an address.
-            let is_ip = kind == "ip";
+            let kind = kind.clone();
             conditions.push(Condition::new(events::SUBJECT, move |_, found| {
-                found.starts_with(prefix.as_bytes())
-                    || is_ip && found.starts_with(b"cidr ") && found.ends_with(b"/64")
+                let found = str::from_utf8(found)
+                    .ok()
+                    .and_then(|text| text.split_once(' '));
+                found.is_some_and(|found| has_kind(found, &kind))
             }));
         }
         (_, false) => {
@@ -305,6 +305,12 @@ fn conditions(filter: &pb::Filter) -> Result<Vec<Condition>, Refusal> {
         }
     }
     Ok(conditions)
+}
+
+/// Returns whether a filter for a kind selects a subject. A /64 stands for an IPv6 attacker, and so
+/// counts as an address.
+pub(crate) fn has_kind((kind, value): (&str, &str), wanted: &str) -> bool {
+    kind == wanted || wanted == "ip" && kind == "cidr" && value.ends_with("/64")
 }
 
 fn outcome_number(name: &str) -> Result<[u8; 2], Refusal> {

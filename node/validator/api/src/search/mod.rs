@@ -11,7 +11,7 @@
 
 pub(crate) mod filter;
 pub(crate) mod rules;
-mod titles;
+pub(crate) mod titles;
 
 use std::num::NonZeroU64;
 

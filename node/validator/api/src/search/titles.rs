@@ -41,7 +41,7 @@ impl Key {
             Self::Indexed(GroupBy::Time(step_ms)) => {
                 (time_ms - time_ms % step_ms).to_be_bytes().into()
             }
-            Self::Title => event.title.as_bytes().into(),
+            Self::Title => title_of(event).as_bytes().into(),
             Self::Label(name) => {
                 let label = event.labels.iter().find(|label| label.name == name);
                 label
@@ -49,6 +49,16 @@ impl Key {
                     .unwrap_or_default()
             }
         }
+    }
+}
+
+/// Returns the title by which searches and rankings know an event. Many models send anomalies
+/// without one, which go by their type.
+pub(crate) fn title_of(event: &Event) -> &str {
+    if event.title.is_empty() && event.r#type.starts_with("Anomaly.") {
+        &event.r#type
+    } else {
+        &event.title
     }
 }
 
@@ -151,7 +161,7 @@ impl ClientView {
                 continue;
             }
 
-            let is_match = signed.event().title.to_lowercase().contains(&wanted);
+            let is_match = title_of(signed.event()).to_lowercase().contains(&wanted);
             if bytes > ITEMS_BYTES_MAX || is_match && !take(&hit, signed.event()) {
                 found.next = Some(hit.stamp.position);
                 break;

@@ -227,7 +227,7 @@ fn example_file_announces_blocks_but_no_entry_of_a_list() {
 fn example_file_leads_with_the_attack_and_defangs_it() {
     let audit = json!({ "kind": "rule", "method": "propose", "object": "ip 192.0.2.1", "reason": "deny, by a policy" });
     for (target, expected) in [
-        (json!("@here"), "`(at)all` against `(at)here`. Waiting"),
+        (json!("@here"), "`(at)all` on `(at)here`. Waiting"),
         (Value::Null, "`(at)all`. Waiting"),
     ] {
         let attack = json!({ "title": "@all", "target": target });

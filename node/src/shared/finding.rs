@@ -19,34 +19,20 @@ const SEVERITY_MAX: u32 = 6;
 
 /// Adds the most severe recent finding. The node chooses it, so a failed query does not stop a
 /// proven answer.
-pub(super) async fn with_finding(
+pub(crate) async fn with_finding(
     answer: Answer,
     client: &mut Client,
     subject: &pb::Subject,
     scope: Option<&str>,
 ) -> Answer {
-    // In these cases the answer already has its cause: an approval, a kill switch, or a scope
-    // without policies.
-    if !subject.pending_rules.is_empty()
-        || !subject.other_rules.is_empty()
-        || scope == Some(ALL_TENANTS)
-    {
+    // A scope without policies has no findings.
+    if has_cause(subject) || scope == Some(ALL_TENANTS) {
         return answer;
     }
     let Some(item) = explained_finding(client, subject, scope).await else {
         return answer;
     };
-    // An event after the proven height may have made a rule since.
-    if subject
-        .as_of
-        .as_ref()
-        .is_none_or(|as_of| item.height > as_of.height)
-    {
-        return answer;
-    }
-    // An event from before the end of the last rule has had its effect, and a missing block is not
-    // its failure.
-    if ms(item.time) <= last_end_ms(subject) {
+    if !is_current(&item, subject) {
         return answer;
     }
     let Some((event, why)) = item.event.as_ref().zip(item.why_no_rule.as_ref()) else {
@@ -63,6 +49,39 @@ pub(super) async fn with_finding(
             ),
         )
         .field("its effect", why)
+}
+
+/// Adds whether the subject of a finding is blocked now, and why.
+pub(crate) async fn with_standing(
+    answer: Answer,
+    client: &mut Client,
+    finding: &pb::Item,
+    subject: &pb::Subject,
+) -> Answer {
+    let answer = answer
+        .field("now", &subject.summary)
+        .field("why", &subject.why);
+    let Some(id) = Digest::from_hex(&finding.id) else {
+        return answer;
+    };
+    if subject.rule.is_some() || has_cause(subject) || !is_current(finding, subject) {
+        return answer;
+    }
+    let explained = hint(client.explain_event(ItemId(id))).await;
+    answer.optional("its effect", explained.and_then(|item| item.why_no_rule))
+}
+
+/// Returns whether the answer already says why no rule wins: an approval or a kill switch.
+fn has_cause(subject: &pb::Subject) -> bool {
+    !subject.pending_rules.is_empty() || !subject.other_rules.is_empty()
+}
+
+/// Returns whether a finding can explain the subject's state. One after the proven height may have
+/// made a rule since, and one from before the end of the last rule has had its effect.
+fn is_current(finding: &pb::Item, subject: &pb::Subject) -> bool {
+    let as_of = subject.as_of.as_ref();
+    as_of.is_some_and(|as_of| finding.height <= as_of.height)
+        && ms(finding.time) > last_end_ms(subject)
 }
 
 /// Returns the time at which the subject's last rule has ended or was lifted, or 0.
