@@ -188,10 +188,8 @@ fn open_event<'a>(entry: &'a DlqEntry, outcomes: &Outcomes) -> Option<&'a Signed
 /// Returns the subject that an unsigned event in JSON names.
 fn claimed_subject(entry: &DlqEntry) -> Option<String> {
     let json: serde_json::Value = serde_json::from_slice(entry.content()).ok()?;
-    let (kind, value) = (
-        json["entity_kind"].as_str()?,
-        json["entity_value"].as_str()?,
-    );
+    let kind = json.get("entity_kind")?.as_str()?;
+    let value = json.get("entity_value")?.as_str()?;
     Some(printable(&format!("{kind:.16} {value:.64}")))
 }
 
