@@ -253,7 +253,7 @@ fn spellings_of_other_tools_are_accepted() {
         ("version", "--version"),
         ("completion zsh", "--completions zsh"),
         ("--json status", "--output json status"),
-        ("gateway --json list", "gateway list --output json"),
+        ("gateway --json list", "--output json gateway list"),
         (
             "rule explain --kind user -- --json",
             "rule explain --kind user -- --json",

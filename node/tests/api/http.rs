@@ -436,8 +436,14 @@ async fn filters_match_rejected_events_and_rank_severity_99_as_low() {
         event.r#type = "Rule.Deny.v1".into();
         event.entity_value = "2001:DB8::1".into();
     }));
-    items.push(node.event_with(10, |event| event.title = "Scan".into()));
-    items.push(node.event_with(11, |event| event.r#type = "Evidence.Found.v1".into()));
+    items.push(node.event_with(10, |event| {
+        event.title = "Scan".into();
+        event.severity_id = 0;
+    }));
+    items.push(node.event_with(11, |event| {
+        event.r#type = "Evidence.Found.v1".into();
+        event.severity_id = 0;
+    }));
     let ids: Vec<_> = items
         .iter()
         .map(|item| item.identity().unwrap().to_string())
@@ -450,7 +456,8 @@ async fn filters_match_rejected_events_and_rank_severity_99_as_low() {
         ("entity=ip:2001:db8:0::1", &[8]),
         ("subject=2001:db8:0::1&tenant=acme", &[8]),
         ("severity=6&title=anomaly", &[7]),
-        ("findings=true&severity=6", &[7, 9]),
+        ("title=SCAN", &[9]),
+        ("findings=true&severity=5", &[6, 7]),
         ("evidence=true", &[10]),
         ("severity=5", &[6, 7, 8]),
         ("severity=2", &[0, 3, 4, 5, 6, 7, 8]),

@@ -86,6 +86,8 @@ async fn an_event_is_sent_explained_and_proven_offline() {
       subject  ip 203.0.113.7
       producer  det-1 ([ID])
       claims  the severity fatal, with a confidence of 100 %
+      now  ip 203.0.113.7 is blocked
+      why  policy */trusted revision 3, clause address: 1 event at a score of 100 % by 1 producer, offence 1
       proven  height [N], [TIME] ([AGE] ago)
       weighs  100 % in its subject's score of 100 %
     --- stderr

@@ -126,7 +126,7 @@ export const tests = {
     await tab.button('Filter').click();
     await eventually(() =>
       assert.deepEqual(
-        [...proxy.streams].map(({ path }) => path.includes('entity=ip%3A192.0.2.85')),
+        [...proxy.streams].map(({ path }) => path.includes('kind=ip&subject=192.0.2.85')),
         [true],
       ),
     );

@@ -167,7 +167,8 @@ def kill(pattern: str) -> None:
         file.unlink()
 
 
-match [word for word in sys.argv[1:] if word not in ("--rm", "-T")]:
+# Compose's own options come before the name of the service. A later `-T` belongs to the command.
+match [word for word in sys.argv[1:5] if word not in ("--rm", "-T")] + sys.argv[5:]:
     case ["compose", "up", "--wait"]:
         up()
     case ["compose", "run", name, *arguments]:

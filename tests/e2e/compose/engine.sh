@@ -76,7 +76,7 @@ run_daemon() {
     done
 
     for name in {iptables,ip6tables}{,-save,-restore}; do ln -sf xtables-nft-multi "$root/usr/sbin/$name"; done
-    echo 'root:x:0:0::/root:/bin/sh' >"$root/etc/passwd"
+    echo 'root:x:0:0::/:/bin/sh' >"$root/etc/passwd"
     echo 'root:x:0:' >"$root/etc/group"
     echo 'nameserver 127.0.0.1' >"$root/etc/resolv.conf"
     echo '127.0.0.1 localhost' >"$root/etc/hosts"

@@ -87,7 +87,7 @@ fn first(members: &[Member], producers: &[(&KeyList, &str)]) -> TrustedGenesis {
         key.reach = Reach::AllTenants;
         key.groups = List::truncated(Text::new("trusted"));
         key.types = List::new(
-            ["Anomaly.*", "Rule.*"]
+            ["Anomaly.*", "Evidence.*", "Rule.*", "Verdict.*"]
                 .map(|pattern| Text::new(pattern).unwrap())
                 .to_vec(),
         )

@@ -190,7 +190,7 @@ fn every_query_reports_the_redrive_as_the_outcome(dev: &Dev, letter: &Value) {
         shown.stdout.starts_with(&format!("event {event} ended")),
         "{shown}"
     );
-    assert_snapshot!(shown.masked_with(VOLATILE), @"
+    assert_snapshot!(shown.masked_with(VOLATILE), @r#"
     event [ID] ended with redrive.applied
       outcome  redrive.applied
       meaning  The redriven event was applied.
@@ -203,9 +203,12 @@ fn every_query_reports_the_redrive_as_the_outcome(dev: &Dev, letter: &Value) {
       subject  ip 198.51.100.1
       producer  edge-1 ([ID])
       claims  the severity high, with a confidence of 90 %
+      now  ip 198.51.100.1 is not blocked
+      why  no operator and no policy blocks the subject now
+      its effect  no clause makes a rule for it; clause critical of policy */anomalies would need "anomalies" in producer.groups, and event.severity_id == 5 || event.severity_id == 6
       proven  height [N], [TIME] ([AGE] ago)
       weighs  [SCORE] in its subject's score of [SCORE]
-    ");
+    "#);
 
     let shown = dev.cli("dlq show").arg(text(&letter["name"])).json();
     assert!(

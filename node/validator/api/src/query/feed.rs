@@ -95,6 +95,8 @@ impl FeedData {
 pub(crate) struct FilterFields {
     pub(super) scope: String,
     pub(super) subject: Option<Subject>,
+    /// The kind of subject that an event claims, even if its subject is invalid.
+    pub(super) kind: String,
     pub(super) r#type: String,
     pub(super) correlation: String,
     pub(super) user: String,
@@ -262,6 +264,7 @@ fn filter_fields(item: &Transaction, record: &pb::Record) -> Option<FilterFields
     Some(FilterFields {
         scope: fields.tenant.clone(),
         subject: Subject::parse(&fields.entity_kind, &fields.entity_value),
+        kind: fields.entity_kind.clone(),
         r#type: fields.r#type.clone(),
         correlation: trace.correlation_id,
         user: trace.user,

@@ -90,11 +90,11 @@ impl Selection {
         let is = |wanted: &String, found: &String| wanted.is_empty() || wanted == found;
         let is_among =
             |wanted: &[String], found: &String| wanted.is_empty() || wanted.contains(found);
-        let is_of_kind = |subject: &Subject| {
-            has_kind(
-                (subject.kind.as_str(), subject.value.as_str()),
-                &filter.kind,
-            )
+        let is_of_kind = match &found.subject {
+            Some(Subject { kind, value }) => {
+                has_kind((kind.as_str(), value.as_str()), &filter.kind)
+            }
+            None => found.kind == filter.kind,
         };
         let event_type = &found.r#type;
 
@@ -103,7 +103,7 @@ impl Selection {
             && is_among(&filter.types, event_type)
             && is_among(&filter.outcomes, &found.outcome)
             && (filter.producers.is_empty() || self.producers.contains(&found.producer))
-            && (filter.kind.is_empty() || found.subject.as_ref().is_some_and(is_of_kind))
+            && (filter.kind.is_empty() || is_of_kind)
             && (filter.until.is_none() || found.time_ms < ms(filter.until))
             && (!filter.findings || !is_exempt(event_type) && !is_evidence(event_type))
             && (!filter.evidence || event_type.starts_with(TYPE_PREFIX))
