@@ -1,8 +1,8 @@
 //! Checkpoints as signed notes, by C2SP's `signed-note`, `tlog-checkpoint` and `tlog-cosignature`.
 //!
-//! All keys are Ed25519. A signature of an unknown key is ignored, and a false signature of a known
-//! key spoils the note. A checkpoint with extension lines is refused, because the auditor writes
-//! none.
+//! A log's key is Ed25519, and a witness's key is Ed25519 or ML-DSA-44. A signature of an unknown
+//! key is ignored, and a false signature of a known key spoils the note. A checkpoint with
+//! extension lines is refused, because the auditor writes none.
 
 use std::fmt;
 
@@ -16,10 +16,28 @@ use cybermesh_proto::keys::{Algorithm, SignatureCheck as _};
 /// A note has at most 128 KiB, which is room for the 16 post-quantum signatures that the
 /// specification demands.
 pub const NOTE_BYTES_MAX: usize = 128 * 1024;
-/// The signature type of a log's key.
-pub(crate) const LOG: u8 = 1;
-/// The signature type of a witness's key, which also signs the time.
-pub(crate) const WITNESS: u8 = 4;
+
+/// The signature types of a key, with their numbers in `signed-note`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KeyType {
+    /// A log's Ed25519 key.
+    Log = 1,
+    /// A witness's Ed25519 key, which also signs the time.
+    Witness = 4,
+    /// A witness's ML-DSA-44 key, which also signs the time and its own name.
+    MlDsaWitness = 6,
+}
+
+impl KeyType {
+    pub(crate) const WITNESSES: &[Self] = &[Self::Witness, Self::MlDsaWitness];
+
+    const fn algorithm(self) -> Algorithm {
+        match self {
+            Self::Log | Self::Witness => Algorithm::Ed25519,
+            Self::MlDsaWitness => Algorithm::MlDsa44,
+        }
+    }
+}
 
 /// The reason why a note is not accepted.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -65,50 +83,79 @@ impl fmt::Display for Checkpoint {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VerifierKey {
     pub(crate) name: String,
-    kind: u8,
-    pub(crate) public: [u8; 32],
+    kind: KeyType,
+    pub(crate) public: Vec<u8>,
 }
 
 impl VerifierKey {
-    /// Parses `name+id+key`, whose signature type must be `kind`.
-    pub(crate) fn parse(text: &str, kind: u8) -> Option<Self> {
+    /// Parses `name+id+key`, whose signature type must be one of `allowed`.
+    pub(crate) fn parse(text: &str, allowed: &[KeyType]) -> Option<Self> {
         let (name, rest) = text.split_once('+')?;
         let bytes = BASE64.decode(rest.split_once('+')?.1).ok()?;
+        let (number, public) = bytes.split_first()?;
+        let kind = *allowed.iter().find(|kind| **kind as u8 == *number)?;
+        if name.is_empty() || public.len() != kind.algorithm().key_bytes() {
+            return None;
+        }
+
         let key = Self {
             name: name.to_owned(),
             kind,
-            public: *bytes.last_chunk()?,
+            public: public.to_vec(),
         };
-        (!name.is_empty() && key.to_string() == text).then_some(key)
+        (key.to_string() == text).then_some(key)
     }
 
     fn id(&self) -> [u8; 4] {
-        let hash = sha256(&[self.name.as_bytes(), b"\n", &[self.kind], &self.public]);
+        let kind = [self.kind as u8];
+        let hash = sha256(&[self.name.as_bytes(), b"\n", &kind, &self.public]);
         let [first, second, third, fourth, ..] = *hash.as_bytes();
         [first, second, third, fourth]
     }
 
     /// Returns the time of a valid signature. A log signs no time, which counts as 0.
     fn verify(&self, checkpoint: &Checkpoint, signature: &[u8]) -> Option<u64> {
-        let (time, message, signature) = if self.kind == WITNESS {
-            let (time, signature) = signature.split_first_chunk()?;
-            let time = u64::try_from(i64::from_be_bytes(*time)).ok()?;
-            (
-                time,
-                format!("cosignature/v1\ntime {time}\n{checkpoint}"),
-                signature,
-            )
+        let (time, signature) = if self.kind == KeyType::Log {
+            (0, signature)
         } else {
-            (0, checkpoint.to_string(), signature)
+            let (time, signature) = signature.split_first_chunk()?;
+            (u64::try_from(i64::from_be_bytes(*time)).ok()?, signature)
         };
-        Fast.ed25519_strict(&self.public, message.as_bytes(), signature.try_into().ok()?)
+        // With the time 0, an ML-DSA witness doesn't claim that this is the newest tree it has seen.
+        if self.kind == KeyType::MlDsaWitness && time == 0 {
+            return None;
+        }
+
+        let message = self.signed_bytes(checkpoint, time)?;
+        Fast.strict(self.kind.algorithm(), &self.public, &message, signature)
             .then_some(time)
+    }
+
+    /// Returns the message that this key signs, unless a name is too long for it.
+    fn signed_bytes(&self, checkpoint: &Checkpoint, time: u64) -> Option<Vec<u8>> {
+        Some(match self.kind {
+            KeyType::Log => checkpoint.to_string().into_bytes(),
+            KeyType::Witness => format!("cosignature/v1\ntime {time}\n{checkpoint}").into_bytes(),
+            // This type signs a range of leaves, which for a checkpoint starts at 0.
+            KeyType::MlDsaWitness => [
+                b"subtree/v1\n\0".as_slice(),
+                &[u8::try_from(self.name.len()).ok()?],
+                self.name.as_bytes(),
+                &time.to_be_bytes(),
+                &[u8::try_from(checkpoint.origin.len()).ok()?],
+                checkpoint.origin.as_bytes(),
+                &0_u64.to_be_bytes(),
+                &checkpoint.size.to_be_bytes(),
+                checkpoint.root.as_bytes(),
+            ]
+            .concat(),
+        })
     }
 }
 
 impl fmt::Display for VerifierKey {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let key = BASE64.encode([[self.kind].as_slice(), &self.public].concat());
+        let key = BASE64.encode([[self.kind as u8].as_slice(), &self.public].concat());
         write!(
             formatter,
             "{}+{:08x}+{key}",
@@ -130,15 +177,12 @@ impl LogKey {
     /// Derives the key from 32 random bytes. The origin must contain neither spaces nor `+`.
     pub fn new(origin: &str, seed: [u8; 32]) -> Result<Self, KeyError> {
         let seed = Seed::from_bytes(Algorithm::Ed25519, seed);
-        let public = seed.public_key()?.try_into();
-        let public = public.map_err(|_| KeyError::Library {
-            algorithm: Algorithm::Ed25519.name(),
-        })?;
+        let public = seed.public_key()?;
         Ok(Self {
             seed,
             verifier: VerifierKey {
                 name: origin.to_owned(),
-                kind: LOG,
+                kind: KeyType::Log,
                 public,
             },
         })
@@ -267,7 +311,7 @@ pub(crate) mod tests {
 
     pub(crate) fn witness_key(name: &str, seed: u8) -> VerifierKey {
         VerifierKey {
-            kind: WITNESS,
+            kind: KeyType::Witness,
             ..LogKey::new(name, [seed; 32]).unwrap().verifier
         }
     }
@@ -300,7 +344,7 @@ pub(crate) mod tests {
 
         let witness = VerifierKey::parse(
             "w1+dacd935e+BJHBE+wIls9m6cAG4l/3HaDFh/s5s7a0NvWLl2IlLFaX",
-            WITNESS,
+            KeyType::WITNESSES,
         );
         let line = "— w1 2s2TXgAAAABrNvnA5JwKrRTZBq6dR3NGdsFcj5U5YJorsn+Q8g2H89/MHLa7VKapvtx7Z6ROZuFgDXb+\
                     uLlSHLfjBQgs7OvgQgcJAw==\n";
@@ -312,6 +356,51 @@ pub(crate) mod tests {
                 .1,
             0x6b36_f9c0
         );
+    }
+
+    /// Returns the key of an ML-DSA witness, and its line for [`signed_note`]. Both were made with
+    /// torchwood 0.10, the library of `litewitness`.
+    pub(crate) fn ml_dsa_witness() -> (&'static str, &'static str) {
+        include_str!("ml-dsa-witness.txt").split_once('\n').unwrap()
+    }
+
+    #[test]
+    fn ml_dsa_cosignature_covers_the_time_and_the_whole_checkpoint() {
+        let (key, line) = ml_dsa_witness();
+        let key = VerifierKey::parse(key, KeyType::WITNESSES).unwrap();
+        let note = note_with(line);
+        assert!(note.signature_of(&key).unwrap().is_some());
+
+        let changes: [fn(&mut Note); 5] = [
+            |note| note.checkpoint.origin.push('2'),
+            |note| note.checkpoint.size += 1,
+            |note| note.checkpoint.root = Digest::ZERO,
+            |note| note.signatures[1].bytes[11] ^= 1,
+            |note| note.signatures[1].bytes[12] ^= 1,
+        ];
+        for (index, change) in changes.into_iter().enumerate() {
+            let mut changed = note.clone();
+            change(&mut changed);
+            let refused = Err(NoteError::Signature("pq".into()));
+            assert_eq!(changed.signature_of(&key), refused, "change {index}");
+        }
+    }
+
+    #[test]
+    fn ml_dsa_cosignature_without_a_time_is_refused() {
+        let seed = Seed::from_bytes(Algorithm::MlDsa44, [1; 32]);
+        let key = VerifierKey {
+            name: "pq".into(),
+            kind: KeyType::MlDsaWitness,
+            public: seed.public_key().unwrap(),
+        };
+        let checkpoint = signed_note().checkpoint;
+        let verify = |time: u64| {
+            let message = key.signed_bytes(&checkpoint, time).unwrap();
+            let signature = [time.to_be_bytes().to_vec(), seed.sign(&message).unwrap()];
+            key.verify(&checkpoint, &signature.concat())
+        };
+        assert_eq!([verify(1), verify(0)], [Some(1), None]);
     }
 
     #[test]

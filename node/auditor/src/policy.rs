@@ -10,10 +10,10 @@ use std::path::Path;
 
 use cybermesh_service::{Failure, files};
 
-use crate::note::{Checkpoint, LOG, Note, NoteError, VerifierKey, WITNESS};
+use crate::note::{Checkpoint, KeyType, Note, NoteError, VerifierKey};
 
-/// A policy has at most 64 KiB, which is ample for its witnesses and for comments.
-const POLICY_BYTES_MAX: usize = 64 * 1024;
+/// A policy has at most 128 KiB, about twice the size of 32 ML-DSA keys.
+const POLICY_BYTES_MAX: usize = 128 * 1024;
 /// A policy has at most 32 witnesses, as the specification recommends. Each is asked by a thread of
 /// its own.
 const WITNESSES_MAX: usize = 32;
@@ -38,7 +38,9 @@ pub enum PolicyLineError {
     #[error("expected log KEY, witness NAME KEY [URL], group NAME K NAMES, or quorum NAME")]
     Syntax,
     /// The key is malformed, or has the wrong type.
-    #[error("expected an Ed25519 key as NAME+ID+BASE64, of type 1 for a log and 4 for a witness")]
+    #[error(
+        "expected a key as NAME+ID+BASE64: type 1 (Ed25519) for a log, and 4 (Ed25519) or 6 (ML-DSA-44) for a witness"
+    )]
     InvalidKey,
     /// The key would count twice.
     #[error("an earlier line has the same public key")]
@@ -201,7 +203,7 @@ struct Parser {
     quorums: Vec<String>,
     witnesses: Vec<Witness>,
     groups: Vec<Group>,
-    public_keys: BTreeSet<[u8; 32]>,
+    public_keys: BTreeSet<Vec<u8>>,
     names: BTreeSet<String>,
     members: BTreeSet<String>,
 }
@@ -212,7 +214,7 @@ impl Parser {
             [] => {}
             [first, ..] if first.starts_with('#') => {}
             ["log", key] | ["log", key, _] => {
-                let key = self.key(key, LOG)?;
+                let key = self.key(key, &[KeyType::Log])?;
                 self.logs.push(key);
             }
             ["witness", ..] if self.witnesses.len() == WITNESSES_MAX => {
@@ -222,7 +224,7 @@ impl Parser {
                 let url = words.get(3).map(|url| url.trim_end_matches('/').to_owned());
                 let witness = Witness {
                     name: self.define(name)?,
-                    key: self.key(key, WITNESS)?,
+                    key: self.key(key, KeyType::WITNESSES)?,
                     url,
                 };
                 self.witnesses.push(witness);
@@ -276,11 +278,11 @@ impl Parser {
         Ok(name.to_owned())
     }
 
-    fn key(&mut self, text: &str, kind: u8) -> Result<VerifierKey, PolicyLineError> {
-        let key = VerifierKey::parse(text, kind).ok_or(PolicyLineError::InvalidKey)?;
-        // A cosignature does not cover the witness's name, so one signature would serve under two
-        // names.
-        if !self.public_keys.insert(key.public) {
+    fn key(&mut self, text: &str, allowed: &[KeyType]) -> Result<VerifierKey, PolicyLineError> {
+        let key = VerifierKey::parse(text, allowed).ok_or(PolicyLineError::InvalidKey)?;
+        // An Ed25519 cosignature does not cover the witness's name, so one signature would serve
+        // under two names.
+        if !self.public_keys.insert(key.public.clone()) {
             return Err(PolicyLineError::RepeatedKey);
         }
         Ok(key)
@@ -291,7 +293,7 @@ impl Parser {
 mod tests {
     use super::*;
     use crate::note::LogKey;
-    use crate::note::tests::{cosignature, log_key, note_with, witness_key};
+    use crate::note::tests::{cosignature, log_key, ml_dsa_witness, note_with, witness_key};
 
     /// Parses the log and the witnesses `w1` to `w4`, followed by `rest` from line 6 on.
     fn policy(rest: &str) -> Result<WitnessPolicy, PolicyError> {
@@ -331,6 +333,23 @@ mod tests {
                 "{seeds:?}"
             );
         }
+    }
+
+    #[test]
+    fn ml_dsa_key_counts_as_a_witness_but_not_as_a_log() {
+        let (key, line) = ml_dsa_witness();
+        let mixed = policy(&format!("witness pq {key}\ngroup q all w1 pq\nquorum q")).unwrap();
+        assert!(mixed.verify(&cosigned_by(&[1])).is_err());
+        assert!(
+            mixed
+                .verify(&note_with(&(cosignature(1, 1000) + line)))
+                .is_ok()
+        );
+
+        assert_eq!(
+            WitnessPolicy::parse(&format!("log {key}\nquorum none")).unwrap_err(),
+            PolicyError::Line(1, PolicyLineError::InvalidKey)
+        );
     }
 
     #[test]
