@@ -30,7 +30,7 @@ use cybermesh_proto::protocol::check_not_too_new;
 use cybermesh_proto::wire::Verified;
 use cybermesh_proto::{BatchSeq, Code, Epoch, Height, Kid, Protocol, Refusal};
 
-use crate::checked::{BatchDraft, CheckedBatch, CheckedItem, Rechecked, UnsignedBatch};
+use crate::checked::{BatchDraft, CheckedBatch, CheckedItem, ItemInfo, Rechecked, UnsignedBatch};
 use crate::rules::{KnownKey, PoolRules, Registry, Size, Unreadable, readable_until};
 
 /// The signatures of 256 items are verified together. Larger groups are no faster.
@@ -101,7 +101,19 @@ impl<'a> Checker<'a> {
     /// Checks all items of a batch, and that the batch does not exceed its author's share of a
     /// block.
     pub fn check_batch(&self, batch: Verified<Batch>) -> Result<CheckedBatch, CheckError> {
-        let header = &batch.get().header;
+        let info = self.check_contents(batch.get())?;
+        let encoded = batch.share();
+        Ok(CheckedBatch::new(batch.into_inner(), encoded, info))
+    }
+
+    /// Runs the checks of [`Self::check_batch`] on a stored batch, which a block has ordered.
+    pub fn check_ordered(&self, batch: &Batch) -> Result<(), CheckError> {
+        self.check_contents(batch)?;
+        Ok(())
+    }
+
+    fn check_contents(&self, batch: &Batch) -> Result<Vec<ItemInfo>, CheckError> {
+        let header = &batch.header;
         let mut view = self.view(header.reg, self.committee(header.epoch))?;
         let size = Size::of_batch(header);
         let max = Size::batch_max(&self.rules.limits, view.validators);
@@ -113,16 +125,14 @@ impl<'a> Checker<'a> {
             return Err(refused(Code::BatchItems, note));
         }
 
-        let mut info = Vec::with_capacity(batch.get().items.len());
-        for chunk in batch.get().items.chunks(CHUNK_ITEMS) {
+        let mut info = Vec::with_capacity(batch.items.len());
+        for chunk in batch.items.chunks(CHUNK_ITEMS) {
             for result in view.check_chunk(chunk, Purpose::Batch) {
                 let number = info.len();
                 info.push(result.map_err(|error| at_item(error, number))?);
             }
         }
-
-        let encoded = batch.share();
-        Ok(CheckedBatch::new(batch.into_inner(), encoded, info))
+        Ok(info)
     }
 
     /// Checks the items of a draft against the draft's registry height, and builds the batch

@@ -37,12 +37,29 @@ pub(super) fn read(db: &Db) -> Result<Floors> {
     Ok(floors)
 }
 
+/// Reads the height of the snapshot from which the store was built. A store that began with the
+/// genesis has no such mark.
+pub(super) fn read_snapshot_height(db: &Db) -> Result<Option<Height>> {
+    if db.get(&MARKS, keys::SNAPSHOT_HEIGHT)?.is_none() {
+        return Ok(None);
+    }
+    let height = read_mark(db, keys::SNAPSHOT_HEIGHT, "invalid height")?;
+    Ok(Some(Height::new(height)))
+}
+
 /// Reads a mark that is one number. `cause` describes any other content.
 pub(super) fn read_mark(db: &Db, key: &[u8], cause: &'static str) -> Result<u64> {
     number_from(&db.get_required(&MARKS, key)?, 0).ok_or_else(|| MARKS.damaged(key, cause))
 }
 
 impl StateReader {
+    /// The height of the snapshot from which this store was built, if any. The state up to that
+    /// height rests on the validators' certificate, and not on this node's own execution.
+    #[must_use]
+    pub const fn snapshot_height(&self) -> Option<Height> {
+        self.snapshot_height
+    }
+
     /// The oldest height whose block and certificate are kept.
     #[must_use]
     pub fn oldest(&self) -> Height {

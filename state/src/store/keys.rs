@@ -16,6 +16,7 @@ pub(crate) const HEAD: &[u8] = &[KEY_VERSION, 0, b'h'];
 pub(crate) const SYNCED_GENERATION: &[u8] = &[KEY_VERSION, 0, b'm'];
 pub(crate) const CONSENSUS_CONTEXT: &[u8] = &[KEY_VERSION, 0, b'a'];
 pub(crate) const INDEX_RUNS: &[u8] = &[KEY_VERSION, 0, b'r'];
+pub(crate) const SNAPSHOT_HEIGHT: &[u8] = &[KEY_VERSION, 0, b's'];
 pub(crate) const FLOOR_BLOCKS: &[u8] = &[KEY_VERSION, 0, b'b'];
 pub(crate) const FLOOR_UNDO: &[u8] = &[KEY_VERSION, 0, b'u'];
 pub(crate) const FLOOR_UNINDEXED: &[u8] = &[KEY_VERSION, 0, b'i'];

@@ -163,6 +163,7 @@ pub struct StateReader {
     chain: ChainId,
     head: Arc<RwLock<Arc<Head>>>,
     floors: Floors,
+    snapshot_height: Option<Height>,
     versions: Arc<RwLock<versions::Versions>>,
     index: Arc<index::Index>,
     merger: Arc<search::Merger>,

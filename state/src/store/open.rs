@@ -36,6 +36,7 @@ pub(super) fn open(
         HeadSummary::from_bytes(&row).ok_or_else(|| MARKS.damaged(keys::HEAD, "invalid head"))?;
 
     let floors = floors::read(&db)?;
+    let snapshot_height = floors::read_snapshot_height(&db)?;
     // The logs and sequence numbers are filled in below, because reading them needs a reader.
     let head = Head {
         newest,
@@ -57,6 +58,7 @@ pub(super) fn open(
         chain: owner.chain,
         head: Arc::new(RwLock::new(Arc::new(head.clone()))),
         floors,
+        snapshot_height,
         versions: Arc::new(RwLock::new(versions)),
         merger: Arc::default(),
         large_counts: Arc::default(),

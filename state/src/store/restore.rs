@@ -94,10 +94,11 @@ impl Restore {
     }
 }
 
-/// Writes the owner, the floors and the head.
+/// Writes the owner, the snapshot's height, the floors and the head.
 fn put_marks(batch: &mut DbBatch<'_>, owner: &Owner, head: &VerifiedHead) {
     let height = head.decision().height;
     batch.put(&MARKS, keys::OWNER, &owner.to_bytes());
+    batch.put(&MARKS, keys::SNAPSHOT_HEIGHT, &height.get().to_be_bytes());
 
     // A snapshot has the state and some recent decisions, so the journal begins with the next
     // block.

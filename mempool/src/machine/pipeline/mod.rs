@@ -18,7 +18,8 @@
 //!
 //! **Decided blocks.** The batches of decided blocks skip the check, because a quorum checked them
 //! before it voted. A check would wait for the results of nearly all earlier blocks, so a lagging
-//! node would never catch up with a busy cluster.
+//! node would never catch up with a busy cluster. An observer doesn't take the quorum's word, so
+//! its engine checks these batches just before it executes them.
 //!
 //! **Limits.** The machine drops a batch that exceeds a limit of this file, and requests it again
 //! if a block needs it.

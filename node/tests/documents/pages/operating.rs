@@ -138,7 +138,25 @@ fn governance_leads_from_init_to_a_fifth_validator_and_back() {
 fn observer_answers_with_a_rule_of_the_validators() {
     needs(&[Need::Namespaces, Need::Network, Need::Guides]);
     let page = "docs/operating/scale.md";
-    follow_part(&mut operator(), page, &read(page));
+    let mut reader = operator();
+    follow_part(&mut reader, page, &read(page));
+
+    // The audit guide relies on these two commands.
+    reader.follow(&Block {
+        commands: "cybermesh node doctor --home reader || true",
+        shown: Some("…checks every block since the genesis…"),
+    });
+    reader.follow(&Block {
+        commands: "cybermesh audit follow history --node 127.0.0.1:7441",
+        shown: Some("one history from height 0 to …"),
+    });
+
+    // The observer is the newest job. After a dispute, it must not start again.
+    reader.run("kill $!; wait $! || true; echo 'height 7 is forged' >reader/data/disputed");
+    reader.follow(&Block {
+        commands: "timeout 20 cybermesh start --home reader || true",
+        shown: Some("…height 7 is forged…"),
+    });
 }
 
 #[test]

@@ -25,13 +25,13 @@ use cybermesh_proto::consensus::{Batch, BatchRef, Block};
 use cybermesh_proto::wire::decode_canonical;
 use cybermesh_state::{Commit, Horizon, StateError, StateStore};
 
-use crate::clock;
 use crate::error::EngineError;
 use crate::mailbox::Taken;
 use crate::messages::{ApplyMsg, MempoolMsg};
 use crate::repeats::{OrderedBatches, is_repeat};
 use crate::shared::Shared;
 use crate::timed::TimedBlock;
+use crate::{clock, observer};
 
 /// The thread prunes after the next commit, or after 5 ms without a message.
 const PRUNE_PAUSE: Duration = Duration::from_millis(5);
@@ -146,10 +146,19 @@ impl Applier {
                 }
 
                 let height = block.header.height;
+                let what = format!("height {height} cannot be executed: {error}");
+                let blames_quorum = matches!(
+                    error,
+                    EngineError::Backdated
+                        | EngineError::RefusedBatch { .. }
+                        | EngineError::InvalidBatch(_)
+                );
+                if blames_quorum && observer::is_observer(&self.shared, block.header.epoch) {
+                    return observer::halt(&self.shared, &what);
+                }
+
                 let remedy = "if other nodes say the same, see docs/operating/upgrades.md#all-nodes-halt-at-one-block";
-                self.shared.halt(format!(
-                    "height {height} cannot be executed: {error}; {remedy}"
-                ));
+                self.shared.halt(format!("{what}; {remedy}"));
             }
         }
     }
@@ -185,6 +194,10 @@ impl Applier {
             .iter()
             .map(|batch| self.batch(batch))
             .collect::<Result<Vec<_>, _>>()?;
+        if observer::is_observer(&self.shared, block.header.epoch) {
+            observer::check_block(&self.shared, &block.header, &batches)?;
+        }
+
         let decoded = batches
             .iter()
             .map(DecodedBatch::new)

@@ -6,6 +6,7 @@ use std::thread::JoinHandle;
 use cybermesh_consensus::retention::Retention;
 use cybermesh_consensus::{Config, Core};
 use cybermesh_keys::Signer;
+use cybermesh_metrics::clamped;
 use cybermesh_proto::Height;
 use cybermesh_proto::genesis::TrustedGenesis;
 use cybermesh_proto::keys::Algorithm;
@@ -72,6 +73,10 @@ impl Engine {
         let metrics = Metrics::new(&parts.metrics);
 
         let reader = parts.state.reader().clone();
+        if let Some(height) = reader.snapshot_height() {
+            metrics.snapshot_height.set(clamped(height.get()));
+        }
+
         let recovery = Recovery {
             genesis: &parts.genesis,
             key: Some(key),

@@ -1,6 +1,7 @@
 //! The error type of the crate.
 
-use cybermesh_proto::{Height, Refusal};
+use cybermesh_mempool::{CheckError, Unreadable};
+use cybermesh_proto::{BatchId, Height, Refusal};
 use cybermesh_state::StateError;
 use thiserror::Error;
 
@@ -42,6 +43,20 @@ pub enum EngineError {
     /// A batch of the block to execute cannot be decoded.
     #[error(transparent)]
     InvalidBatch(Refusal),
+    /// A quorum has ordered a batch that fails an observer's check.
+    #[error("the validators ordered the invalid batch {batch}: {reason}")]
+    RefusedBatch {
+        /// The id of the batch.
+        batch: BatchId,
+        /// The check that failed.
+        reason: CheckError,
+    },
+    /// A quorum has dated a block before its parent.
+    #[error("the validators dated the block before its parent")]
+    Backdated,
+    /// An observer's check could not read the key registry.
+    #[error(transparent)]
+    Registry(#[from] Unreadable),
     /// A thread could not be started.
     #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),

@@ -10,8 +10,8 @@
 //! therefore bounded, even if a flooding client keeps reconnecting.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use cybermesh_proto::consensus::ItemKind;
 use cybermesh_proto::genesis::TrustedGenesis;
@@ -239,6 +239,8 @@ pub struct EngineHandle {
     /// Whether the peers' snapshots are too new for this binary. The join sets the flag, which
     /// changes only the status.
     pub snapshots_too_new: Arc<AtomicBool>,
+    /// The reason for the halt of an observer that disagrees with the quorum.
+    pub dispute: Arc<OnceLock<String>>,
     /// The newest heartbeat of each validator.
     pub heartbeats: Heartbeats,
     pub(crate) dropped: broadcast::Sender<Dropped>,
@@ -266,6 +268,7 @@ impl EngineHandle {
             status,
             rebuild: watch::Sender::new(None),
             snapshots_too_new: Arc::default(),
+            dispute: Arc::default(),
             heartbeats: Heartbeats::default(),
             dropped: broadcast::Sender::new(DROPPED_MAX),
             outcomes: broadcast::Sender::new(OUTCOMES_MAX),

@@ -58,6 +58,7 @@ mod mailbox;
 mod mempool;
 mod messages;
 mod metrics;
+mod observer;
 mod payload_writer;
 mod pins;
 mod readiness;

@@ -17,6 +17,9 @@ cybermesh_metrics::metrics! {
     pub(crate) struct Metrics("cybermesh_engine_") {
         applied: IntGauge = "applied_height", "Newest applied height";
         certified: IntGauge = "certified_height", "Newest certified height";
+        observer: IntGauge = "observer", "Whether the node is an observer, which checks every block that it executes";
+        snapshot_height: IntGauge = "snapshot_height",
+            "Height of the snapshot that the state was built from, or 0; the node has not checked the blocks up to it";
         items: IntCounter = "items_total", "Items decided and applied";
         events: IntCounter = "events_total", "Events with a final outcome, without duplicates";
         replayed: IntCounterVec = "replayed_total" by ["author"],

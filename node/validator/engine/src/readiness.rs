@@ -11,6 +11,7 @@ use cybermesh_proto::{Epoch, Height, ValidatorIndex};
 
 use crate::committees::validator_index;
 use crate::handle::NodeState;
+use crate::observer;
 use crate::shared::Shared;
 
 /// A ready node may be behind for 1 s before it stops being ready, because blocks often arrive out
@@ -108,7 +109,7 @@ impl Readiness {
         }
 
         if validator_index(core.committee(), &shared.key).is_none() {
-            return Some("the node is not a validator in this epoch".into());
+            return Some(observer::describe(shared.state.snapshot_height()));
         }
         if !core.is_ready() {
             return Some(

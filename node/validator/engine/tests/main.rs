@@ -5,5 +5,6 @@ mod agents;
 mod common;
 mod four;
 mod lost_state;
+mod observer;
 mod rollback;
 mod versions;

@@ -42,7 +42,7 @@ use crate::readiness::{ROLL_BACK, Readiness};
 use crate::shared::Shared;
 use crate::surplus::Surplus;
 use crate::verifier::verify_small;
-use crate::{clock, disk, signer};
+use crate::{clock, disk, observer, signer};
 
 /// A write of the safety record waits at most 1 ms for queued messages, which may change the record
 /// again. A limit in messages would let a peer delay each write with messages that are slow to
@@ -355,9 +355,14 @@ impl ConsensusTask {
                 certified,
             } => {
                 self.diverged = Some(*height);
+                let what = format!(
+                    "at height {height} this node's result is {own}, but the certified result is {certified}"
+                );
+                if observer::is_observer(&self.shared, self.core.committee().epoch) {
+                    return observer::halt(&self.shared, &what);
+                }
                 format!(
-                    "at height {height} this node's result is {own}, but the certified result is {certified}; the \
-                     node needs the build that the other validators run, so {ROLL_BACK}"
+                    "{what}; the node needs the build that the other validators run, so {ROLL_BACK}"
                 )
             }
             Halt::Invariant { rule, what } => {

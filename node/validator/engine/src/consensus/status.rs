@@ -8,6 +8,7 @@ use cybermesh_proto::Height;
 
 use super::ConsensusTask;
 use crate::handle::NodeState;
+use crate::observer;
 
 /// The status is updated at most every 50 ms.
 const STATUS_EVERY: Duration = Duration::from_millis(50);
@@ -44,6 +45,8 @@ impl ConsensusTask {
 
         let metrics = &self.shared.metrics;
         metrics.protocol.set(protocol.into());
+        let is_observer = observer::is_observer(&self.shared, self.core.committee().epoch);
+        metrics.observer.set(is_observer.into());
         metrics.upgrade_needed.set(is_too_old.into());
         metrics
             .contradicted

@@ -14,6 +14,7 @@ use cybermesh_engine::{
     NodeState,
 };
 use cybermesh_executor::block::genesis::GenesisState;
+use cybermesh_fixtures::chain::Chain;
 use cybermesh_fixtures::cluster::{self, Member};
 use cybermesh_fixtures::keys::{NamedSigner, seed};
 use cybermesh_fixtures::vectors::governed;
@@ -53,6 +54,8 @@ pub struct Switch {
     penalized: AtomicBool,
     /// The receiver of the next piece of a snapshot.
     piece: Mutex<Option<mpsc::SyncSender<Arc<[u8]>>>>,
+    /// The receiver of all sync requests, if the test answers them instead of the nodes.
+    requests: Mutex<Option<mpsc::Sender<Arc<[u8]>>>>,
 }
 
 /// The connection of one node to the switch.
@@ -109,6 +112,12 @@ impl Network for SwitchPort {
                 .unwrap()
                 .send(bytes)
                 .unwrap();
+            return;
+        }
+        if kind == Kind::SyncRequest
+            && let Some(requests) = &*self.switch.requests.lock().unwrap()
+        {
+            requests.send(bytes).unwrap();
             return;
         }
         if *self.switch.lost.lock().unwrap() == Some(kind) {
@@ -372,6 +381,20 @@ impl Cluster {
     /// Drops all messages of one kind, or of none.
     pub fn lose(&self, kind: Option<Kind>) {
         *self.switch.lost.lock().unwrap() = kind;
+    }
+
+    /// Diverts all sync requests to the test, which must keep the receiver while nodes run.
+    pub fn intercept_requests(&self) -> mpsc::Receiver<Arc<[u8]>> {
+        let (sender, receiver) = mpsc::channel();
+        *self.switch.requests.lock().unwrap() = Some(sender);
+        receiver
+    }
+
+    /// Returns an empty chain on which a test signs anything with the keys of the first validators.
+    pub fn stolen_keys(&self) -> Chain {
+        let validators = self.genesis.committee().set.n();
+        let genesis = self.genesis.genesis().clone();
+        Chain::new(genesis, self.members[..validators].to_vec())
     }
 
     /// Delivers an attestation of `author` to node 0.

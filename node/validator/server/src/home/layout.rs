@@ -40,6 +40,7 @@ pub(super) struct Data {
     pub(super) state: PathBuf,
     pub(super) lost: PathBuf,
     pub(super) repaired: PathBuf,
+    pub(super) disputed: PathBuf,
     pub(super) last_binary: PathBuf,
     pub(super) lock: PathBuf,
 }
@@ -55,6 +56,7 @@ impl Data {
             state: path("state"),
             lost: path("lost"),
             repaired: path("repaired"),
+            disputed: path("disputed"),
             last_binary: path("program"),
             lock: path("lock"),
             directory,

@@ -66,6 +66,26 @@ impl LockedData {
             .map_err(|error| Failure::home_file(&self.paths.repaired, &error))
     }
 
+    /// Records that this observer has halted over a disagreement with the quorum.
+    pub(crate) fn note_dispute(&self, reason: &str) -> Result<(), Failure> {
+        layout::replace(&self.paths.disputed, reason.as_bytes())
+    }
+
+    /// Refuses a start after a dispute. The validators could otherwise end the halt, and destroy
+    /// the evidence, by serving another branch or a snapshot.
+    pub(crate) fn check_undisputed(&self) -> Result<(), Failure> {
+        let path = &self.paths.disputed;
+        let reason = match fs::read_to_string(path) {
+            Ok(reason) => reason,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            Err(error) => return Err(Failure::home_file(path, &error)),
+        };
+        let what = "this observer has halted because it disagrees with the validators";
+        let path = path.display();
+        let note = format!("{reason}; once you know the cause, delete {path} to start it again");
+        Err(Failure::setup(Code::NodeHalted, what, note))
+    }
+
     /// Returns the file whose modification time is the time of the last repair.
     pub(crate) fn repair_note(&self) -> &Path {
         &self.paths.repaired

@@ -136,6 +136,7 @@ pub async fn start(
     cybermesh_node_api::build_info::register(&registry);
 
     let data = home.lock_data()?;
+    data.check_undisputed()?;
     let stores = home.open_checked(&data, skip_replay);
     check_can_wait(&home, &stores)?;
     let log = home.audit()?;
@@ -540,7 +541,7 @@ impl RunningNode {
         let exit_reason = loop {
             tokio::select! {
                 () = &mut shutdown => break ExitReason::Requested,
-                reason = &mut halted => if !self.is_repairing() {
+                reason = &mut halted => if self.note_dispute() || !self.is_repairing() {
                     tracing::error!(event = "halted", reason, remedy = "see /readyz, then stop the process");
                     shutdown.as_mut().await;
                     break ExitReason::Halted(reason);
@@ -564,12 +565,27 @@ impl RunningNode {
             }
         };
 
+        // A join or a signal may have ended the loop in the instant of a halt.
+        self.note_dispute();
         self.end().await;
         // A signal that arrived during the stop must not be lost in the restart.
         if exit_reason == ExitReason::Restart && shutdown.now_or_never().is_some() {
             return ExitReason::Requested;
         }
         exit_reason
+    }
+
+    /// Makes an observer's dispute with the quorum outlast the process, and returns whether there
+    /// is one.
+    fn note_dispute(&self) -> bool {
+        let engine = self.engine.as_ref();
+        let Some(reason) = engine.and_then(|engine| engine.handle().dispute.get()) else {
+            return false;
+        };
+        if let Err(error) = self.data.note_dispute(reason) {
+            tracing::error!(event = "dispute_unwritten", %error);
+        }
+        true
     }
 
     /// Returns whether a join replaces a damaged store. The readers of that store may fail
