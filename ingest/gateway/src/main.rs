@@ -11,14 +11,14 @@ use cybermesh_service::InvalidValue;
 use cybermesh_service::logs::{self, Levels, LogFormat};
 use cybermesh_service::process::{VERSION, exit_on_panic};
 
-/// Report the attacks in this host's logs to a CyberMesh cluster, with the host's key.
+/// Report attacks found in this host's logs to a CyberMesh cluster, using the host key.
 #[derive(Parser)]
-#[command(version = VERSION, after_help = "`cybermesh-agent enrol TICKET` sets the directory up.")]
+#[command(version = VERSION, after_help = "Set up the directory with `cybermesh-agent enrol TICKET`.")]
 struct Cli {
-    /// The directory with host.key and gateway.toml.
+    /// Directory containing host.key and gateway.toml.
     #[arg(long, value_name = "DIR", default_value = DEFAULT_HOME)]
     host: PathBuf,
-    /// Serve /metrics at this address, without access control.
+    /// Serve /metrics on this address, without authentication.
     #[arg(long, value_name = "IP:PORT")]
     metrics: Option<SocketAddr>,
     /// Log level: `error`, `warn`, `info` or `debug`.

@@ -16,15 +16,15 @@ pub(crate) const DEFAULT_HOME: &str = "/var/lib/cybermesh-agent";
 #[derive(clap::Args)]
 #[command(mut_group("RecordArgs", |group| group.requires("join")))]
 pub struct RunArgs {
-    /// The agent's directory.
+    /// The agent's home directory.
     ///
-    /// It has the agent's key and its proven rules. The default is /var/lib/cybermesh-agent.
+    /// Holds the agent's key and its verified rules. Defaults to /var/lib/cybermesh-agent.
     // The option is global, so `--home` may stand before or after a `HostCommand`.
     #[arg(long, global = true, value_name = "DIR", env = "CYBERMESH_AGENT_HOME")]
     pub home: Option<PathBuf>,
-    /// Enrol with the ticket in this file.
+    /// Enroll using the ticket in this file.
     ///
-    /// A home that is enrolled in that chain already stays as it is.
+    /// Has no effect if the agent is already enrolled in that chain.
     #[arg(long, value_name = "FILE")]
     pub join: Option<PathBuf>,
     /// The name and the attributes with which the agent enrols.
@@ -49,16 +49,16 @@ pub struct RunArgs {
 /// The options that describe a new agent.
 #[derive(clap::Args)]
 pub struct RecordArgs {
-    /// Name of the agent below the ticket's scope. The default is the host's name.
+    /// Agent name within the ticket's scope. Defaults to the hostname.
     #[arg(long, hide_short_help = true)]
     name: Option<String>,
-    /// End the name with six digits of the agent's key id, as in fra-7-3fa9c2.
+    /// Append six digits of the agent's key ID to the name, as in fra-7-3fa9c2.
     ///
-    /// A host that has lost its home can then enrol again, although its former agent still has a
-    /// name on the chain.
+    /// This lets a host that lost its home directory enroll again while its old agent is still
+    /// registered on the chain.
     #[arg(long, hide_short_help = true)]
     unique_name: bool,
-    /// Attribute of the agent's record, such as `mesh_ip=10.1.0.7` (repeatable).
+    /// Set an attribute on the agent, such as `mesh_ip=10.1.0.7` (repeatable).
     #[arg(long = "attribute", value_name = "KEY=VALUE", value_parser = attribute, hide_short_help = true)]
     pub(crate) attributes: Vec<(String, String)>,
 }

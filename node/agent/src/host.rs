@@ -36,23 +36,24 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
 /// A command for the agent of this host.
 #[derive(clap::Subcommand)]
 pub enum HostCommand {
-    /// Protect this host: enrol it with a ticket, and start its services.
+    /// Enroll this host with a ticket and start its services.
     ///
-    /// A ticket with --detect also registers a host key, with which the gateway reports from this
-    /// host's logs. The command deletes the ticket. After a failure, run it again.
+    /// A ticket created with --detect also registers a host key, which the gateway uses to report
+    /// attacks from this host's logs. The ticket file is deleted afterward. If the command fails,
+    /// run it again.
     Enrol(Enrol),
-    /// End all blocks on this host for a while. The command needs no node.
+    /// Temporarily stop enforcing bans on this host. Works without a node.
     Pause {
-        /// Length of the pause, such as 15m, at most 30d.
+        /// How long to pause, such as 15m (at most 30d).
         #[arg(long, value_name = "DURATION", value_parser = pause_ms)]
         ttl: u64,
     },
-    /// End the pause of this host.
+    /// Resume enforcing bans on this host.
     Resume,
-    /// Show what the agent of this host enforces.
+    /// Show what this host's agent is enforcing.
     Status {
-        /// Fail unless the agent runs, is enrolled, has had a fresh proof since its start, and has
-        /// no broken output.
+        /// Fail unless the agent is running and enrolled, has received a fresh proof since it
+        /// started, and has no failing outputs.
         #[arg(long)]
         ready: bool,
     },

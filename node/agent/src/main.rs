@@ -14,7 +14,7 @@ use cybermesh_service::Failure;
 static VERSION: LazyLock<String> =
     LazyLock::new(|| cybermesh_service::process::version_with_hooks(&[]));
 
-/// Enforce the proven rules of a CyberMesh cluster on this host.
+/// Enforce a CyberMesh cluster's verified rules on this host.
 #[derive(Parser)]
 #[command(version = VERSION.as_str(), after_help = "Example:\n  cybermesh-agent enrol edge.ticket")]
 struct Cli {
@@ -30,11 +30,11 @@ enum Command {
     Host(HostCommand),
     /// Write the man pages.
     Man {
-        /// Directory for the pages.
+        /// Directory to write the man pages to.
         #[arg(long)]
         dir: PathBuf,
     },
-    /// Print the completion script of a shell.
+    /// Generate a shell completion script.
     Completions {
         /// The shell to generate the script for.
         shell: clap_complete::Shell,

@@ -21,16 +21,17 @@ use crate::report::Report;
 /// The options of `enrol`.
 #[derive(clap::Args)]
 pub struct Enrol {
-    /// File with the ticket.
+    /// Path to the ticket file.
     ticket: PathBuf,
     /// Directory for the gateway's key and settings.
     ///
-    /// The key gets the directory's owner.
+    /// The key file gets the same owner as the directory.
     #[arg(long, value_name = "DIR", default_value = host::DEFAULT_HOME, hide_short_help = true)]
     gateway_home: PathBuf,
-    /// Keep the ticket's file, as a provisioning system does.
+    /// Don't delete the ticket file, for example if a provisioning system manages it.
     ///
-    /// Whoever has a live ticket can enrol several hosts, and these can block for the tenant.
+    /// Anyone with a valid ticket can enroll several hosts, which together can trigger tenant-wide
+    /// bans.
     #[arg(long)]
     keep_ticket: bool,
     #[command(flatten)]

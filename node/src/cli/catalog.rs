@@ -19,8 +19,8 @@ pub(super) const COMMON_OPTIONS: &[CommonOptions] = &[
     CommonOptions {
         group: "NodeArgs",
         title: "Connection to nodes",
-        text: "The defaults come from `endpoints.json` in `$CYBERMESH_HOME`, in the working directory, or of the \
-               running `cybermesh dev`. An environment variable in brackets supplies an omitted option.",
+        text: "Defaults are read from `endpoints.json` in `$CYBERMESH_HOME`, the working directory or the running \
+               `cybermesh dev` cluster. Options can also be set with the environment variables in brackets.",
     },
     CommonOptions {
         group: "BrokerArgs",
@@ -30,19 +30,19 @@ pub(super) const COMMON_OPTIONS: &[CommonOptions] = &[
     CommonOptions {
         group: "PassphraseFile",
         title: "Passphrases",
-        text: "Without these options, a command prompts for the passphrase of an encrypted key file.",
+        text: "Without these options, you are prompted for the passphrase of an encrypted key file.",
     },
     CommonOptions {
         group: "OutputArg",
         title: "Output",
         text: "With `-o json`, a command prints one JSON object. With `csv` or `jsonl`, it prints the rows of its \
-               first table, and the rest to standard error. Only text tables shorten ids, and commands accept \
-               a unique prefix. `NO_COLOR=1` turns colours off.",
+               first table and sends other output to stderr. IDs are only shortened in text tables, and \
+               commands accept any unique prefix. Set `NO_COLOR=1` to disable colors.",
     },
     CommonOptions {
         group: "ManualArgs",
         title: "Manuals",
-        text: "These options, like `--version`, take the place of a command.",
+        text: "Like `--version`, these options are used without a command.",
     },
 ];
 

@@ -11,15 +11,15 @@ use super::catalog::{
 use crate::terminal::Answer;
 
 const HEAD: &str = "# Commands\n\n\
-    This page lists every command of `cybermesh`, with the same text as `cybermesh COMMAND --help`. \
-    [The common options](#connection-to-nodes) stand at its end. `make bless` generates the page from the binary.";
+    This page lists every `cybermesh` command, with the same text as `cybermesh COMMAND --help`. \
+    [Common options](#connection-to-nodes) are at the end. The page is generated from the binary by `make bless`.";
 
 /// The help of each change shows these options, but the reference has them once.
 const APPROVAL: &CommonOptions = &CommonOptions {
     group: "Signing",
     title: "Approval of a change",
-    text: "With enough keys, the command submits the change at once. With fewer keys, it writes a motion for \
-           `gov sign`, and exits with 8.",
+    text: "With enough keys, the change is submitted immediately. Otherwise, the command writes a motion (a \
+           change awaiting signatures) for `gov sign` and exits with code 8.",
 };
 
 pub(super) fn write_pages(root: Command, directory: &Path) -> Result<Answer, Failure> {

@@ -34,7 +34,7 @@ static VERSION: LazyLock<String> = LazyLock::new(|| {
     cybermesh_service::process::version_with_hooks(&hooks)
 });
 
-/// Decides what to block, so that no single server can forge or hide a decision.
+/// Decide what to block, without letting any single server forge or hide a decision.
 #[derive(Parser)]
 #[command(name = "cybermesh", version = VERSION.as_str())]
 #[command(disable_help_subcommand = true, arg_required_else_help = true)]
@@ -57,88 +57,89 @@ struct OutputArg {
 #[derive(Args, Default, PartialEq)]
 #[group(multiple = false)]
 struct ManualArgs {
-    /// Print the reference of all commands as Markdown.
+    /// Print the command reference as Markdown.
     #[arg(long)]
     reference: bool,
-    /// Write one man page for each command into this directory.
+    /// Write a man page for each command to this directory.
     #[arg(long, value_name = "DIR")]
     man: Option<PathBuf>,
-    /// Print the completion script of a shell.
+    /// Generate a shell completion script.
     #[arg(long, value_name = "SHELL")]
     completions: Option<clap_complete::Shell>,
 }
 
 #[derive(Subcommand)]
 enum Group {
-    /// Run a development cluster on this machine until Ctrl-C.
+    /// Run a local development cluster until Ctrl-C.
     Dev(Box<crate::commands::dev::Arguments>),
-    /// Show whether the cluster can block, and what needs attention.
+    /// Show cluster health and anything that needs attention.
     ///
-    /// The exit code is 3 if the cluster as a whole cannot block. One missing node or one silent
-    /// agent is only a warning.
+    /// Exits with code 3 if the cluster as a whole can't block attackers. A single unreachable node
+    /// or unresponsive agent is only a warning.
     Status(Box<crate::commands::status::Arguments>),
-    /// See attacks and act on them in a browser on this machine, until Ctrl-C.
+    /// Serve a local web console for viewing and responding to attacks.
     ///
-    /// The command serves its own pages, and forwards their reads with your certificate or token to
-    /// the first node that answers. With an operator's key, it signs each action that you confirm.
-    /// Actions need the nodes' gRPC addresses from endpoints.json.
+    /// The console runs until Ctrl-C and proxies read requests to the first available node, using
+    /// your certificate or token. With an operator key, it also signs each action you confirm.
+    /// Actions require the nodes' gRPC addresses in endpoints.json.
     Console(Box<crate::commands::console::Arguments>),
-    /// Log in at your identity provider, for all commands.
+    /// Log in with your identity provider.
     ///
-    /// The issuer and the client come from `login` in endpoints.json. A login admits you to the
-    /// nodes; only a registered key acts.
+    /// The login applies to all commands. The issuer and client are read from `login` in
+    /// endpoints.json. Logging in gives you access to the nodes, but taking action still requires a
+    /// registered key.
     Login(Box<crate::commands::login::Arguments>),
-    /// Block (`deny`) and unblock (`lift`) an address or other subject; list and explain rules.
+    /// Block (`deny`) or unblock (`lift`) addresses and other subjects, and inspect rules.
     Rule(Box<crate::commands::rule::Arguments>),
-    /// List, rank and judge what detectors have reported; sign and send events.
+    /// List, rank, judge, sign and send events.
     Event(Box<crate::commands::event::Arguments>),
-    /// Save the proof of a decision, verify proofs offline, and show the proven state.
+    /// Save proofs, verify them offline and inspect the proven state.
     Proof(Box<crate::commands::proof::Arguments>),
-    /// Write, test and add the policies that say what gets blocked.
+    /// Test and manage the policies that determine what gets blocked.
     Policy(Box<crate::commands::policy::Arguments>),
-    /// Turn the log of a detector into signed events; list the detectors.
+    /// Turn detector logs into signed events, or check on your detectors.
     ///
-    /// Without a verb, the command reads log files, Kafka, Redis, HTTP or a socket until Ctrl-C. A
-    /// new detector first needs a directory with a key, which `cybermesh auth register --signs`
-    /// makes. To send the earlier records of a log, give its source `begin = "oldest"` in --config
-    /// before the first start.
+    /// Without a subcommand, reads from log files, Kafka, Redis, HTTP or a socket until Ctrl-C. A
+    /// new detector first needs a directory with a key, which you can create with
+    /// `cybermesh auth register --signs`. To send a log's existing records too, set
+    /// `begin = "oldest"` for its source in --config before the first run.
     Gateway(Box<crate::commands::gateway::Arguments>),
     /// Enforce rules on this host, or manage tickets and agents.
     ///
-    /// Without a verb, the command runs the agent until Ctrl-C, like the small binary
-    /// `cybermesh-agent`. On a host without an enrolled agent, the default of --home is the agent
-    /// of `cybermesh dev`.
+    /// Without a subcommand, runs the agent until Ctrl-C, like the standalone `cybermesh-agent`
+    /// binary. On a host with no enrolled agent, --home defaults to the agent created by
+    /// `cybermesh dev`.
     Agent(Box<crate::commands::agent::Arguments>),
     /// Deliver verified records to Redis, PostgreSQL, EventBridge, Kafka and HTTP endpoints.
     Forward(Box<crate::commands::forward::Arguments>),
-    /// Submit the events on Kafka to the cluster, and write its records to Kafka.
+    /// Submit events from Kafka to the cluster and publish its records back to Kafka.
     ///
-    /// The credential needs the role `bridge`. Run two or more bridges: they share the work through
-    /// consumer groups.
+    /// Requires a credential with the `bridge` role. Run at least two bridges, which share the load
+    /// through consumer groups.
     Bridge(Box<crate::commands::bridge::Arguments>),
     /// List, show, retry and purge dead letters.
     Dlq(Box<crate::commands::dlq::Arguments>),
-    /// Add a detector or another client; list, renew and revoke credentials.
+    /// Register detectors and other clients, and manage their credentials.
     Auth(Box<crate::commands::auth::Arguments>),
-    /// Manage roles and grants, and check the rights of a principal.
+    /// Manage roles and grants, and check a principal's permissions.
     Authz(Box<crate::commands::authz::Arguments>),
     /// Create, register and revoke the keys that sign events or read encrypted payloads.
     Key(Box<crate::commands::key::Arguments>),
-    /// Add or replace validators and administrators, set parameters, and sign motions.
+    /// Manage validators, administrators and chain parameters, and sign motions.
     Gov(Box<crate::commands::gov::Arguments>),
-    /// Follow the history; list, export and verify the audit logs.
+    /// Follow the chain's history, and list, export or verify audit logs.
     Audit(Box<crate::commands::audit::Arguments>),
-    /// Set up a cluster or the home of a new node; recover from the loss of a quorum.
+    /// Set up a cluster, prepare a new node or recover from quorum loss.
     Cluster(Box<crate::commands::cluster::Arguments>),
     /// Run a node.
     Start(Box<crate::commands::start::Arguments>),
     /// Diagnose, configure, back up and restore a node.
     Node(Box<crate::commands::node::Arguments>),
-    /// Measure the throughput and latency of the cluster.
+    /// Measure cluster throughput and latency.
     ///
-    /// With --broker, the events go to `ai.anomalies.v1`, and each counts as certified when its
-    /// record arrives on `control.events.v1`. The events are real, so your policies may block their
-    /// subjects, which lie in the unused network 240.0.0.0/5.
+    /// With --broker, events are produced to `ai.anomalies.v1` and count as certified when their
+    /// records arrive on `control.events.v1`. The events are real, so your policies may block their
+    /// subjects, which are in the unused 240.0.0.0/5 range.
     Bench(Box<crate::commands::bench::Arguments>),
 }
 

@@ -26,17 +26,17 @@ const EMPTY_PAGES_MAX: u32 = 1000;
 /// A range of time within one or all tenants.
 #[derive(Args)]
 pub(crate) struct Range {
-    /// Begin at this age or time, such as 24h or 2026-11-21.
+    /// Start at this age or time, such as 24h or 2026-11-21.
     ///
-    /// A time is in UTC, and can be exact: 2026-11-21T12:00:00Z.
+    /// Times are in UTC and can be full timestamps, such as 2026-11-21T12:00:00Z.
     #[arg(long, value_name = "TIME", value_parser = parse_time_or_date)]
     pub(crate) since: Option<u64>,
     /// End before this age or time.
     #[arg(long, hide_short_help = true, value_name = "TIME", value_parser = parse_time_or_date)]
     pub(crate) until: Option<u64>,
-    /// Cover only this tenant.
+    /// Filter by tenant.
     ///
-    /// The default is every tenant that you may read.
+    /// Defaults to all tenants you can read.
     #[arg(long, value_parser = parse_one_tenant)]
     pub(crate) tenant: Option<String>,
 }
@@ -67,50 +67,50 @@ impl Range {
 pub(crate) struct Filter {
     #[command(flatten)]
     range: Range,
-    /// Select the titles that contain this text, in any case.
+    /// Filter by text in the title (case-insensitive).
     #[arg(long, value_name = "TEXT")]
     title: Option<String>,
-    /// Select the attacks on this host or address.
+    /// Filter by attacked host or address.
     ///
-    /// This is short for --label target=HOST.
+    /// Short for --label target=HOST.
     #[arg(long, value_name = "HOST")]
     target: Option<String>,
-    /// Select the events of this producer (repeatable).
+    /// Filter by producer (repeatable).
     ///
-    /// Give its name in `gateway list`, or the start of its key id.
+    /// Accepts a name from `gateway list` or a key ID prefix.
     #[arg(long, value_name = "NAME")]
     producer: Vec<String>,
-    /// Select this type (repeatable).
+    /// Filter by event type (repeatable).
     ///
-    /// `event top types` shows the types.
+    /// Use `event top types` to see the types.
     #[arg(long = "type", value_name = "TYPE")]
     types: Vec<String>,
-    /// Select this severity and above, such as high or 4.
+    /// Minimum severity, such as high or 4.
     ///
-    /// Write informational, low, medium, high, critical, fatal, or 1 to 6.
+    /// One of informational, low, medium, high, critical, fatal, or 1 to 6.
     #[arg(long, value_parser = parse_severity)]
     severity: Option<u32>,
-    /// Select this outcome, such as policy.denied (repeatable).
+    /// Filter by outcome, such as policy.denied (repeatable).
     #[arg(long, value_name = "CODE", value_parser = parse_outcome)]
     outcome: Vec<String>,
-    /// Demand this label, such as detector=suricata (repeatable).
+    /// Require this label, such as detector=suricata (repeatable).
     #[arg(long, value_name = "NAME=VALUE")]
     label: Vec<String>,
-    /// Select the events about this resource.
+    /// Filter by resource.
     #[arg(long, hide_short_help = true, value_name = "URN")]
     resource: Option<String>,
-    /// Select the events about this subject, such as 10.0.0.5.
+    /// Filter by subject, such as 10.0.0.5.
     ///
-    /// An IPv6 address also finds its /64.
+    /// An IPv6 address also matches its /64.
     #[arg(long)]
     subject: Option<String>,
     /// The kind of --subject, such as user.
     ///
-    /// Addresses, prefixes and hosts need no --kind. Without --subject, select all subjects of this
+    /// Not needed for addresses, prefixes or hosts. Without --subject, matches all subjects of this
     /// kind, such as ip.
     #[arg(long)]
     kind: Option<String>,
-    /// Select the events of this case.
+    /// Filter by case.
     #[arg(long, value_name = "ID")]
     case: Option<String>,
     #[command(flatten)]
@@ -200,13 +200,13 @@ fn parse_outcome(text: &str) -> Result<String, &'static str> {
 /// Selects a part of a list.
 #[derive(Args)]
 pub(crate) struct Paging {
-    /// The most rows to list.
+    /// Maximum number of rows.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) limit: u32,
-    /// Continue an earlier list, with the cursor that it has printed.
+    /// Continue from the cursor printed by an earlier listing.
     #[arg(long, hide_short_help = true, value_name = "CURSOR")]
     from: Option<String>,
-    /// List every row, for example for --output csv.
+    /// List all rows, for example to export with --output csv.
     #[arg(long, conflicts_with = "limit")]
     all: bool,
 }

@@ -17,25 +17,25 @@ use cybermesh_service::time::{duration_ms, now_ms, utc_from_ms};
 #[derive(Args)]
 #[group(requires = "role")]
 pub(crate) struct GrantArgs {
-    /// The tenant, or `*`; by default the chain's only tenant.
+    /// The tenant, or `*`. Defaults to the chain's only tenant.
     #[arg(long, value_parser = parse_tenant)]
     tenant: Option<String>,
-    /// Highest clearance of events, or `any`.
+    /// Highest event clearance allowed, or `any`.
     #[arg(long, value_name = "N", default_value = "0", value_parser = parse_clearance)]
     clearance: u32,
-    /// Highest layer of events; by default all layers.
+    /// Highest event layer allowed. Defaults to all layers.
     #[arg(long, hide_short_help = true)]
     layer: Option<u32>,
-    /// Cover only the events of this device.
+    /// Restrict the grant to events from this device.
     #[arg(long, hide_short_help = true)]
     device: Option<String>,
-    /// Cover only this type, or `Entity.*` (repeatable).
+    /// Restrict the grant to this type or `Entity.*` (repeatable).
     ///
-    /// A new grant replaces the one with the same role, tenant and device, so name all its types
-    /// again.
+    /// A new grant replaces the one with the same role, tenant and device, so repeat all the types
+    /// you want to keep.
     #[arg(long = "type", value_name = "TYPE")]
     types: Vec<String>,
-    /// End the grant after this time, such as 12h or 7d.
+    /// Expire the grant after this long, such as 12h or 7d.
     #[arg(long, value_parser = duration_ms)]
     ttl: Option<u64>,
 }

@@ -14,9 +14,9 @@ const ENTRIES_MAX: usize = 1024;
 
 #[derive(Args)]
 pub(crate) struct NodeHome {
-    /// The node's home.
+    /// The node's home directory.
     ///
-    /// An example is net/node-1.
+    /// For example, net/node-1.
     #[arg(long, env = "CYBERMESH_NODE_HOME", default_value = ".")]
     home: PathBuf,
 }
@@ -76,7 +76,7 @@ fn homes_in(directory: &Path) -> Vec<String> {
 pub(crate) struct Settings {
     /// Override a setting, such as log.level=debug (repeatable).
     ///
-    /// The option wins over the environment and config.toml.
+    /// Takes precedence over environment variables and config.toml.
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
 }

@@ -25,25 +25,24 @@ use crate::terminal::answer::{note_dev, print_notice};
 /// working directory, or of the running `cybermesh dev`.
 #[derive(Args, Clone, Default)]
 pub(crate) struct NodeArgs {
-    /// Query only this node, given by name or as host:port of gRPC, or of HTTP for `console`.
+    /// Query only this node, by name or gRPC host:port (HTTP host:port for `console`).
     #[arg(long, env = "CYBERMESH_NODE")]
     node: Option<String>,
-    /// The trusted genesis hash (64 hex digits). The default comes from endpoints.json.
+    /// The trusted genesis hash (64 hex digits). Defaults to the one in endpoints.json.
     #[arg(long, env = "CYBERMESH_GENESIS")]
     genesis: Option<String>,
-    /// Client certificate (PEM) for nodes on other machines. The default comes from endpoints.json.
+    /// Client certificate (PEM) for remote nodes. Defaults to the one in endpoints.json.
     #[arg(long, env = "CYBERMESH_TLS_CERTIFICATE", requires_all = ["tls_key", "tls_authority"])]
     tls_certificate: Option<PathBuf>,
-    /// Private key of the client certificate.
+    /// Private key for the client certificate.
     #[arg(long, env = "CYBERMESH_TLS_KEY")]
     tls_key: Option<PathBuf>,
-    /// CA certificate that signed the certificates of the nodes. Without a client certificate, the
-    /// client needs a token.
+    /// CA certificate that signed the node certificates. Without a client certificate, a token is
+    /// required.
     #[arg(long, env = "CYBERMESH_TLS_AUTHORITY")]
     tls_authority: Option<PathBuf>,
-    /// File with an API key or a JWT. Without this option, the token is the value of
-    /// CYBERMESH_TOKEN, or else that of `cybermesh login` if endpoints.json names an issuer, or
-    /// else the content of client.token.
+    /// File containing an API key or JWT. If omitted, the token comes from CYBERMESH_TOKEN, then
+    /// from `cybermesh login` if endpoints.json sets an issuer, then from client.token.
     #[arg(long, env = "CYBERMESH_TOKEN_FILE", value_name = "FILE")]
     token_file: Option<PathBuf>,
 }
@@ -340,7 +339,7 @@ pub(crate) struct BrokerArgs {
     /// Address of a Kafka broker (repeatable).
     #[arg(long, value_name = "HOST:PORT")]
     broker: Vec<String>,
-    /// File with librdkafka settings, such as TLS and SASL, with one `name=value` on each line.
+    /// File with librdkafka settings, such as TLS and SASL, one `name=value` per line.
     #[arg(long, env = "CYBERMESH_KAFKA_SETTINGS", value_name = "FILE")]
     kafka_settings: Option<PathBuf>,
 }
@@ -406,9 +405,9 @@ impl BrokerArgs {
 /// The option `--genesis` of the commands that ask no node.
 #[derive(Args)]
 pub(crate) struct GenesisArg {
-    /// The genesis hash you trust.
+    /// The trusted genesis hash (64 hex digits).
     ///
-    /// It has 64 hex digits. The default comes from endpoints.json in CYBERMESH_HOME.
+    /// Defaults to the one in endpoints.json in CYBERMESH_HOME.
     #[arg(
         long,
         env = "CYBERMESH_GENESIS",

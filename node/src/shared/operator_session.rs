@@ -18,7 +18,7 @@ use crate::terminal::{Answer, progress};
 pub(crate) struct KeyArgs {
     /// The operator's key file.
     ///
-    /// The default is `operator.key` beside endpoints.json.
+    /// Defaults to `operator.key` next to endpoints.json.
     #[arg(long)]
     pub(crate) key: Option<PathBuf>,
     #[command(flatten)]

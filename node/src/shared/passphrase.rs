@@ -19,10 +19,10 @@ const PASSPHRASE_BYTES_MAX: usize = 4096;
 /// The options `--passphrase-file` and `--passphrase-command`.
 #[derive(Args, Clone)]
 pub(crate) struct PassphraseFile {
-    /// File with the passphrase on its first line.
+    /// Read the passphrase from the first line of this file.
     #[arg(long, env = "CYBERMESH_PASSPHRASE_FILE")]
     passphrase_file: Option<PathBuf>,
-    /// Shell command that prints the passphrase, such as the client of a KMS.
+    /// Shell command that prints the passphrase, such as a KMS client.
     #[arg(
         long,
         env = "CYBERMESH_PASSPHRASE_COMMAND",

@@ -21,10 +21,10 @@ pub(crate) const UNENFORCED: &str =
 /// The `--persons` option.
 #[derive(Args, Default)]
 pub(crate) struct PersonsArg {
-    /// The gateway's store of persons.
+    /// The gateway's data subject store.
     ///
-    /// It is a directory, a redis:// URL, or a .toml file with the table `persons`. With it, the
-    /// text person:NAME stands for that person's pseudonym.
+    /// Accepts a directory, a redis:// URL or a .toml file with a `persons` table. When set,
+    /// person:NAME resolves to that data subject's pseudonym.
     #[arg(
         long,
         env = "CYBERMESH_PERSONS",

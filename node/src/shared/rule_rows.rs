@@ -15,13 +15,13 @@ use crate::terminal::answer::shown;
 
 #[derive(Args)]
 pub(crate) struct Target {
-    /// An address, a prefix or a name.
+    /// An address, prefix or name.
     ///
     /// Examples: 10.0.0.5, 10.0.0.0/24, evil.example, `*.evil.example`.
     subject: String,
     /// The subject's kind: user, service, process, file or device.
     ///
-    /// Addresses, prefixes and hosts need no --kind.
+    /// Not needed for addresses, prefixes or hosts.
     #[arg(long)]
     kind: Option<String>,
     #[command(flatten)]

@@ -30,9 +30,9 @@ pub enum Format {
     Table,
     /// One JSON object.
     Json,
-    /// The rows of a list as CSV, with a header. The rest of the answer goes to standard error.
+    /// List rows as CSV with a header. Other output goes to stderr.
     Csv,
-    /// Like csv, but with one JSON object on each line.
+    /// Like csv, but with one JSON object per line.
     Jsonl,
 }
 

@@ -99,7 +99,7 @@ fn attacker_below_the_limit_of_each_of_three_hosts_is_found_in_rotated_logs() {
 
     the policies would block 2 subjects, and propose 0
     agents would have dropped 17 of 27 attempts (62 %)
-    1 attacker passes each host alone, and is blocked only together: 203.0.113.7
+    1 attacker stayed under every per-host threshold and was caught by cross-host correlation: 203.0.113.7
     ");
 }
 

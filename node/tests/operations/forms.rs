@@ -109,16 +109,16 @@ fn option_of_another_form_is_refused_and_nothing_is_written() {
 #[test]
 fn help_lists_the_steps_that_replace_a_validator() {
     assert_snapshot!(cli(std::env::temp_dir(), "cluster -h").ok(), @r"
-    Set up a cluster or the home of a new node; recover from the loss of a quorum
+    Set up a cluster, prepare a new node or recover from quorum loss
 
     Usage: cybermesh cluster <COMMAND>
 
     Commands:
-      card     On a node's machine: create its keys, and write its public card to NAME.card
-      init     Create a chain from the validators' cards, or with new keys on this machine
-      certify  With the CA: certify the card of a later node, or issue a certificate
-      install  On a node's machine: check the genesis, and complete the home
-      recover  Continue a chain from a snapshot after the loss of a quorum
+      card     Create a node's keys on its machine and write its public card to NAME.card
+      init     Create a chain from validator cards, or with new keys on this machine
+      certify  Use the CA to certify a joining node's card or issue a certificate
+      install  Verify the genesis and finish setting up a node's home on its machine
+      recover  Recover a chain from a snapshot after losing quorum
 
     Options:
       -h, --help  Print help

@@ -14,27 +14,27 @@ use super::render::Format;
 /// The outputs of an agent.
 #[derive(Args, Clone, Debug, Default, Serialize, Deserialize)]
 pub struct OutputArgs {
-    /// Never block this address or prefix; repeatable.
+    /// Never block this address or prefix (repeatable).
     #[arg(long, value_name = "PREFIX", value_parser = parse_prefix)]
     pub(super) never_block: Vec<Subject>,
-    /// Drop the packets of blocked addresses in the kernel.
+    /// Drop packets from blocked addresses with nftables.
     #[arg(long)]
     pub(super) nftables: bool,
-    /// Print the scripts for nft instead of running them.
+    /// Print the nft scripts instead of running them.
     #[arg(long, requires = "nftables", hide_short_help = true)]
     pub(super) dry_run: bool,
     #[command(flatten)]
     pub(super) files: Files,
-    /// Serve the lists and the API for bouncers at this address.
+    /// Serve the blocklists and the bouncer API on this address.
     #[arg(long, value_name = "ADDR")]
     pub(super) listen: Option<SocketAddr>,
     /// Serve HTTPS with tls.crt and tls.key from this directory.
     #[arg(long, value_name = "DIR", requires = "listen", hide_short_help = true)]
     pub(super) listen_tls: Option<PathBuf>,
-    /// The file with the password of the lists, which they need beyond loopback.
+    /// File containing the blocklist password, required on non-loopback addresses.
     #[arg(long, value_name = "FILE", requires = "listen", hide_short_help = true)]
     pub(super) list_password_file: Option<PathBuf>,
-    /// The file with a line `NAME KEY` for each of CrowdSec's bouncers.
+    /// File with one `NAME KEY` line per CrowdSec bouncer.
     #[arg(long, value_name = "FILE", requires = "listen", hide_short_help = true)]
     pub(super) bouncer_keys: Option<PathBuf>,
 }
@@ -102,15 +102,15 @@ pub(super) struct Files(pub Vec<FileSettings>);
 
 #[derive(Args)]
 struct FileOptions {
-    /// Keep the blocked subjects in this file; repeatable.
+    /// Write the blocked subjects to this file (repeatable).
     #[arg(long, value_name = "PATH")]
     file: Vec<PathBuf>,
     /// Format of --file.
     ///
-    /// It applies to the preceding --file.
+    /// Applies to the preceding --file.
     #[arg(long, value_name = "FORMAT", requires = "file")]
     format: Vec<Format>,
-    /// The shell command to run after the preceding --file has changed.
+    /// Shell command to run when the preceding --file changes.
     #[arg(long, value_name = "CMD", requires = "file", hide_short_help = true)]
     reload: Vec<String>,
 }

@@ -34,30 +34,31 @@ pub struct Load {
     /// Duration of a round, in seconds.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     pub seconds: u64,
-    /// Write this many events to Kafka at once, and report the rate at which they are decided.
+    /// Write this many events to Kafka at once and report how fast they are decided.
     ///
-    /// This is how fast the cluster catches up after an outage. It needs --broker or --json-topic.
+    /// This measures how quickly the cluster catches up after an outage. Requires --broker or
+    /// --json-topic.
     #[arg(long, value_name = "EVENTS", conflicts_with_all = ["rate", "seconds"], value_parser = clap::value_parser!(u64).range(1..))]
     pub backlog: Option<u64>,
-    /// Bytes of payload in each event.
+    /// Payload size of each event, in bytes.
     #[arg(long, default_value_t = 512, value_parser = RangedU64ValueParser::<usize>::new().range(..=PAYLOAD_MAX))]
     pub payload: usize,
-    /// Subjects: `new`, `uniform:N` or `zipf:N`.
+    /// Subject distribution: `new`, `uniform:N` or `zipf:N`.
     ///
-    /// Each event has a new subject, or one among the first N.
+    /// Each event either has a new subject or picks one of the first N.
     #[arg(long, default_value = "new")]
     pub subjects: Subjects,
-    /// Events in each bundle, as far as they fit 128 KiB.
+    /// Events per bundle, up to the 128 KiB size limit.
     ///
-    /// By default, a producer lingers, as the Python SDK and the gateway do.
+    /// By default, producers batch by time (see --linger-ms), like the Python SDK and the gateway.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=256))]
     pub bundle: Option<u64>,
-    /// Send at most one bundle of a producer in this many milliseconds, unless it is full.
+    /// Minimum interval between a producer's bundles, in milliseconds.
     ///
-    /// A critical event waits at most 100 ms.
+    /// Full bundles are sent immediately, and critical events wait at most 100 ms.
     #[arg(long, value_name = "MS", default_value_t, conflicts_with = "bundle")]
     pub linger_ms: LingerMs,
-    /// Signatures.
+    /// Signature scheme for the events.
     #[arg(long = "signatures", value_name = "MODE", value_enum, default_value_t = SignatureMode::Hybrid)]
     pub signature_mode: SignatureMode,
 }

@@ -35,23 +35,22 @@ const PERIODS: [(&str, u64); 2] = [("agent_ack_min_ms", 1000), ("agent_ack_quiet
 /// The options that a chain keeps from its first start.
 #[derive(Args, Serialize)]
 pub struct ChainOptions {
-    /// Number of validators. The default is 4.
+    /// Number of validators. Defaults to 4.
     #[arg(long, value_parser = clap::value_parser!(u16).range(4..=31))]
     nodes: Option<u16>,
-    /// Preferred first port, by default 7400.
+    /// Preferred first port. Defaults to 7400.
     ///
-    /// If the ports are in use, a new cluster takes higher ports.
+    /// If the ports are in use, a new cluster picks higher ones.
     #[arg(long)]
     port: Option<u16>,
     /// Message bus.
     ///
-    /// The default, `kafka`, starts an embedded test broker,
-    /// and a bridge beside each node.
+    /// The default, `kafka`, starts an embedded test broker and one bridge per node.
     #[arg(long, value_enum)]
     bus: Option<Bus>,
-    /// Required signatures.
+    /// Signature scheme that producers must use.
     ///
-    /// The producers must provide them. The default is `hybrid`.
+    /// Defaults to `hybrid`.
     #[arg(long, value_enum)]
     signatures: Option<SignatureMode>,
 }

@@ -38,13 +38,13 @@ const AGENT_COLUMNS: [&str; 8] = [
 
 #[derive(Args)]
 pub(super) struct List {
-    /// Show only this agent, such as acme/edge/fra-7, in detail.
+    /// Show details for one agent, such as acme/edge/fra-7.
     #[arg(value_parser = parse_path, conflicts_with_all = ["scope", "tickets"])]
     path: Option<String>,
-    /// List the tickets instead of the agents.
+    /// List tickets instead of agents.
     #[arg(long)]
     tickets: bool,
-    /// List only this scope, instead of all that you may read.
+    /// Filter by scope. Defaults to all scopes you can read.
     #[arg(long, value_parser = parse_scope)]
     scope: Option<String>,
     #[command(flatten)]
@@ -56,12 +56,12 @@ pub(super) struct Remove {
     /// The agent's path, such as acme/edge/fra-7.
     #[arg(value_parser = parse_path, required_unless_present = "ticket")]
     path: Option<String>,
-    /// Withdraw the ticket with this file or id instead.
+    /// Revoke the ticket with this file or ID instead.
     ///
-    /// No further agent can then enrol with it. `agent list --tickets` shows the ids.
+    /// No more agents can enroll with it. Use `agent list --tickets` to find the ID.
     #[arg(long, conflicts_with = "path")]
     ticket: Option<String>,
-    /// Also remove all agents that have enrolled with the ticket.
+    /// Also remove all agents that enrolled with the ticket.
     #[arg(long, conflicts_with = "path")]
     with_agents: bool,
     #[command(flatten)]

@@ -28,19 +28,19 @@ pub(crate) struct Arguments {
 enum Command {
     #[command(flatten)]
     Host(HostCommand),
-    /// Make a ticket, with which hosts enrol their agents.
+    /// Create a ticket that hosts use to enroll their agents.
     ///
-    /// A quorum of administrators must sign. The ticket is a secret. It names the nodes of
-    /// endpoints.json and their CA, and works once the chain has applied the change.
+    /// Requires a quorum of administrator signatures. Keep the ticket secret. It lists the nodes in
+    /// endpoints.json and their CA, and becomes valid once the chain has applied the change.
     Ticket(ticket::Issue),
-    /// List the agents or the tickets, or show one agent.
+    /// List agents or tickets, or show one agent.
     ///
-    /// A list comes with the proof that none is missing.
+    /// Each list comes with a proof that it is complete.
     List(fleet::List),
-    /// Remove an agent and revoke its key, or withdraw a ticket.
+    /// Remove an agent and revoke its key, or revoke a ticket.
     ///
-    /// One administrator usually suffices. The host keeps each of its rules until that rule
-    /// expires. Another agent can then take the path.
+    /// One administrator's signature is usually enough. The host keeps enforcing its existing rules
+    /// until they expire. After the removal, another agent can reuse the path.
     Remove(fleet::Remove),
 }
 

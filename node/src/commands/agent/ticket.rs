@@ -31,34 +31,35 @@ const AUTHORITY_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Args)]
 pub(crate) struct Issue {
-    /// Tenant or path of the agents, such as acme/edge.
+    /// Tenant or path for the agents, such as acme/edge.
     #[arg(long, value_parser = parse_ticket_scope)]
     scope: String,
-    /// Number of agents that may enrol, at most 4096.
+    /// Number of agents that can enroll (at most 4096).
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(TICKET_AGENTS_MAX)))]
     count: u32,
-    /// Time in which agents may enrol, such as 12h or 7d.
+    /// How long the ticket is valid, such as 12h or 7d.
     ///
-    /// Enrolled agents stay.
+    /// Agents stay enrolled after it expires.
     #[arg(long, value_parser = duration_ms)]
     ttl: u64,
     /// Give each agent a host key in these groups, such as sshd,fail2ban.
     ///
-    /// The host then reports from the logs of these presets. Its own evidence blocks only on that
-    /// host, and a block for the tenant needs a second host. Don't give the option to the agent of a
-    /// shared firewall.
+    /// The host then reports attacks from the logs of these presets. A host's own evidence only
+    /// triggers bans on that host; a tenant-wide ban requires a second host. Don't use this option
+    /// for an agent on a shared firewall.
     #[arg(long, value_name = "GROUP", value_delimiter = ',', value_parser = parse_group)]
     detect: Vec<String>,
     /// Let the ticket's agents read each other's paths, public keys and attributes.
     #[arg(long, hide_short_help = true)]
     peers: bool,
-    /// The addresses at which the hosts reach a node, if endpoints.json has others (repeatable).
-    /// Without endpoints.json, the option names the nodes.
+    /// Override the addresses that hosts use to reach a node (repeatable).
+    ///
+    /// Without endpoints.json, this option defines the list of nodes.
     #[arg(long, value_name = "NAME=GRPC,HTTP", value_parser = parse_node, hide_short_help = true)]
     node_address: Vec<TicketNode>,
-    /// New file for the ticket (mode 0600).
+    /// Write the ticket to this new file (mode 0600).
     ///
-    /// By default, the command shows the ticket once.
+    /// By default, the ticket is printed once.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     #[command(flatten)]

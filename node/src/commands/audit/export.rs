@@ -21,20 +21,20 @@ const HEADER: &str =
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Format {
-    /// One JSON object on each line.
+    /// One JSON object per line.
     Json,
     /// RFC 4180, with a header.
     Csv,
-    /// One event of OCSF 1.8 on each line.
+    /// One OCSF 1.8 event per line.
     Ocsf,
 }
 
 #[derive(Args)]
 pub(super) struct Export {
-    /// Format.
+    /// Export format.
     #[arg(long, value_enum, default_value_t = Format::Json)]
     format: Format,
-    /// The new file (mode 0600), or - for stdout.
+    /// File to create (mode 0600), or `-` for stdout.
     #[arg(long, value_name = "FILE", default_value = "-")]
     out: PathBuf,
     #[command(flatten)]

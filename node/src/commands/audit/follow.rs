@@ -18,31 +18,29 @@ const AGE_MS_MAX: u64 = 3_600_000;
 
 #[derive(Args)]
 pub(super) struct Follow {
-    /// The auditor's directory. The first run creates it.
+    /// The auditor's directory, created on the first run.
     dir: PathBuf,
-    /// From now on, also keep the records.
+    /// Also store records from now on.
     ///
-    /// A height waits until all its records are there.
+    /// A height is only stored once all its records have arrived.
     #[arg(long)]
     records: bool,
-    /// Accept only the records that this client may read.
+    /// Accept a partial history with only the records this client can read.
     #[arg(long)]
     part: bool,
-    /// End the origin of a new log key with /NUMBER, so that witnesses can begin anew after a lost
-    /// key or a gap.
+    /// Append /NUMBER to a new log key's origin, so that witnesses can start over after a lost key
+    /// or a gap.
     #[arg(long, value_name = "NUMBER", hide_short_help = true)]
     origin_suffix: Option<u16>,
-    /// Collect cosignatures from the witnesses in this file.
-    ///
-    /// The file is a C2SP tlog-policy.
+    /// Collect cosignatures from the witnesses in this C2SP tlog-policy file.
     #[arg(long, value_name = "POLICY")]
     witnesses: Option<PathBuf>,
-    /// Begin at the newest height, if the first ones are pruned.
+    /// Start at the latest height if the earliest ones have been pruned.
     ///
-    /// The directory must be empty, and proves nothing older.
+    /// The directory must be empty, and won't prove anything before that height.
     #[arg(long)]
     late: bool,
-    /// Trust the epoch changes in this file of `proof verify --memory`.
+    /// Trust the epoch changes in this file, written by `proof verify --memory`.
     #[arg(long, value_name = "FILE", hide_short_help = true)]
     memory: Option<PathBuf>,
     #[command(flatten)]

@@ -34,33 +34,34 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Keep the chain's history in a directory, and notice if it is ever rewritten.
+    /// Mirror the chain's history to a directory and detect any rewrite.
     ///
-    /// The command checks that each decision continues the last, and compares all nodes with the
-    /// directory. On a fork it keeps the evidence, and exits with code 6. It may be interrupted at
-    /// any time.
+    /// Checks that each decision extends the previous one, and compares every node against the
+    /// directory. If it finds a fork, it saves the evidence and exits with code 6. The command is
+    /// safe to interrupt at any time.
     Follow(follow::Follow),
-    /// Show the newest logins, decisions and changes.
+    /// Show recent logins, decisions and changes.
     ///
-    /// The allowed calls of bridges would bury all other lines, so the list has only the newest one
-    /// for each bridge and address, unless you pass --principal. With `--output json` or `csv`, each
-    /// line also has its kind, address, tenant and reason.
+    /// To keep bridge traffic from drowning out other entries, only the latest allowed call per
+    /// bridge and address is shown unless you pass --principal. With `--output json` or `csv`, each
+    /// entry also includes its kind, address, tenant and reason.
     #[command(alias = "query")]
     List(List),
-    /// Write the logs as JSON, CSV or OCSF.
+    /// Export the audit logs as JSON, CSV or OCSF.
     Export(export::Export),
-    /// Check that no line of a node's log was changed, removed or cut off.
+    /// Check node audit logs for modified, removed or truncated entries.
     ///
-    /// The command compares each log with all reports of its validator in the chain. The command
-    /// names the first wrong line or report, and counts the lines that no report protects yet.
+    /// Compares each log against all the reports that its validator has recorded on the chain. The
+    /// output identifies the first invalid line or report, and counts the lines not yet covered by
+    /// a report.
     Verify(verify::Verify),
-    /// Count the entries by log, principal and result.
+    /// Count entries by log, principal and result.
     Stats(Selection),
 }
 
 #[derive(Args)]
 struct List {
-    /// Number of lines, with the newest last.
+    /// Number of entries to show, newest last.
     #[arg(long, default_value_t = 20)]
     limit: usize,
     #[command(flatten)]

@@ -39,23 +39,23 @@ const SPARE_PAGES: usize = 16;
 /// Options that select logs and their lines.
 #[derive(Args)]
 pub(super) struct Selection {
-    /// Only this principal, such as key:grafana.
+    /// Filter by principal, such as key:grafana.
     ///
-    /// The changes of its rights are included.
+    /// Includes changes to the principal's permissions.
     #[arg(long, value_parser = parse_principal, value_name = "NAME")]
     principal: Option<String>,
     /// Short for --principal key:NAME.
     #[arg(long, value_name = "NAME", value_parser = parse_key_name, conflicts_with = "principal")]
     agent: Option<String>,
-    /// Only from this age or time on: 2h, 2026-11-21T12:00:00Z.
+    /// Start at this age or time, such as 2h or 2026-11-21T12:00:00Z.
     #[arg(long, value_name = "TIME", value_parser = parse_time, alias = "from")]
     since: Option<u64>,
-    /// Only the lines before this time.
+    /// Only include entries before this time.
     #[arg(long, value_name = "TIME", value_parser = parse_time, alias = "to")]
     until: Option<u64>,
-    /// Read only the files in this home, such as net/node-1.
+    /// Read the logs from this node home only, such as net/node-1.
     ///
-    /// The node need not run.
+    /// The node doesn't have to be running.
     #[arg(long)]
     home: Option<PathBuf>,
     #[command(flatten)]

@@ -22,17 +22,17 @@ use crate::terminal::Answer;
 pub(super) struct Verify {
     /// Ignore reports and deleted files from before this time.
     ///
-    /// Use it after a rotation or an explained loss of a log. Write 2026-11-21T12:00:00Z, or an age
-    /// such as 2h.
+    /// Use this after a rotation or a log loss that you can account for. Accepts a timestamp such
+    /// as 2026-11-21T12:00:00Z or an age such as 2h.
     #[arg(long, value_name = "TIME", value_parser = parse_time, alias = "from")]
     since: Option<u64>,
-    /// Check only the files in this home, such as net/node-1.
+    /// Check the logs in this node home only, such as net/node-1.
     ///
-    /// The node need not run. Without --validator, the command asks no node, and cannot detect a
-    /// cut or rewritten log.
+    /// The node doesn't have to be running. Without --validator, no node is contacted, so a
+    /// truncated or rewritten log can't be detected.
     #[arg(long)]
     home: Option<PathBuf>,
-    /// The validator whose reports must match the files of --home.
+    /// Validator whose reports the logs in --home must match.
     #[arg(long, value_name = "NAME", requires = "home")]
     validator: Option<String>,
     #[command(flatten)]

@@ -29,24 +29,24 @@ use crate::terminal::Answer;
 
 #[derive(Args)]
 pub(super) struct CredentialArgs {
-    /// The client's name; its principal is key:NAME or cert:NAME.
+    /// Client name, which becomes the principal key:NAME or cert:NAME.
     name: String,
-    /// Issue a certificate with this CA key, not an API key.
+    /// Issue a certificate with this CA key instead of an API key.
     ///
-    /// A cluster with TLS has it as administrators/ca.key. The CA certificate must be in the same
-    /// directory.
+    /// In a cluster with TLS, the key is administrators/ca.key. The CA certificate must be in the
+    /// same directory.
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// Issue a certificate, by default with administrators/ca.key in the cluster's directory.
+    /// Issue a certificate, by default using administrators/ca.key in the cluster directory.
     #[arg(long, hide_short_help = true)]
     cert: bool,
-    /// Issue an API key, which is the default.
+    /// Issue an API key (the default).
     #[arg(long, conflicts_with_all = ["ca", "cert"], hide_short_help = true)]
     token: bool,
-    /// New directory for the client's CYBERMESH_HOME; default NAME.
+    /// Directory to create as the client's CYBERMESH_HOME.
     ///
-    /// The directory gets addresses, genesis, CA and credential. If NAME exists, `auth renew` takes
-    /// NAME-2, and so on. With `-`, the command only shows the API key, once.
+    /// Defaults to NAME, and holds the node addresses, genesis, CA and credential. If NAME exists,
+    /// `auth renew` uses NAME-2, and so on. Pass `-` to print the API key once instead.
     #[arg(long, value_name = "DIRECTORY")]
     out: Option<PathBuf>,
 }

@@ -41,23 +41,25 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Add a detector or another client: make its directory, credential and first grant.
+    /// Register a detector or other client, creating its directory, credential and first grant.
     ///
-    /// A detector needs `--role producer --signs`, and --group with the presets that it reads. Copy
-    /// the directory to its machine, set CYBERMESH_HOME to it, and run `cybermesh gateway` there.
+    /// For a detector, pass `--role producer --signs` and list the presets it reads in --group.
+    /// Then copy the directory to the detector's machine, point CYBERMESH_HOME at it and run
+    /// `cybermesh gateway` there.
     Register(Register),
-    /// List the principals with their grants.
+    /// List principals and their grants.
     List(NodeArgs),
-    /// Replace a principal's API keys with a new key, or issue a new certificate.
+    /// Rotate a principal's API keys or issue a new certificate.
     ///
-    /// A new certificate needs no signature of an administrator. Earlier certificates stay valid
-    /// until they expire, so run `auth revoke` first if a key was stolen. A new API key ends a
-    /// suspension, and needs a quorum.
+    /// Issuing a certificate doesn't require an administrator's signature. Old certificates stay
+    /// valid until they expire, so run `auth revoke` first if a key was stolen. Issuing an API key
+    /// requires a quorum and ends any suspension.
     Renew(Renew),
-    /// Refuse all current credentials of a principal. One administrator usually suffices.
+    /// Revoke all of a principal's current credentials.
     ///
-    /// The grants stay, and apply to later credentials, such as the token of a user's next login.
-    /// API keys stay revoked until `auth renew` replaces them or `auth resume` restores them.
+    /// One administrator's signature is usually enough. Grants are kept and apply to future
+    /// credentials, such as the token from a user's next login. API keys stay revoked until
+    /// `auth renew` replaces them or `auth resume` restores them.
     Revoke {
         /// The principal, such as cert:alice; NAME means key:NAME.
         #[arg(value_parser = parse_key_name)]
@@ -65,20 +67,20 @@ enum Command {
         #[command(flatten)]
         signing: Signing,
     },
-    /// Refuse all present and future credentials of principals.
+    /// Suspend principals, refusing their current and future credentials.
     ///
-    /// The grants of their groups no longer apply to them. A suspended group gives its members no
-    /// grants.
+    /// Suspended principals no longer inherit grants from their groups, and a suspended group
+    /// confers no grants on its members.
     Suspend(Suspension),
-    /// End the suspension of principals, and restore their revoked API keys.
+    /// Reinstate suspended principals and restore their revoked API keys.
     ///
-    /// Replace a stolen API key with `auth renew` instead. Revoked certificates and tokens stay
-    /// revoked.
+    /// If an API key was stolen, replace it with `auth renew` instead. Revoked certificates and
+    /// tokens stay revoked.
     Resume(Suspension),
-    /// Ask a node for the principal and the grants of this client's credential.
+    /// Verify this client's credential with a node, and show its principal and grants.
     Verify {
-        /// Verify this API key or JWT instead. Prefer --token-file, because other users can read a
-        /// command line.
+        /// Verify this API key or JWT instead. Prefer --token-file, because other users can see
+        /// command-line arguments.
         #[arg(hide_short_help = true)]
         token: Option<String>,
         #[command(flatten)]
@@ -90,22 +92,22 @@ enum Command {
 struct Register {
     #[command(flatten)]
     credential: CredentialArgs,
-    /// Role of the first grant, such as producer or viewer.
+    /// Initial role, such as producer or viewer.
     ///
-    /// `authz role list` shows all roles. Without a role, the client may do nothing until
-    /// `authz grant`.
+    /// Use `authz role list` to see all roles. Without a role, the client has no permissions until
+    /// you run `authz grant`.
     #[arg(long, value_parser = parse_name)]
     role: Option<String>,
     #[command(flatten)]
     grant: GrantArgs,
-    /// Also make and register a detector's key for its findings.
+    /// Also create and register a signing key for a detector's findings.
     ///
-    /// That is a second change, which only `key revoke` ends.
+    /// This is a separate change, which only `key revoke` undoes.
     #[arg(long, requires = "role", conflicts_with_all = NOT_WITH_SIGNS)]
     signs: bool,
-    /// Put that key into these groups, such as sshd,suricata.
+    /// Add the signing key to these groups, such as sshd,suricata.
     ///
-    /// A built-in policy acts only for the keys in the group of its preset.
+    /// A built-in policy only applies to keys in its preset's group.
     #[arg(long, value_delimiter = ',', requires = "signs", value_parser = parse_name)]
     #[arg(conflicts_with_all = NOT_WITH_SIGNS)]
     group: Vec<String>,
@@ -117,10 +119,10 @@ struct Register {
 struct Renew {
     #[command(flatten)]
     credential: CredentialArgs,
-    /// Keep the current API keys, so the client needs no pause.
+    /// Keep the current API keys valid, to rotate without downtime.
     #[arg(long, conflicts_with_all = ["ca", "cert"])]
     overlap: bool,
-    /// End an overlap: keep only the API key in this file.
+    /// End an overlap, keeping only the API key in this file.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["ca", "cert", "out", "overlap"])]
     keep_only: Option<PathBuf>,
     #[command(flatten)]

@@ -23,30 +23,30 @@ pub(super) struct Check {
     /// One of chain, events, rules, submit, node, audit, records.
     #[arg(value_parser = parse_permission)]
     permission: Option<Permission>,
-    /// The permission, as an option.
+    /// The permission, as an alternative to the positional argument.
     #[arg(long = "permission", value_name = "PERMISSION", value_parser = parse_permission)]
     #[arg(conflicts_with = "permission", hide_short_help = true)]
     permission_option: Option<Permission>,
-    /// A group of the user, such as group:corp/soc (repeatable).
+    /// Group the user belongs to, such as group:corp/soc (repeatable).
     #[arg(long, value_parser = parse_principal)]
     group: Vec<String>,
-    /// Tenant of the object, or `*` if it mixes tenants.
+    /// The object's tenant, or `*` if it spans tenants.
     ///
-    /// Without this option, any tenant suffices, except for `audit`.
+    /// If omitted, any tenant matches, except for the `audit` permission.
     #[arg(long, value_parser = parse_tenant)]
     tenant: Option<String>,
-    /// Clearance of the event. The default is 0.
+    /// The event's clearance. Defaults to 0.
     #[arg(long, requires = "tenant")]
     clearance: Option<u32>,
-    /// Layer of the event. The default is 0.
+    /// The event's layer. Defaults to 0.
     #[arg(long, requires = "tenant")]
     layer: Option<u32>,
-    /// Device of the event. By default, the event names no device.
+    /// The event's device. Defaults to none.
     #[arg(long, requires = "tenant")]
     device: Option<String>,
-    /// Type of the event, such as Login.Fail.v1.
+    /// The event's type, such as Login.Fail.v1.
     ///
-    /// The default is a type that no grant names.
+    /// Defaults to a type that isn't listed in any grant.
     #[arg(long = "type", value_name = "TYPE", requires = "tenant")]
     event_type: Option<String>,
     #[command(flatten)]

@@ -32,28 +32,28 @@ enum Command {
     /// Create and list roles.
     #[command(subcommand)]
     Role(RoleCommand),
-    /// Give a principal a role within limits.
+    /// Grant a role to a principal, with optional restrictions.
     ///
-    /// The grant replaces the principal's grant with the same role, tenant and device. Users and
-    /// groups need no `auth register`.
+    /// Replaces any grant the principal already has for the same role, tenant and device. Users and
+    /// groups don't need `auth register` first.
     Grant(AddGrant),
     /// Revoke a principal's role.
     Revoke(RemoveGrant),
-    /// Set roles and grants from a YAML file, in one transaction.
+    /// Apply roles and grants from a YAML file in one transaction.
     ///
-    /// Each role and principal of the file gets exactly the file's permissions or grants. Other
-    /// roles and principals, API keys and suspensions stay as they are. Without --key, the command
-    /// shows the changes and writes a motion.
+    /// Each role and principal in the file ends up with exactly the permissions or grants listed
+    /// there. Other roles and principals, API keys and suspensions are left unchanged. Without
+    /// --key, the command shows the changes and writes a motion for administrators to sign.
     Apply {
-        /// YAML file with `roles` and `grants`; `-` is standard input.
+        /// YAML file with `roles` and `grants`, or `-` for stdin.
         file: PathBuf,
         #[command(flatten)]
         signing: Signing,
     },
-    /// Name the grant that allows a request, or the missing grant.
+    /// Show which grant allows a request, or which one is missing.
     ///
-    /// The command assumes a valid credential that is newer than any revocation. The exit code is 4
-    /// if nodes deny the request.
+    /// Assumes a valid credential issued after any revocation. Exits with code 4 if nodes would
+    /// deny the request.
     Check(check::Check),
 }
 
@@ -61,7 +61,7 @@ enum Command {
 enum RoleCommand {
     /// Create a role from permissions and other roles.
     Create(Box<CreateRole>),
-    /// List the roles with their permissions.
+    /// List roles and their permissions.
     List(Box<NodeArgs>),
 }
 
@@ -72,13 +72,13 @@ struct CreateRole {
     name: String,
     /// Any of chain,events,rules,submit,node,audit,records.
     ///
-    /// Nearly every command needs `chain`.
+    /// Nearly every command requires `chain`.
     #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = parse_permission)]
     permissions: Vec<Permission>,
-    /// Roles whose present and future permissions it also has.
+    /// Roles to inherit current and future permissions from.
     #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = parse_name)]
     inherits: Vec<String>,
-    /// Change the role if it exists, for all its principals.
+    /// Replace the role if it exists, affecting everyone who holds it.
     #[arg(long)]
     replace: bool,
     #[command(flatten)]
@@ -91,10 +91,10 @@ struct Holder {
     /// The principal, such as group:corp/soc; NAME means key:NAME.
     #[arg(value_parser = parse_key_name)]
     principal: String,
-    /// The role, as `authz role list` shows it.
+    /// The role, as shown by `authz role list`.
     #[arg(value_parser = parse_name, required_unless_present = "role_option")]
     role: Option<String>,
-    /// The role, as an option.
+    /// The role, as an alternative to the positional argument.
     #[arg(long = "role", value_name = "ROLE", value_parser = parse_name)]
     #[arg(conflicts_with = "role", hide_short_help = true)]
     role_option: Option<String>,
@@ -114,10 +114,10 @@ struct AddGrant {
 struct RemoveGrant {
     #[command(flatten)]
     holder: Holder,
-    /// End only the grants that name this tenant, or `*`.
+    /// Only revoke grants for this tenant, or `*`.
     #[arg(long, value_parser = parse_tenant)]
     tenant: Option<String>,
-    /// End only the grants that name this device.
+    /// Only revoke grants for this device.
     #[arg(long)]
     device: Option<String>,
     #[command(flatten)]

@@ -23,24 +23,25 @@ const FILL_NOTED_MS: u64 = 250;
 /// Measure the throughput and latency of the cluster.
 #[derive(Args)]
 pub(crate) struct Arguments {
-    /// Key files of registered producers, or their directories.
+    /// Key files of registered producers, or directories containing them.
     ///
-    /// The default is the cluster's directory `producers`. To include the cost of bans, use keys in
-    /// the group `anomalies`, as `detector` of `cybermesh dev` is.
+    /// Defaults to the cluster's `producers` directory. To include the cost of bans, use keys in
+    /// the `anomalies` group, such as the `detector` key from `cybermesh dev`.
     #[arg(long, num_args = 1..)]
     keys: Vec<PathBuf>,
-    /// Maximum number of producers that send.
+    /// Maximum number of producers to use.
     #[arg(long, default_value_t = 100, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     producers: usize,
     #[command(flatten)]
     load: Load,
-    /// Search for the highest rate at which the cluster applies all events, and certifies 99 %
-    /// within a second.
+    /// Find the highest rate at which the cluster applies all events and certifies 99% within a
+    /// second.
     #[arg(long, conflicts_with = "backlog")]
     highest: bool,
-    /// Send plain JSON to this topic of a gateway, instead of signed bundles.
+    /// Send plain JSON to this gateway topic instead of signed bundles.
     ///
-    /// The gateway must be running, and map the fields as that of compose does, which reads `ai.anomalies.json`.
+    /// The gateway must be running and use the same field mapping as the Compose gateway, which
+    /// reads `ai.anomalies.json`.
     #[arg(long, value_name = "TOPIC", conflicts_with_all = ["keys", "bundle"])]
     json_topic: Option<String>,
     #[command(flatten)]

@@ -15,12 +15,11 @@ use crate::terminal::{Answer, Format};
 
 /// Connect the cluster with Kafka.
 #[derive(Args)]
-#[command(mut_arg("node", |node| node.help("Read from this node of endpoints.json first. The default is a random node")))]
+#[command(mut_arg("node", |node| node.help("Node in endpoints.json to read from first. Defaults to a random node")))]
 pub(crate) struct Arguments {
-    /// Name of both consumer groups.
+    /// Name prefix for both consumer groups.
     ///
-    /// The names of the groups begin with it. Bridges with one name share the work, and trust each
-    /// other.
+    /// Bridges with the same prefix share the load and trust each other.
     #[arg(
         long,
         env = "CYBERMESH_BRIDGE_GROUP",
@@ -28,13 +27,13 @@ pub(crate) struct Arguments {
         default_value = "cybermesh"
     )]
     group: String,
-    /// Serve /metrics at this address, without access control.
+    /// Serve /metrics on this address, without authentication.
     #[arg(long, value_name = "IP:PORT")]
     metrics: Option<SocketAddr>,
-    /// Skip one range of heights that no node keeps. Kafka never gets their records.
+    /// Skip one range of heights that no node retains. Their records never reach Kafka.
     #[arg(long, value_name = "SINK", num_args = 0..=1, default_missing_value = "control", value_parser = ["control"], hide_short_help = true)]
     accept_gap: Option<String>,
-    /// Accept the broker of `cybermesh dev`, which loses records.
+    /// Allow the `cybermesh dev` broker, which loses records.
     #[arg(long, hide = true)]
     embedded: bool,
     /// Stop at the end of standard input.

@@ -25,13 +25,13 @@ pub(super) const NETWORK: &str = "cybermesh";
 pub(super) struct Create {
     /// Name of the validator.
     name: String,
-    /// Name or IP address at which others reach this machine.
+    /// Hostname or IP address at which this machine is reachable.
     #[arg(long)]
     host: String,
-    /// Second name or address, for clients that cannot reach --host.
+    /// Alternative hostname or address for clients that can't reach --host.
     ///
-    /// An example is a load balancer in front of a private network. The certificate names both
-    /// hosts, and endpoints.json and tickets name this one.
+    /// Use this for a load balancer in front of a private network, for example. The certificate
+    /// covers both hosts, while endpoints.json and tickets use this one.
     #[arg(long, value_name = "HOST")]
     client_host: Option<String>,
     /// Port for peers.
@@ -42,7 +42,7 @@ pub(super) struct Create {
     /// Name of the chain's network.
     #[arg(long, default_value = NETWORK)]
     network: String,
-    /// The home of the node.
+    /// The node's home directory.
     #[arg(long, env = "CYBERMESH_NODE_HOME")]
     home: PathBuf,
     #[command(flatten)]
@@ -51,38 +51,38 @@ pub(super) struct Create {
 
 #[derive(Args)]
 pub(super) struct Install {
-    /// The directory `public` that `cluster init` wrote.
+    /// The `public` directory written by `cluster init`.
     public: PathBuf,
-    /// The genesis hash that you trust.
+    /// The trusted genesis hash.
     #[arg(long, env = "CYBERMESH_GENESIS")]
     genesis: String,
-    /// The home of the node.
+    /// The node's home directory.
     #[arg(long, env = "CYBERMESH_NODE_HOME")]
     home: PathBuf,
-    /// Write a setting into the new config.toml (repeatable).
+    /// Write a setting to the new config.toml (repeatable).
     ///
-    /// An example is `--set storage.max_gib=300`.
+    /// For example, `--set storage.max_gib=300`.
     #[arg(long = "set", value_name = "KEY=VALUE")]
     settings: Vec<String>,
-    /// Join a running chain with the certified card of this name.
+    /// Join a running chain using the certified card with this name.
     ///
-    /// Then `cybermesh gov validators --add NAME=HOME/keys/validator.key.pub` makes the node a
-    /// validator.
+    /// To make the node a validator, then run `cybermesh gov validators --add
+    /// NAME=HOME/keys/validator.key.pub`.
     #[arg(long, value_name = "NAME")]
     join: Option<String>,
     /// Copy validator.key and tls.key from this directory.
     ///
-    /// The directory may be a mounted secret. It counts only if the home has no keys.
+    /// The directory can be a mounted secret. It is ignored if the home already has keys.
     #[arg(long, value_name = "DIRECTORY")]
     keys: Option<PathBuf>,
-    /// State that keys from elsewhere have never signed.
+    /// Confirm that the imported keys have never signed anything.
     ///
-    /// A new chain needs this option with --keys. Never use it later.
+    /// Required with --keys on a new chain. Never use it after that.
     #[arg(long)]
     first_start: bool,
-    /// The SHA-256 of ca.crt, after the CA was replaced.
+    /// SHA-256 hash of ca.crt, if the CA has been replaced.
     ///
-    /// Get it from the administrators, as you got the genesis hash.
+    /// Get it from the administrators the same way you got the genesis hash.
     #[arg(long, value_name = "HASH", value_parser = parse_hash)]
     ca_hash: Option<Digest>,
     #[command(flatten)]
@@ -91,34 +91,34 @@ pub(super) struct Install {
 
 #[derive(Args)]
 pub(super) struct Certify {
-    /// The card of a new or present node, from `cluster card`.
+    /// Card of a new or existing node, from `cluster card`.
     #[arg(required_unless_present_any = ["name", "new_ca"], requires = "dir", conflicts_with_all = ["name", "host", "ca"])]
     card: Option<PathBuf>,
-    /// The directory of `cluster init`; with --name, a new directory.
+    /// The `cluster init` directory or, with --name, a directory to create.
     ///
-    /// The new directory gets the certificate, its key and the CA certificate. Its default is NAME,
-    /// or NAME-tls for a node.
+    /// The new directory holds the certificate, its key and the CA certificate. It defaults to
+    /// NAME, or NAME-tls for a node.
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Without a card: make a certificate for this client or node.
+    /// Without a card: issue a certificate for this client or node.
     #[arg(long)]
     name: Option<String>,
-    /// With --name: a host of the node (repeatable).
+    /// With --name: the node's hostname or address (repeatable).
     ///
-    /// Clients reach the node at this name or address. Omit the option for a client.
+    /// This is where clients reach the node. Omit it for a client certificate.
     #[arg(long)]
     host: Vec<String>,
     /// With --name: the CA key.
     ///
-    /// `cluster init` has created it. The CA certificate must be in the same directory.
+    /// The key is created by `cluster init`. The CA certificate must be in the same directory.
     #[arg(long, value_name = "FILE", default_value = AUTHORITY)]
     ca: PathBuf,
-    /// Only create a new CA, with its key in this file.
+    /// Only create a new CA, writing its key to this file.
     ///
-    /// Its certificate is written beside the key. The key is encrypted with the passphrase.
+    /// The key is encrypted with the passphrase, and the certificate is written next to it.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["card", "dir", "name", "host", "ca"])]
     new_ca: Option<PathBuf>,
-    /// With --new-ca: store its key unencrypted.
+    /// With --new-ca: store the CA key unencrypted.
     #[arg(long, requires = "new_ca", conflicts_with_all = ["card", "name"])]
     open_keys: bool,
     #[command(flatten)]
@@ -129,7 +129,7 @@ pub(super) struct Certify {
 pub(super) struct Protection {
     /// Store the new keys unencrypted.
     ///
-    /// Only file permissions then protect them.
+    /// They are then protected only by file permissions.
     #[arg(long)]
     open_keys: bool,
     #[command(flatten)]

@@ -30,9 +30,9 @@ use crate::terminal::Answer;
 
 #[derive(Args)]
 pub(super) struct Init {
-    /// The card of each validator, from `cluster card`.
+    /// Each validator's card, from `cluster card`.
     ///
-    /// Without cards, the command makes all keys and homes on this machine.
+    /// Without cards, all keys and node homes are created on this machine.
     #[arg(requires = "administrator", conflicts_with_all = ["host", "port", "join", "name", "peer", "add_to"])]
     cards: Vec<PathBuf>,
     /// Output directory, which must be empty or not exist.
@@ -40,10 +40,10 @@ pub(super) struct Init {
     dir: Option<PathBuf>,
     /// Without cards: host of each validator (repeatable).
     ///
-    /// Name the hosts in order. By default, all validators run on this machine.
+    /// List the hosts in order. By default, all validators run on this machine.
     #[arg(long)]
     host: Vec<String>,
-    /// First port. Each further node on the same machine starts 10 ports higher.
+    /// First port. Each additional node on the same machine starts 10 ports higher.
     #[arg(long, default_value_t = 7400, hide_short_help = true)]
     port: u16,
     #[command(flatten)]
@@ -52,10 +52,10 @@ pub(super) struct Init {
     joining: JoinArgs,
     #[command(flatten)]
     protection: Protection,
-    /// Create the cluster of compose.yaml in its volumes, unless it exists.
+    /// Create the compose.yaml cluster in its volumes, if it doesn't exist yet.
     ///
-    /// The service `init` of `docker compose up` does this. The volume `cli` is mounted on the
-    /// directory, by default `.`.
+    /// The `init` service runs this during `docker compose up`. DIRECTORY is where the `cli` volume
+    /// is mounted, and defaults to `.`.
     #[arg(long, value_name = "DIRECTORY", num_args = 0..=1, default_missing_value = ".", hide_short_help = true)]
     #[arg(conflicts_with_all = ["cards", "dir", "host", "port", "ChainArgs", "join", "name", "peer", "add_to"])]
     #[arg(conflicts_with = "PassphraseFile")]
@@ -79,8 +79,8 @@ struct ChainArgs {
         hide_short_help = true
     )]
     administrators: u8,
-    /// Without cards: file with a separate passphrase for the keys in administrators/. By default,
-    /// the command prompts.
+    /// Without cards: file with a separate passphrase for the keys in administrators/. Prompts if
+    /// omitted.
     #[arg(
         long,
         value_name = "FILE",
@@ -88,48 +88,47 @@ struct ChainArgs {
         hide_short_help = true
     )]
     admin_passphrase_file: Option<PathBuf>,
-    /// Number of administrators that must sign a motion.
+    /// Number of administrator signatures a motion requires.
     #[arg(long, default_value_t = 2, hide_short_help = true)]
     threshold: u8,
-    /// Name of the network, which events carry.
+    /// Network name, included in every event.
     #[arg(long, default_value = NETWORK)]
     network: String,
-    /// Tenant of the first producers.
+    /// Tenant of the initial producers.
     #[arg(long, default_value = "default", value_parser = crate::shared::rule_rows::parse_one_tenant)]
     tenant: String,
     /// Register a producer; with cards, add =FILE.pub (repeatable).
     ///
-    /// A built-in policy acts only for the keys in its group, so name a detector with its presets:
-    /// sensor:sshd,suricata creates the keys, and sensor:sshd,suricata=sensor.key.pub names them
-    /// for a chain of cards.
+    /// A built-in policy only applies to keys in its group, so list a detector's presets after its
+    /// name. For example, sensor:sshd,suricata creates new keys, while
+    /// sensor:sshd,suricata=sensor.key.pub registers existing ones when you use cards.
     #[arg(long, value_name = "NAME[:GROUPS]")]
     producer: Vec<String>,
-    /// Create operator.key; with cards, name its .pub file.
+    /// Create operator.key; with cards, pass its .pub file.
     ///
-    /// The key signs rules for any tenant, and verdicts on findings of --tenant.
+    /// The key can sign rules for any tenant, and verdicts on findings in --tenant.
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "")]
     operator: Option<String>,
-    /// Without cards: begin with this policy (repeatable).
+    /// Without cards: install this policy (repeatable).
     ///
-    /// Name a preset such as suricata, `all` presets, or a policy file.
+    /// Accepts a preset such as suricata, `all` for every preset, or a policy file.
     #[arg(long, value_name = "NAME|FILE", conflicts_with = "cards")]
     policy: Vec<String>,
     /// Address of a Kafka broker (repeatable).
     ///
-    /// Without cards, the command also makes a bridge's directory for each node.
+    /// Without cards, this also creates a bridge directory for each node.
     #[arg(long, value_name = "HOST:PORT")]
     broker: Vec<String>,
-    /// With cards: make this subdirectory the directory of a client with the role `bridge`
-    /// (repeatable).
+    /// With cards: set up this subdirectory for a client with the `bridge` role (repeatable).
     #[arg(long, value_name = "NAME", hide_short_help = true)]
     bridge: Vec<String>,
     /// Signature scheme of the validators.
     #[arg(long, value_enum, default_value_t = SchemeArg::Hybrid, hide_short_help = true)]
     scheme: SchemeArg,
-    /// Subject that no rule may deny, such as ip=192.0.2.1 (repeatable).
+    /// Subject that can never be blocked, such as ip=192.0.2.1 (repeatable).
     #[arg(long, value_name = "KIND=VALUE", hide_short_help = true)]
     protect: Vec<String>,
-    /// Number of partitions of each outbound topic. The number cannot be changed later.
+    /// Number of partitions per outbound topic. This can't be changed later.
     #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..=4096), hide_short_help = true)]
     partitions: u32,
 }

@@ -19,10 +19,10 @@ use crate::terminal::Answer;
 #[derive(clap::Args)]
 #[command(group(clap::ArgGroup::new("peers").args(["peer", "add_to"]).multiple(true)))]
 pub(super) struct JoinArgs {
-    /// Make the home of a later node for this genesis file.
+    /// Create a home for a new node that joins this genesis file's chain.
     ///
-    /// The option needs --genesis, and --add-to or --peer. A chain of cards uses `cluster card`,
-    /// `certify` and `install` instead.
+    /// Requires --genesis and either --add-to or --peer. For a chain created from cards, use
+    /// `cluster card`, `certify` and `install` instead.
     #[arg(long, value_name = "FILE", requires_all = ["genesis", "peers"], conflicts_with = "ChainArgs")]
     pub(super) join: Option<PathBuf>,
     /// With --join: the genesis hash, from a source you trust.
@@ -37,7 +37,7 @@ pub(super) struct JoinArgs {
         hide_short_help = true
     )]
     name: String,
-    /// With --join: name and address of an existing node (repeatable). Name every node that runs on
+    /// With --join: name and address of an existing node (repeatable). List every node that runs on
     /// loopback.
     #[arg(
         long,
@@ -47,10 +47,10 @@ pub(super) struct JoinArgs {
     )]
     #[arg(hide_short_help = true)]
     peer: Vec<String>,
-    /// With --join: add the node to `endpoints.json` in this directory, and take the peers from
-    /// that file.
+    /// With --join: add the node to `endpoints.json` in this directory and read the peers from that
+    /// file.
     ///
-    /// In the directory of `dev`, the node trusts every local process, as the other nodes there do.
+    /// In a `dev` directory, the new node trusts every local process, like the other nodes there.
     #[arg(
         long,
         value_name = "DIRECTORY",

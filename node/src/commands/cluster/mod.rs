@@ -28,30 +28,32 @@ pub(crate) struct Arguments {
 
 #[derive(clap::Subcommand)]
 enum Command {
-    /// On a node's machine: create its keys, and write its public card to NAME.card.
+    /// Create a node's keys on its machine and write its public card to NAME.card.
     ///
-    /// `cluster init` takes the cards of a new chain, and `cluster certify` the card of a later
-    /// validator. A home that has keys keeps them, and gets a new card, such as for another host.
+    /// A card holds the node's signed public keys and address. Pass it to `cluster init` for a new
+    /// chain, or to `cluster certify` to add a validator later. If the home already has keys, they
+    /// are kept and only the card is regenerated, for example with a different host.
     Card(card::Create),
-    /// Create a chain from the validators' cards, or with new keys on this machine.
+    /// Create a chain from validator cards, or with new keys on this machine.
     ///
-    /// With cards, the command makes the genesis, the CA and the certificates, and the passphrase
-    /// encrypts the key of the CA.
+    /// With cards, the command creates the genesis, CA and certificates, and encrypts the CA key
+    /// with the passphrase.
     Init(Box<init::Init>),
-    /// With the CA: certify the card of a later node, or issue a certificate.
+    /// Use the CA to certify a joining node's card or issue a certificate.
     ///
-    /// A card that is certified again gets a new certificate. To reuse the name or the host of a
-    /// validator that leaves, first delete its card in the directory `public`. The machine then
-    /// needs that directory, for `cluster install --join NAME`.
+    /// Certifying a card again issues a new certificate. To reuse a departing validator's name or
+    /// host, first delete its card from the `public` directory. Afterward, copy that directory to
+    /// the node's machine for `cluster install --join NAME`.
     Certify(card::Certify),
-    /// On a node's machine: check the genesis, and complete the home.
+    /// Verify the genesis and finish setting up a node's home on its machine.
     ///
-    /// On a complete home, the command repeats the checks and replaces only the certificate.
+    /// If the home is already set up, the command repeats the checks and only replaces the
+    /// certificate.
     Install(card::Install),
-    /// Continue a chain from a snapshot after the loss of a quorum.
+    /// Recover a chain from a snapshot after losing quorum.
     ///
-    /// The first call writes the genesis of a new chain. A call with --install then moves each home
-    /// to that chain. docs/operating/backup.md lists all steps.
+    /// The first run writes the genesis for a new chain. Then run it with --install on each node
+    /// home to move it to that chain. See docs/operating/backup.md for the full procedure.
     Recover(recover::Recover),
 }
 

@@ -23,20 +23,20 @@ use crate::terminal::Answer;
 pub(super) struct Recover {
     /// A snapshot of the old chain.
     file: PathBuf,
-    /// The genesis hash you trust.
+    /// The trusted genesis hash.
     ///
-    /// It is that of the old chain, or with --install that of the new chain.
+    /// Pass the old chain's hash, or the new chain's with --install.
     #[arg(long, env = "CYBERMESH_GENESIS")]
     genesis: String,
-    /// The file for the new genesis.
+    /// File to write the new genesis to.
     #[arg(long, default_value = "genesis.new.cbor")]
     out: PathBuf,
     /// A validator of the new chain (repeatable).
     ///
-    /// The default is the set of the snapshot.
+    /// Defaults to the snapshot's validator set.
     #[arg(long, value_name = "NAME=FILE.pub")]
     validator: Vec<String>,
-    /// Install this new genesis, with its first state, in --home.
+    /// Install this new genesis and its initial state in --home.
     #[arg(long, value_name = "GENESIS", conflicts_with_all = ["out", "validator"])]
     install: Option<PathBuf>,
     #[command(flatten)]

@@ -13,21 +13,21 @@ use crate::terminal::{Answer, Format};
 
 #[derive(Args)]
 pub(crate) struct Arguments {
-    /// Print a fresh code for the console that already runs.
+    /// Print a new login code for the running console.
     #[arg(long, conflicts_with_all = ["listen", "published"])]
     code: bool,
-    /// Open no key, so that the pages only read.
+    /// Run in read-only mode, without loading a key.
     #[arg(long, conflicts_with = "key")]
     read_only: bool,
-    /// Loopback address for the browser.
+    /// Loopback address to listen on.
     ///
-    /// Port 0 selects a free port. Avoid a fixed port on a shared machine: another user could serve
-    /// a page there first, and leave a service worker in your browser that steals the code.
+    /// Port 0 picks a free port. Avoid a fixed port on a shared machine: another user could serve a
+    /// page there first and install a service worker in your browser that steals the login code.
     #[arg(long, default_value = "127.0.0.1:0", value_name = "IP:PORT")]
     listen: SocketAddr,
-    /// In a container: allow any --listen, and print no code.
+    /// For containers: allow any --listen address and don't print a code.
     ///
-    /// Publish the port only on the host's loopback, because it has no TLS.
+    /// The console doesn't use TLS, so only publish the port on the host's loopback interface.
     #[arg(long)]
     published: bool,
     #[command(flatten)]

@@ -19,18 +19,19 @@ use crate::terminal::{Answer, Format};
 /// Run a development cluster on this machine until Ctrl-C.
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Keep the cluster in this directory.
+    /// Persist the cluster in this directory.
     ///
-    /// The next `dev` with this directory resumes the chain, with the same keys, ports
-    /// and options. The default is a temporary directory in `~/.local/state/cybermesh`.
+    /// Running `dev` again with the same directory resumes the chain with the same keys, ports and
+    /// options. Defaults to a temporary directory in `~/.local/state/cybermesh`.
     #[arg(long)]
     dir: Option<PathBuf>,
     #[command(flatten)]
     options: ChainOptions,
     /// Run the demo, from an alert to a dropped packet.
     ///
-    /// It shows an alert, a policy, a rule, a dropped packet, a killed leader, a receipt, an
-    /// anomaly and its evidence from Kafka, a compromised host, and data to investigate.
+    /// The demo walks through an alert, a policy, a rule, a dropped packet, a killed leader, a
+    /// receipt, an anomaly and its evidence from Kafka, a compromised host, and sample data to
+    /// investigate.
     #[arg(long)]
     demo: bool,
     /// Exit after the demo.

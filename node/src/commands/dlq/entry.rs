@@ -20,18 +20,18 @@ const MOUNTED: [&str; 2] = ["gateway/producers", "forward/data"];
 /// Options that say where dead letters are.
 #[derive(Args)]
 pub(super) struct Places {
-    /// Select by topic or file (repeatable).
+    /// Filter by topic or file (repeatable).
     ///
-    /// Name an inbound topic such as `ai.anomalies.v1`, `control.dlq.v1` for events that a block
-    /// rejected, or a file such as `siem.dead`.
+    /// Accepts an inbound topic such as `ai.anomalies.v1`, `control.dlq.v1` for events rejected in
+    /// a block, or a file such as `siem.dead`.
     #[arg(long, value_name = "TOPIC")]
     topic: Vec<String>,
-    /// Also read the dead letters of this gateway configuration.
+    /// Also read dead letters for the gateway with this config file.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Read only the `.dead` files in this directory.
+    /// Read only the `.dead` files in this forwarder or gateway directory.
     ///
-    /// The directory belongs to a forwarder or a gateway. No node and no broker is needed.
+    /// Doesn't require a node or broker.
     #[arg(long, value_name = "DIR", conflicts_with = "config")]
     data: Option<PathBuf>,
     #[command(flatten)]
@@ -43,7 +43,7 @@ pub(super) struct Places {
 /// Options that select dead letters.
 #[derive(Args)]
 pub(super) struct Filter {
-    /// Select by error code (repeatable).
+    /// Filter by error code (repeatable).
     #[arg(long, value_name = "CODE")]
     code: Vec<String>,
     #[command(flatten)]

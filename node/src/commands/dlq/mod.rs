@@ -45,21 +45,20 @@ enum Command {
     Show(show::Show),
     /// Retry dead letters.
     ///
-    /// A record that never reached a block is written to its topic again. An event that a block
-    /// rejected needs a redrive: a request that contains the proof of the rejection and is signed
-    /// with a service key (--key). An event that arrived after its stream had skipped its sequence
-    /// number also needs a redrive.
+    /// A record that never reached a block is republished to its topic. An event that was rejected
+    /// in a block needs a redrive, which is a request that contains proof of the rejection and is
+    /// signed with a service key (--key). So does an event that arrived after its stream had
+    /// skipped its sequence number.
     ///
-    /// A gateway's record in Kafka is read again at its offset, and written to its topic again. The
-    /// running gateway maps the records of its files again. The records of a forwarder's sink need --data
-    /// and --sinks.
+    /// Gateway records from Kafka are reread at their offset and republished to their topic, while
+    /// those from files are remapped by the running gateway. Retrying records for a forwarder sink
+    /// requires --data and --sinks.
     ///
-    /// With --migrate-to, a redrive also replaces the schema version, the labels and the payload of
-    /// its event.
+    /// With --migrate-to, a redrive also replaces the event's schema version, labels and payload.
     Retry(retry::Retry),
-    /// Delete old dead letters of files and inbound topics.
+    /// Delete old dead letters from files and inbound topics.
     ///
-    /// Events that a block rejected stay, because they are part of the chain's history.
+    /// Events rejected in a block are kept, because they are part of the chain's history.
     Purge(Purge),
 }
 
@@ -68,7 +67,7 @@ struct List {
     /// Maximum number of dead letters to list.
     #[arg(long, default_value_t = 20)]
     limit: usize,
-    /// Select by status.
+    /// Filter by status.
     #[arg(long)]
     status: Option<Status>,
     #[command(flatten)]
@@ -77,14 +76,14 @@ struct List {
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Status {
-    /// The record, or one of its events, has had no effect.
+    /// The record, or one of its events, hasn't been applied.
     #[value(alias = "failed")]
     Open,
-    /// Open, with a retry that waits for the gateway, or that has failed and may be repeated.
+    /// Open, with a retry that is waiting for the gateway or has failed and can be repeated.
     Retrying,
-    /// Open, after the last of the record's 5 retries.
+    /// Open, with all 5 retries used up.
     Expired,
-    /// All events of the record have been applied since.
+    /// All of the record's events have since been applied.
     Applied,
 }
 
@@ -92,7 +91,7 @@ enum Status {
 struct Purge {
     /// Delete dead letters older than this, such as 12h or 7d.
     ///
-    /// A bare number counts days.
+    /// A number without a unit is interpreted as days.
     #[arg(long, value_name = "AGE", value_parser = age_ms)]
     older_than: u64,
     #[command(flatten)]

@@ -20,27 +20,27 @@ const NAMES_MAX: usize = 20;
 
 #[derive(Args)]
 pub(super) struct Retry {
-    /// Names of dead letters, as `dlq list` prints them.
+    /// Dead letters to retry, as shown by `dlq list`.
     #[arg(required_unless_present = "all")]
     dead_letters: Vec<String>,
     /// Retry all dead letters that match --topic and --code.
     ///
-    /// Each record is retried from its newest dead letter. Records of the event topics that have no
-    /// readable event are skipped.
+    /// Each record is retried from its most recent dead letter. Records on event topics that
+    /// contain no readable event are skipped.
     #[arg(long, conflicts_with = "dead_letters")]
     all: bool,
-    /// Service key file that signs redrives.
+    /// Service key file for signing redrives.
     ///
-    /// Events need a redrive if a block rejected them or their sequence number was skipped. The
-    /// default is service.key beside endpoints.json.
+    /// An event needs a redrive if it was rejected in a block or its sequence number was skipped.
+    /// Defaults to service.key next to endpoints.json.
     #[arg(long)]
     key: Option<PathBuf>,
-    /// Redrive older events in this schema version.
+    /// Migrate older events to this schema version when redriving them.
     ///
-    /// The service key signs the new labels and payload.
+    /// The new labels and payload are signed with the service key.
     #[arg(long, value_name = "VERSION")]
     migrate_to: Option<u32>,
-    /// File with the transforms, such as the gateway's file.
+    /// File containing the transforms, such as the gateway's config file.
     #[arg(
         long,
         value_name = "FILE",
@@ -48,9 +48,8 @@ pub(super) struct Retry {
         default_value = "transforms.toml"
     )]
     transforms: PathBuf,
-    /// Seconds for which --all keeps retrying, with backoff, the events that their stream's
-    /// window has refused. The command waits as long for the
-    /// gateway.
+    /// Seconds for which --all keeps retrying, with backoff, events that fall outside their
+    /// stream's window. Also the timeout for waiting on the gateway.
     #[arg(
         long,
         value_name = "SECONDS",
@@ -58,7 +57,7 @@ pub(super) struct Retry {
         hide_short_help = true
     )]
     within: u64,
-    /// The forwarder's configuration, for a sink's dead letters.
+    /// Forwarder config file, for retrying a sink's dead letters.
     #[arg(
         long,
         value_name = "FILE",
@@ -66,7 +65,7 @@ pub(super) struct Retry {
         conflicts_with = "config"
     )]
     sinks: Option<PathBuf>,
-    /// Also retry records that a gateway refused just before it stopped. Such a record may count
+    /// Also retry records that a gateway refused just before it stopped. These may be counted
     /// twice.
     #[arg(long, hide_short_help = true)]
     unconfirmed: bool,

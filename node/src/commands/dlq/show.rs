@@ -19,7 +19,7 @@ const SHOWN_CHARS_MAX: usize = 1000;
 
 #[derive(Args)]
 pub(super) struct Show {
-    /// Name of the dead letter, as `dlq list` prints it.
+    /// The dead letter, as shown by `dlq list`.
     dead_letter: String,
     /// Write the original bytes to this file.
     #[arg(long)]

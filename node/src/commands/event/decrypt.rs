@@ -16,9 +16,9 @@ use crate::terminal::Answer;
 /// The options that decrypt a payload.
 #[derive(Args)]
 pub(super) struct Decryption {
-    /// Decrypt the payload with this key file of a reader.
+    /// Decrypt the payload with this reader key file.
     ///
-    /// A person's payload also needs --persons.
+    /// A data subject's payload also requires --persons.
     #[arg(long, value_name = "FILE")]
     reader_key: Option<PathBuf>,
     #[command(flatten)]

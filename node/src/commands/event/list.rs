@@ -23,12 +23,12 @@ pub(super) struct List {
     filter: Filter,
     #[command(flatten)]
     paging: Paging,
-    /// Show a case's timeline, and the status of its resources.
+    /// Show a case's timeline and the status of its resources.
     ///
-    /// A case consists of the events with one correlation id, which the column `case` shows. The
-    /// status of an event is its label `status`, or else the action in its type, such as Settled in
-    /// Payment.Settled.v1. Only applied events set a status. The command reads the newest 1000
-    /// events, or with --limit up to 10000. Of the filters, only --tenant applies.
+    /// A case is the set of events that share a correlation ID, shown in the `case` column. An
+    /// event's status is its `status` label or, if it has none, the action in its type, such as
+    /// Settled in Payment.Settled.v1. Only applied events set a status. The command reads the
+    /// latest 1000 events, or up to 10000 with --limit, and ignores all filters except --tenant.
     #[arg(long, value_name = "CASE", value_parser = NonEmptyStringValueParser::new())]
     #[arg(conflicts_with_all = ["since", "until", "producer", "types", "severity", "outcome", "label", "resource"])]
     #[arg(conflicts_with_all = ["title", "target", "subject", "kind", "case", "from", "all", "oldest_first", "no_verify"])]
@@ -36,7 +36,7 @@ pub(super) struct List {
     /// List the oldest events first.
     #[arg(long, hide_short_help = true)]
     oldest_first: bool,
-    /// Do not verify the events that the node reports, which makes a large export much faster.
+    /// Skip verifying the events that the node returns, which makes large exports much faster.
     #[arg(long, hide_short_help = true)]
     no_verify: bool,
     #[command(flatten)]

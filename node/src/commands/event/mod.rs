@@ -32,68 +32,69 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// List what happened, from whom and when, newest first.
+    /// List events, newest first.
     ///
-    /// The command proves each listed event. It cannot verify that no event is missing. For an
-    /// export, add --all and --output csv or --output jsonl.
+    /// Each listed event is verified, but the command can't prove that the list is complete. To
+    /// export events, add --all and either --output csv or --output jsonl.
     List(Box<list::List>),
     /// List the subjects, titles, targets, types or producers with the most events.
     ///
-    /// Subjects include victims. For the worst attackers, add --kind ip, and --severity 1 to omit
-    /// requests and verdicts. `cybermesh rule history SUBJECT` then tells the story of a subject.
+    /// Subjects include victims. To rank attackers, add --kind ip, plus --severity 1 to exclude
+    /// requests and verdicts. Use `cybermesh rule history SUBJECT` to look into a subject.
     Top(Box<top::Top>),
-    /// Show an event with its outcome and its weight in a score, or check its file.
+    /// Show an event with its outcome and score contribution, or verify an event file.
     Show(show::Show),
-    /// Sign lines of JSON, and write lines for the topic ai.anomalies.v1.
+    /// Sign JSON lines for the ai.anomalies.v1 topic.
     ///
     /// Example: `echo
     /// '{"type":"Anomaly.Detected.v1","entity_kind":"ip","entity_value":"203.0.113.7","severity_id":5,"confidence":0.9}'
     /// | cybermesh event sign | kcat -b 127.0.0.1:9092 -P -k detector -t ai.anomalies.v1`
     ///
-    /// Key, network, tenant and numbers come from the directory in CYBERMESH_HOME. The weight of a
-    /// finding depends on severity_id (1 to 6) and `confidence` (0 to 1). Your own fields go in
-    /// `payload`, which takes any JSON. Policies read `labels`, such as `{"service": "ssh"}`, and
-    /// `title` is one line for people. docs/reference/events.md has all fields. The command names
-    /// each bad line, signs the others, and then exits with 2.
+    /// The key, network, tenant and sequence numbers come from the CYBERMESH_HOME directory. A
+    /// finding's weight depends on severity_id (1 to 6) and `confidence` (0 to 1). Put custom
+    /// fields in `payload`, which accepts any JSON. Policies can match on `labels`, such as
+    /// `{"service": "ssh"}`, and `title` is a one-line, human-readable summary. See
+    /// docs/reference/events.md for all fields. If any lines are invalid, the command reports them,
+    /// signs the rest and exits with code 2.
     Sign(Sign),
-    /// Send a signed bundle, and wait for the outcome of each event.
+    /// Send a signed bundle and wait for each event's outcome.
     ///
-    /// The command tries the nodes in turn until a node returns the proven outcome. An event is
-    /// applied only once.
+    /// Tries each node in turn until one returns a proven outcome. An event is never applied more
+    /// than once.
     Send(send::Send),
-    /// Confirm or refute a finding, with an operator key of the finding's tenant.
+    /// Confirm or refute a finding, using an operator key for its tenant.
     Judge(send::Judge),
 }
 
 #[derive(Args)]
 struct Sign {
-    /// The events as JSON; `-` is standard input.
+    /// File of JSON events, or `-` for stdin.
     #[arg(default_value = "-")]
     event: PathBuf,
     /// The producer's key file.
     ///
-    /// The default comes from endpoints.json.
+    /// Defaults to the key set in endpoints.json.
     #[arg(long)]
     key: Option<PathBuf>,
-    /// Write one binary bundle to this file.
+    /// Write a single binary bundle to this file.
     ///
-    /// `-` is standard output. Its up to 256 events name their own network, tenant and seq.
+    /// Use `-` for stdout. The bundle holds up to 256 events, which must specify their own network,
+    /// tenant and seq.
     #[arg(long)]
     out: Option<PathBuf>,
     /// Overwrite the output file if it exists.
     #[arg(long, requires = "out")]
     force: bool,
-    /// Encrypt each payload for this reader of the tenant.
+    /// Encrypt each payload for this reader in the tenant.
     ///
-    /// Only this option needs a node, which proves the reader's keys.
+    /// This is the only option that requires a node, which supplies the reader's keys with a proof.
     #[arg(long, value_name = "READER")]
     encrypt_for: Option<String>,
-    /// Write at most one bundle in this many milliseconds, unless it is full.
+    /// Minimum interval between bundles, in milliseconds.
     ///
-    /// A critical event waits at most 100 ms.
-    /// The first line after a pause leaves at once, and so do the last lines of the input. Pass 0
-    /// if your application waits for the bundle of each line. A signal ends the command without the
-    /// lines that linger.
+    /// Full bundles, the first line after a pause and the last lines of the input are written
+    /// immediately, and critical events wait at most 100 ms. Pass 0 if your application waits for
+    /// each line's bundle. If a signal stops the command, buffered lines are dropped.
     #[arg(long, value_name = "MS", default_value_t, conflicts_with = "out")]
     linger_ms: LingerMs,
     #[command(flatten)]

@@ -26,12 +26,12 @@ const NEIGHBOUR_WAIT_MS: u32 = 10_000;
 
 #[derive(Args)]
 pub(super) struct Send {
-    /// The signed bundle; `-` is standard input.
+    /// The signed bundle, or `-` for stdin.
     event: PathBuf,
     /// Seconds to keep retrying.
     #[arg(long, default_value_t = 60)]
     within: u64,
-    /// Write the receipt of a bundle's only event to this file.
+    /// Write the receipt to this file (single-event bundles only).
     #[arg(long)]
     receipt: Option<PathBuf>,
     #[command(flatten)]
@@ -40,13 +40,13 @@ pub(super) struct Send {
 
 #[derive(Args)]
 pub(super) struct Judge {
-    /// At least 16 digits of the finding's id, or its signed file.
+    /// The finding's ID (at least 16 digits) or signed file.
     event: String,
     /// The verdict: confirm, refute or false-positive.
     ///
-    /// `confirm` is only recorded. With `refute`, the rules that cite the finding end, and it
-    /// leaves the score. `false-positive` has the same effect, and says that the detector has
-    /// mistaken harmless activity.
+    /// `confirm` is only recorded. `refute` lifts the rules that cite the finding and removes it
+    /// from the score. `false-positive` does the same, and also records that the detector flagged
+    /// harmless activity.
     #[arg(value_parser = ["confirm", "refute", "false-positive"], hide_possible_values = true)]
     verdict: String,
     #[command(flatten)]

@@ -29,11 +29,11 @@ use crate::terminal::answer::{Answer, severity_name, shown};
 
 #[derive(clap::Args)]
 pub(super) struct Show {
-    /// At least 8 digits of the event's id, or its signed file.
+    /// The event's ID (at least 8 digits) or signed file.
     ///
-    /// `-` is standard input.
+    /// Use `-` for stdin.
     event: String,
-    /// Ask no node, and show the events in the file unverified.
+    /// Show the file's events without verifying them or contacting a node.
     #[arg(long, conflicts_with_all = ["reader_key", "broker"])]
     offline: bool,
     /// Verify the file offline with the producer's keys (.pub).
@@ -41,7 +41,7 @@ pub(super) struct Show {
     key: Option<PathBuf>,
     /// With --key, require only the Ed25519 signature.
     ///
-    /// The chain does so for a key that is registered with --ed25519-only.
+    /// This matches how the chain treats keys registered with --ed25519-only.
     #[arg(long, requires = "key", conflicts_with_all = ["reader_key", "broker"])]
     ed25519_only: bool,
     #[command(flatten)]

@@ -17,16 +17,16 @@ use crate::terminal::table::{Format, Table};
 
 #[derive(Args)]
 pub(super) struct Top {
-    /// Count subjects, titles, targets, types or producers.
+    /// What to count.
     ///
-    /// A count of titles, targets, countries or networks, or with --title, covers at most the
-    /// newest 10000 events.
+    /// Counts of titles, targets, countries or networks, and any count with --title, cover at most
+    /// the latest 10000 events.
     #[arg(default_value = "subjects", hide_possible_values = true)]
     #[arg(value_parser = ["subjects", "titles", "targets", "countries", "networks", "types", "producers"])]
     what: String,
     #[command(flatten)]
     filter: Filter,
-    /// The most rows to list, up to 1000.
+    /// Maximum number of rows, up to 1000.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=i64::from(PAGE_MAX)))]
     limit: u32,
     #[command(flatten)]

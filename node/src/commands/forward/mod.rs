@@ -34,18 +34,18 @@ const RECORD_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub(crate) struct Arguments {
     #[command(subcommand)]
     command: Option<Command>,
-    /// Configuration file with the sinks.
+    /// Config file that defines the sinks.
     #[arg(long, required = true, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Directory for positions and dead letters, created if missing.
+    /// Directory for sink positions and dead letters, created if missing.
     #[arg(long, required = true, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Serve /metrics at this address, without access control.
+    /// Serve /metrics on this address, without authentication.
     #[arg(long, value_name = "IP:PORT")]
     metrics: Option<SocketAddr>,
-    /// Let this sink skip heights that no node keeps (repeatable).
+    /// Let this sink skip heights that no node retains (repeatable).
     ///
-    /// The sink skips one range, and never gets its records.
+    /// The sink skips a single range and never receives its records.
     #[arg(long, value_name = "NAME")]
     accept_gap: Vec<String>,
     #[command(flatten)]
@@ -58,28 +58,28 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Validate the configuration, and show what each sink makes of a record.
+    /// Validate the config file and preview each sink's output for a record.
     ///
     /// Example: `curl -sN "$NODE/v1/records/stream?topic=control.policy.v1" | grep -m1 ^data: |
     /// cybermesh forward check --config forward.toml -`.
     Check(Check),
-    /// Store records that block a sink as dead letters, so that the sink continues.
+    /// Unblock a sink by moving stuck records to its dead letters.
     ///
-    /// The forwarder may keep running.
+    /// You don't need to stop the forwarder first.
     Skip(Skip),
-    /// Read records from the nodes, and send them to a sink again.
+    /// Fetch records from the nodes and resend them to a sink.
     ///
-    /// The envelope qsl gets a new signature.
+    /// Records in the qsl envelope are signed again.
     Resend(Box<Resend>),
 }
 
 #[derive(Args)]
 struct Check {
-    /// File with a `data:` line of /v1/records/stream.
+    /// File containing a `data:` line from /v1/records/stream.
     ///
-    /// `-` is standard input. Without a file, the command only validates.
+    /// Use `-` for stdin. If omitted, the command only validates the config file.
     record: Option<PathBuf>,
-    /// Configuration file with the sinks.
+    /// Config file that defines the sinks.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
     #[command(flatten)]
@@ -90,15 +90,15 @@ struct Check {
 struct Skip {
     /// Name of the sink.
     name: String,
-    /// IDs of the records, such as 120-3.
+    /// Record IDs, such as 120-3.
     ///
-    /// The log line `sink_unavailable` names a record that blocks the sink.
+    /// The `sink_unavailable` log line identifies the record that is blocking the sink.
     #[arg(required = true, value_name = "ID")]
     ids: Vec<RecordId>,
-    /// Configuration file with the sinks.
+    /// Config file that defines the sinks.
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// The forwarder's directory for positions and dead letters.
+    /// The forwarder's directory for sink positions and dead letters.
     #[arg(long, value_name = "DIR")]
     data: PathBuf,
 }
@@ -107,18 +107,18 @@ struct Skip {
 struct Resend {
     /// Name of the sink, or `control`.
     ///
-    /// Without --config, `control` fills recreated topics of control.*, and writes all epoch
+    /// Without --config, `control` repopulates recreated control.* topics and writes all epoch
     /// changes.
     name: String,
-    /// IDs of the records, such as 120-3.
+    /// Record IDs, such as 120-3.
     ///
-    /// A qsl message has its ID in `detail.id`.
+    /// In a qsl message, the ID is in `detail.id`.
     #[arg(value_name = "ID", requires = "config", conflicts_with_all = ["from", "topic"])]
     ids: Vec<RecordId>,
-    /// Configuration file with the sinks.
+    /// Config file that defines the sinks.
     #[arg(long, value_name = "FILE", requires = "ids")]
     config: Option<PathBuf>,
-    /// For `control`: the first height, if not the oldest kept one.
+    /// For `control`: height to start at. Defaults to the oldest retained.
     #[arg(long, value_name = "HEIGHT", conflicts_with = "config")]
     from: Option<u64>,
     /// For `control`: write only this topic (repeatable).

@@ -22,13 +22,13 @@ use crate::terminal::Answer;
 
 #[derive(Args)]
 pub(super) struct Erase {
-    /// The person's name.
+    /// The data subject's name.
     ///
-    /// Without it, the command only records earlier erasures that the chain still lacks.
+    /// If omitted, the command only records earlier erasures that aren't on the chain yet.
     name: Option<String>,
-    /// The person's tenant, if not that of the key.
+    /// The data subject's tenant, if different from the key's.
     ///
-    /// With this option, the secret is destroyed even if no node answers.
+    /// With this option, the secret is destroyed even if no node is reachable.
     #[arg(long, value_parser = parse_one_tenant)]
     tenant: Option<String>,
     #[command(flatten)]

@@ -51,7 +51,7 @@ const SOURCE_COLUMNS: [&str; 12] = [
 
 #[derive(Args)]
 pub(super) struct Forget {
-    /// The source, as `gateway list` names it: HOST/SOURCE.
+    /// The source, as shown by `gateway list` (HOST/SOURCE).
     source: String,
     #[command(flatten)]
     signer: Operator,
@@ -59,15 +59,15 @@ pub(super) struct Forget {
 
 #[derive(Args)]
 pub(super) struct List {
-    /// Show how much of each quota is used within its last period.
+    /// Show each quota's usage over its latest period.
     ///
-    /// A node also counts the events that it has admitted and that are not decided yet.
+    /// Usage includes events that the node has admitted but that aren't decided yet.
     #[arg(long, conflicts_with_all = ["since", "Paging"])]
     quotas: bool,
-    /// Count from this age or time on.
+    /// Start counting at this age or time.
     #[arg(long, default_value = "24h", value_name = "TIME", value_parser = parse_time_or_date)]
     since: u64,
-    /// Cover only this tenant, instead of all that you may read.
+    /// Filter by tenant. Defaults to all tenants you can read.
     #[arg(long, value_parser = parse_one_tenant)]
     tenant: Option<String>,
     #[command(flatten)]

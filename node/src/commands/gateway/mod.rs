@@ -31,32 +31,32 @@ use crate::terminal::{Answer, Format};
 #[derive(Args)]
 #[command(subcommand_negates_reqs = true, args_conflicts_with_subcommands = true)]
 #[command(
-    after_help = "A first start begins at the log's end. `gateway check` shows the earlier records."
+    after_help = "The first run starts at the log's end. Use `gateway check` for earlier records."
 )]
 pub(crate) struct Arguments {
     #[command(subcommand)]
     command: Option<Command>,
     #[command(flatten)]
     sources: SourceArgs,
-    /// Run as an enrolled host, from the directory that `agent enrol` wrote.
+    /// Run as an enrolled host, using the directory written by `agent enrol`.
     #[arg(long, value_name = "DIR", group = "source_options", conflicts_with_all = ["config", "presets", "key"], hide_short_help = true)]
     host: Option<PathBuf>,
-    /// The detector's key; `auth register --signs` makes a new one.
+    /// The detector's key, from `auth register --signs`.
     ///
     /// For a new detector, administrators run `cybermesh auth register NAME --role producer
     /// --tenant TENANT --signs --group zeek --key admin-1.key --key admin-2.key`, with one group
-    /// for each preset. Copy the new directory NAME to the detector's host, and set CYBERMESH_HOME
-    /// to it. The gateway then needs no --key.
+    /// per preset. Copy the new NAME directory to the detector's host and point CYBERMESH_HOME at
+    /// it. You can then omit --key.
     ///
-    /// No other process may use the key. The default is producers/sensor.key beside endpoints.json,
-    /// or else the key that endpoints.json names.
+    /// The key must not be shared with another process. Defaults to producers/sensor.key next to
+    /// endpoints.json, falling back to the key set in endpoints.json.
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
-    /// Begin the missing counter file of a socket with this number, instead of asking a node for
-    /// the highest used one.
+    /// Sequence number to start from if a socket's counter file is missing, instead of querying a
+    /// node for the highest one used.
     #[arg(long, value_name = "SEQ", value_parser = clap::value_parser!(u64).range(1..), hide_short_help = true)]
     first_seq: Option<u64>,
-    /// Serve /metrics at this address, without access control.
+    /// Serve /metrics on this address, without authentication.
     #[arg(long, value_name = "IP:PORT", hide_short_help = true)]
     metrics: Option<SocketAddr>,
     #[command(flatten)]
@@ -71,32 +71,34 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Show whom the policies would block in your logs, without a cluster.
+    /// Show what the policies would block in your logs, without a cluster.
     ///
-    /// Each preset's option takes several files: those of several hosts, also rotated and
-    /// compressed ones. The command merges them by time, and signs and sends nothing.
+    /// Each preset option accepts multiple files, including rotated or compressed logs and logs
+    /// from several hosts. The files are merged by timestamp. Nothing is signed or sent.
     Check(Box<check::Check>),
-    /// Show whether your detectors are alive and any good, or their quotas.
+    /// Show detector health and accuracy, or quota usage.
     ///
-    /// A producer is a registered key that signs events: that of a detector, a gateway or an
-    /// operator. It is silent if it has sent nothing since --since. The verdicts come from
-    /// `event judge`, and the newest 200 are counted. Conduct is the share of the last week's rules
-    /// that were not refuted, once 10 were. Below two thirds, the producer is doubted, and the
-    /// built-in policies only propose for it. The quota is the producer's fullest one.
+    /// A producer is a registered key that signs events for a detector, gateway or operator. It is
+    /// listed as silent if it has sent nothing within the --since period. Verdicts come from
+    /// `event judge`, and the latest 200 are counted. The `conduct` column is the producer's
+    /// reputation: the share of its rules from the last week that weren't refuted. It only drops
+    /// once at least 10 have been refuted. Below two thirds, the producer is marked as doubted, and
+    /// the built-in policies only propose rules for its findings. The quota shown is the one
+    /// closest to its limit.
     ///
-    /// A second table has each source of a gateway: healthy, behind, degraded, failing, stale or
-    /// unreachable. A degraded source has a problem, but can still cause bans.
+    /// A second table lists each gateway source as healthy, behind, degraded, failing, stale or
+    /// unreachable. A degraded source has a problem but can still trigger bans.
     List(Box<list::List>),
-    /// Forget a source that is shut down for good, so that it raises no alert.
+    /// Forget a decommissioned source so that it stops raising alerts.
     ///
-    /// An operator can forget any source of the tenant, and a gateway's key its own. A source that still runs returns
-    /// with its next report.
+    /// An operator key can forget any source in its tenant, while a gateway key can only forget its
+    /// own. A source that is still running reappears with its next report.
     Forget(Box<list::Forget>),
-    /// Destroy a person's secret for ever, and record the erasure without the name.
+    /// Permanently destroy a data subject's secret and record the erasure.
     ///
-    /// The person's name and payloads become unreadable, and all receipts stay valid. Addresses,
-    /// decrypted copies and backups of the store remain. Rules and policies about the pseudonym no
-    /// longer match the person.
+    /// The record doesn't include the name. The data subject's name and payloads become unreadable,
+    /// but all receipts stay valid. Addresses, decrypted copies and backups of the store aren't
+    /// erased. Rules and policies that refer to the pseudonym no longer match the data subject.
     Erase(Box<erase::Erase>),
 }
 

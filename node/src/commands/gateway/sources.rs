@@ -13,13 +13,13 @@ use ipnet::IpNet;
 #[command(group(ArgGroup::new("source_options").required(true).multiple(true)))]
 #[command(group(ArgGroup::new("presets").multiple(true).conflicts_with("config")))]
 pub(super) struct SourceArgs {
-    /// Configuration file with the sources and their mappings.
+    /// Config file that defines the sources and their mappings.
     #[arg(long, value_name = "FILE", group = "source_options")]
     pub(super) config: Option<PathBuf>,
-    /// Read the alerts in Suricata's eve.json.
+    /// Read alerts from Suricata's eve.json.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
     suricata: Vec<String>,
-    /// Read Zeek's notice.log, in JSON.
+    /// Read Zeek's notice.log (JSON format).
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
     zeek: Vec<String>,
     /// Read Wazuh's alerts.json.
@@ -28,16 +28,16 @@ pub(super) struct SourceArgs {
     /// Read Falco's JSON output.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"], hide_short_help = true)]
     falco: Vec<String>,
-    /// Read the failed logins in auth.log, or in the `journal`.
+    /// Read failed logins from auth.log or the `journal`.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
     sshd: Vec<String>,
-    /// Read the failures and bans in fail2ban.log.
+    /// Read failures and bans from fail2ban.log.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"])]
     fail2ban: Vec<String>,
-    /// Count the failures and bans of this jail (repeatable).
+    /// Count failures and bans from this jail (repeatable).
     ///
-    /// All other jails are ignored. Trust a jail only if no client can make it ban another
-    /// address; see docs/reference/presets.md.
+    /// All other jails are ignored. Only trust a jail if a client can't trick it into banning
+    /// another address. See docs/reference/presets.md.
     #[arg(
         long,
         value_name = "NAME",
@@ -46,34 +46,35 @@ pub(super) struct SourceArgs {
         value_delimiter = ','
     )]
     trust_jail: Vec<String>,
-    /// Read OCSF findings, one on each line.
+    /// Read OCSF findings, one per line.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"], hide_short_help = true)]
     ocsf: Vec<String>,
-    /// Read CrowdSec's alerts, as `cscli alerts list -o json` prints them.
+    /// Read CrowdSec alerts in the format of `cscli alerts list -o json`.
     ///
-    /// A running CrowdSec sends its alerts to an HTTP source; see docs/guides/web-and-mail.md.
+    /// For a running CrowdSec instance, use an HTTP source instead. See
+    /// docs/guides/web-and-mail.md.
     #[arg(long, value_name = "FILE", groups = ["source_options", "presets"], hide_short_help = true)]
     crowdsec: Vec<String>,
-    /// Your own network, which presets never blame (repeatable).
+    /// Your own network, never treated as an attacker (repeatable).
     ///
-    /// Write a prefix such as 192.168.0.0/16.
+    /// Applies to the presets. Accepts a prefix such as 192.168.0.0/16.
     #[arg(long, value_name = "PREFIX", group = "presets")]
     home_network: Vec<IpNet>,
-    /// Add country and network from this MMDB file (repeatable).
+    /// Look up countries and networks in this MMDB file (repeatable).
     ///
-    /// Events get the labels geo_country, geo_asn and geo_org. A new file counts from the next
-    /// start.
+    /// Adds the labels geo_country, geo_asn and geo_org to events. An updated file takes effect
+    /// after a restart.
     #[arg(long, value_name = "FILE", group = "presets", hide_short_help = true)]
     geo: Vec<PathBuf>,
-    /// Zone of the times that name none, such as Europe/Berlin or +01:00. The default is this
-    /// machine's zone.
+    /// Time zone for timestamps that lack one, such as Europe/Berlin or +01:00. Defaults to the
+    /// local time zone.
     #[arg(long, value_name = "ZONE", group = "presets", hide_short_help = true)]
     pub(super) time_zone: Option<String>,
-    /// Encrypt each payload for this reader. While the reader has no key, the sources wait.
+    /// Encrypt each payload for this reader. Sources pause while the reader has no key.
     #[arg(long, value_name = "READER", group = "presets", hide_short_help = true)]
     encrypt_for: Option<String>,
-    /// Replace the user names of sshd, Wazuh and Falco with pseudonyms, so that `gateway erase` can
-    /// erase a person.
+    /// Pseudonymize usernames from sshd, Wazuh and Falco, so that `gateway erase` can erase a data
+    /// subject.
     #[arg(
         long,
         group = "presets",
@@ -81,8 +82,9 @@ pub(super) struct SourceArgs {
         hide_short_help = true
     )]
     pseudonyms: bool,
-    /// Send at most one bundle of a log in this many milliseconds, unless it is full. A critical
-    /// event waits at most 100 ms. The default is 250.
+    /// Minimum interval between a log's bundles, in milliseconds.
+    ///
+    /// Full bundles are sent immediately, and critical events wait at most 100 ms. Defaults to 250.
     #[arg(long, value_name = "MS", group = "presets", hide_short_help = true)]
     linger_ms: Option<LingerMs>,
 }

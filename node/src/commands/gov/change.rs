@@ -20,7 +20,7 @@ use crate::terminal::Answer;
 
 #[derive(Args)]
 pub(super) struct Set {
-    /// Name and value, such as `rules_max=9000`.
+    /// Parameter name and value, such as `rules_max=9000`.
     #[arg(required = true, value_name = "NAME=NUMBER")]
     parameters: Vec<String>,
     #[command(flatten)]
@@ -29,14 +29,14 @@ pub(super) struct Set {
 
 #[derive(Args)]
 pub(super) struct Validators {
-    /// New validator, and keys/validator.key.pub of its home.
+    /// Validator to add, with keys/validator.key.pub from its home (repeatable).
     ///
-    /// `cluster init --join` or `cluster card` makes that home. The option is repeatable.
+    /// Create the home with `cluster init --join` or `cluster card`.
     #[arg(long, value_name = "NAME=FILE")]
     add: Vec<String>,
-    /// Validator that leaves; see `status --validators`.
+    /// Validator to remove (repeatable).
     ///
-    /// The option is repeatable.
+    /// Use `status --validators` to list them.
     #[arg(long, value_name = "NAME")]
     remove: Vec<String>,
     #[command(flatten)]
@@ -45,12 +45,12 @@ pub(super) struct Validators {
 
 #[derive(Args)]
 pub(super) struct Administrators {
-    /// The .pub files of all administrators, also those who stay.
+    /// The .pub files of all administrators, including those who remain.
     ///
-    /// `key create --role administrator` makes the keys of a new one.
+    /// Use `key create --role administrator` to create keys for a new one.
     #[arg(required = true)]
     files: Vec<PathBuf>,
-    /// Number of administrators that must sign a motion.
+    /// Number of administrator signatures a motion requires.
     #[arg(long, value_name = "N")]
     threshold: u32,
     #[command(flatten)]
@@ -59,10 +59,10 @@ pub(super) struct Administrators {
 
 #[derive(Args)]
 pub(super) struct Upgrade {
-    /// The version; `status` shows what each node supports.
+    /// Protocol version. Use `status` to see what each node supports.
     #[arg(value_name = "VERSION")]
     protocol: u32,
-    /// Accept a quorum of validators that support the version.
+    /// Proceed if only a quorum of validators supports the version.
     ///
     /// The others stop voting until they are upgraded.
     #[arg(long)]

@@ -26,29 +26,29 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Change parameters of the chain, such as rules_max.
+    /// Change chain parameters, such as rules_max.
     Set(change::Set),
     /// Add, remove or replace validators.
     ///
-    /// First make the new validator's home, with `cluster init --join`, or on its own machine with
-    /// `cluster card`, `cluster certify` and `cluster install --join`. To replace a validator, give
-    /// --add and --remove together. Run `cybermesh start` on the new node as soon as the change is
-    /// applied. The change ends the current epoch.
+    /// First create the new validator's home, either with `cluster init --join` or on its own
+    /// machine with `cluster card`, `cluster certify` and `cluster install --join`. To replace a
+    /// validator, pass --add and --remove together. Run `cybermesh start` on the new node as soon
+    /// as the change is applied. The change ends the current epoch.
     Validators(change::Validators),
     /// Replace all administrators.
     Administrators(change::Administrators),
-    /// Activate a protocol version. The change cannot be undone.
+    /// Activate a protocol version. This can't be undone.
     Upgrade(change::Upgrade),
-    /// Show the content and the signers of a motion, before you sign it.
+    /// Review a motion's content and signers before you sign it.
     Show(sign::Show),
-    /// Sign a motion, and submit it if the signatures suffice.
+    /// Sign a motion and submit it once it has enough signatures.
     ///
-    /// The command saves the signatures before it asks a node. It exits with 8 if more
-    /// administrators must sign.
+    /// Signatures are saved before any node is contacted. Exits with code 8 if more administrators
+    /// need to sign.
     Sign(sign::Sign),
-    /// Submit a motion that was signed offline, and wait for its outcome.
+    /// Submit a motion that was signed offline and wait for its outcome.
     Submit(sign::Submit),
-    /// List the recently decided motions and their outcomes.
+    /// List recently decided motions and their outcomes.
     List(NodeArgs),
 }
 

@@ -19,26 +19,26 @@ use crate::terminal::{Answer, progress};
 
 #[derive(Args)]
 pub(super) struct Show {
-    /// The motion; `-` is standard input.
+    /// The motion file, or `-` for stdin.
     file: PathBuf,
     /// Verify the signatures against this genesis.cbor.
     ///
-    /// The file knows only the chain's first administrators and their threshold.
+    /// The file only contains the chain's initial administrators and their threshold.
     #[arg(long, value_name = "FILE")]
     genesis_file: Option<PathBuf>,
 }
 
 #[derive(Args)]
 pub(super) struct Sign {
-    /// Key file of an administrator (repeatable).
+    /// Administrator key file (repeatable).
     #[arg(long, value_name = "FILE", required = true)]
     key: Vec<PathBuf>,
-    /// Sign only the motion with this id, from `gov show`.
+    /// Only sign if the motion has this ID, from `gov show`.
     ///
-    /// Give all digits, because an author can make two motions whose ids begin alike.
+    /// Pass the full ID, because an author can craft two motions whose IDs share a prefix.
     #[arg(long)]
     id: Option<String>,
-    /// Only add the signatures, and ask no node.
+    /// Add the signatures without contacting a node.
     #[arg(long, conflicts_with = "within")]
     offline: bool,
     #[command(flatten)]
@@ -49,7 +49,7 @@ pub(super) struct Sign {
 
 #[derive(Args)]
 pub(super) struct Submit {
-    /// The motion, which a change with too few keys has written.
+    /// The motion file, written when a change has too few signatures.
     file: PathBuf,
     /// Seconds to wait for the outcome.
     #[arg(long, value_name = "SECONDS", default_value_t = WITHIN_S)]

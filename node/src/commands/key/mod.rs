@@ -24,48 +24,48 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Create keys: FILE (private, encrypted, mode 0600) and FILE.pub.
+    /// Create a private key FILE (encrypted, mode 0600) and a public key FILE.pub.
     Create(New),
-    /// Register the key of a detector, operator or reader, or replace or amend one.
+    /// Register, replace or amend a detector, operator or reader key.
     ///
-    /// To add a detector, run `key create`, register the .pub file, and give the private file to
-    /// `gateway --key`. A detector on another machine also needs a credential:
-    /// `auth register --signs` makes both in one step.
+    /// To add a detector, run `key create`, register the .pub file and pass the private key file to
+    /// `gateway --key`. A detector on another machine also needs a credential;
+    /// `auth register --signs` creates both in one step.
     Register(Box<registry::Register>),
-    /// List the registered keys, or the readers of a tenant.
+    /// List registered keys or a tenant's readers.
     List(registry::List),
-    /// Revoke a key at once, or remove a reader.
+    /// Revoke a key immediately, or remove a reader.
     Revoke(Box<registry::Revoke>),
-    /// Show the id and the algorithms of a key file or a .pub file.
+    /// Show the ID and algorithms of a key file or .pub file.
     Show(Show),
-    /// Move the Ed25519 key of a key file into a PKCS#11 token. The id stays.
+    /// Move a key file's Ed25519 key into a PKCS#11 token, keeping its ID.
     Move(Move),
-    /// Add periods to a reader's key file and to its .pub file.
+    /// Add periods to a reader's key file and .pub file.
     ///
-    /// `key register --reader` then registers them.
+    /// Register them afterward with `key register --reader`.
     Extend(reader::Extend),
-    /// Remove the keys of ended periods from a reader's key file.
+    /// Remove the keys for past periods from a reader's key file.
     ///
-    /// Only a backup can then decrypt their payloads.
+    /// Payloads from those periods can then only be decrypted with a backup.
     Destroy(reader::Destroy),
 }
 
 #[derive(Args)]
 struct New {
-    /// File for the private keys; the public ones go to FILE.pub.
+    /// Private key file. The public keys are written to FILE.pub.
     file: PathBuf,
-    /// Role of the keys; a detector is a producer.
+    /// Role of the keys. Use producer for a detector.
     #[arg(long, value_enum, default_value_t = RoleArg::Producer)]
     role: RoleArg,
-    /// Level of a producer's post-quantum key.
+    /// ML-DSA level of a producer's post-quantum key.
     #[arg(long, value_enum, default_value_t = LevelArg::L44, hide_short_help = true)]
     ml_dsa: LevelArg,
-    /// Store the keys unencrypted, protected only by the mode.
+    /// Store the keys unencrypted, protected only by file permissions.
     #[arg(long)]
     open_keys: bool,
-    /// Keep the Ed25519 key in the token of this `pkcs11:` URI.
+    /// Store the Ed25519 key in the token at this `pkcs11:` URI.
     ///
-    /// The token generates the key, unless it has it.
+    /// The token generates the key if it doesn't exist yet.
     #[arg(long, value_name = "URI", conflicts_with = "open_keys")]
     pkcs11: Option<String>,
     #[command(flatten)]
@@ -76,9 +76,9 @@ struct New {
 
 #[derive(Args)]
 struct Move {
-    /// The key file, which the command replaces.
+    /// The key file, which is rewritten in place.
     ///
-    /// An unencrypted file gets a passphrase.
+    /// An unencrypted file is encrypted with a passphrase.
     file: PathBuf,
     /// The `pkcs11:` URI of the key in the token.
     #[arg(long, value_name = "URI")]

@@ -41,9 +41,9 @@ pub(super) struct Extend {
 pub(super) struct Destroy {
     /// The reader's key file.
     file: PathBuf,
-    /// Destroy the keys whose periods had ended at this time.
+    /// Destroy the keys for periods that ended by this time.
     ///
-    /// Write a time such as 2027-03-01T00:00:00Z, or an age such as 180d.
+    /// Accepts a timestamp such as 2027-03-01T00:00:00Z or an age such as 180d.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     before: u64,
     #[command(flatten)]
@@ -53,15 +53,15 @@ pub(super) struct Destroy {
 /// The options for new periods.
 #[derive(Args)]
 pub(super) struct Schedule {
-    /// A reader's new periods, each with its key.
+    /// Number of reader periods to add, each with its own key.
     #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u8).range(1..=36))]
     periods: u8,
-    /// Length of a reader's period in days.
+    /// Length of each reader period, in days.
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=3660))]
     days: u32,
-    /// Earliest start of a reader's new periods.
+    /// Earliest start of the new reader periods.
     ///
-    /// Write a time such as 2027-03-01T00:00:00Z. The default is today at 00:00 UTC.
+    /// Accepts a timestamp such as 2027-03-01T00:00:00Z. Defaults to today at 00:00 UTC.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     from: Option<u64>,
 }

@@ -25,11 +25,11 @@ use crate::terminal::Answer;
 
 #[derive(Args)]
 pub(super) struct Register {
-    /// The .pub file that `key create` has written.
+    /// The .pub file from `key create`.
     ///
-    /// With --amend, the id of a producer's key from `key list` also works.
+    /// With --amend, you can also pass a producer's key ID from `key list`.
     file: PathBuf,
-    /// Tenant of the key; `key list` shows those in use.
+    /// The key's tenant. Use `key list` to see existing tenants.
     #[arg(long, value_parser = parse_one_tenant, required_unless_present_any = ["replaces", "amend"])]
     tenant: Option<String>,
     /// Name of the detector, person or service, such as det-1.
@@ -37,21 +37,22 @@ pub(super) struct Register {
     owner: Option<String>,
     #[command(flatten)]
     terms: KeyTerms,
-    /// Succeed this key (id or .pub file), with the same terms.
+    /// Replace this key (ID or .pub file), keeping its permissions.
     #[arg(long, value_name = "KEY", conflicts_with_all = ["tenant", "owner", "KeyTerms", "amend", "reader"])]
     replaces: Option<PathBuf>,
-    /// Time for which the replaced key stays valid, at most 365d.
+    /// How long the replaced key stays valid (at most 365d).
     #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = duration_ms, hide_short_help = true)]
     #[arg(conflicts_with_all = ["tenant", "amend"])]
     overlap: u64,
-    /// Replace all terms of a registered key.
+    /// Replace all permissions of a registered key.
     ///
-    /// Omitted options are reset to their defaults, so repeat the types and groups that stay.
+    /// Omitted options are reset to their defaults, so repeat any types and groups you want to
+    /// keep.
     #[arg(long, conflicts_with_all = ["tenant", "owner", "reader"])]
     amend: bool,
-    /// Set the keys of this reader of encrypted payloads.
+    /// Register the keys for this reader of encrypted payloads.
     ///
-    /// `key create --role reader` makes the keys.
+    /// Create them with `key create --role reader`.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["owner", "KeyTerms", "offline", "overlap"])]
     reader: Option<String>,
     #[command(flatten)]
@@ -61,44 +62,44 @@ pub(super) struct Register {
 /// The permissions of a key.
 #[derive(Args)]
 struct KeyTerms {
-    /// Event type that the key may sign, `Entity.*` or `*`.
+    /// Event type the key can sign, `Entity.*` or `*` (repeatable).
     ///
-    /// The option is repeatable. A producer needs at least one type; `*` suits a detector.
+    /// A producer needs at least one type. For a detector, use `*`.
     #[arg(long = "type", value_name = "TYPE")]
     types: Vec<String>,
-    /// Groups whose policies act for the key, such as suricata.
+    /// Groups whose policies apply to the key, such as suricata.
     ///
-    /// Policies and quotas read them as `producer.groups`. A built-in policy acts only for the
-    /// group of its preset.
+    /// Policies and quotas see them as `producer.groups`. A built-in policy only applies to its
+    /// preset's group.
     #[arg(long = "group", value_name = "GROUP", value_delimiter = ',', value_parser = parse_name)]
     groups: Vec<String>,
-    /// Accept events of this key that have only an Ed25519 signature.
+    /// Accept events from this key that only have an Ed25519 signature.
     #[arg(long, hide_short_help = true)]
     ed25519_only: bool,
     /// Weight of the key's findings, in basis points.
     #[arg(long, default_value_t = 10_000, hide_short_help = true)]
     standing_bp: u32,
-    /// Let the key request and lift the rules of the scope `*`, which bind all tenants.
+    /// Let the key request and lift rules in the `*` scope, which applies to all tenants.
     #[arg(long, hide_short_help = true)]
     all_tenants: bool,
 }
 
 #[derive(Args)]
 pub(super) struct Revoke {
-    /// The key's id from `key list`, or its .pub file.
+    /// The key's ID from `key list`, or its .pub file.
     #[arg(value_name = "KEY", required_unless_present = "reader", conflicts_with_all = ["reader", "tenant"])]
     revoked: Option<PathBuf>,
-    /// Also lift the rules that its findings have helped to make.
+    /// Also lift the rules that the key's findings contributed to.
     ///
-    /// These findings no longer count. The key may have ended before.
+    /// Those findings no longer count. This also works for a key that is no longer valid.
     #[arg(long)]
     stolen: bool,
-    /// Remove this reader, so producers stop encrypting for it.
+    /// Remove this reader so that producers stop encrypting for it.
     ///
-    /// Its key file still opens earlier payloads.
+    /// Its key file can still decrypt earlier payloads.
     #[arg(long, value_name = "NAME", requires = "tenant", conflicts_with_all = ["stolen", "offline"])]
     reader: Option<String>,
-    /// Tenant of the reader.
+    /// The reader's tenant.
     #[arg(long)]
     tenant: Option<String>,
     #[command(flatten)]
@@ -107,10 +108,10 @@ pub(super) struct Revoke {
 
 #[derive(Args)]
 pub(super) struct List {
-    /// List only the keys of this tenant.
+    /// Filter by tenant.
     #[arg(long, value_parser = parse_one_tenant)]
     tenant: Option<String>,
-    /// List the tenant's readers, and how long their keys last.
+    /// List the tenant's readers and when their keys expire.
     #[arg(long, requires = "tenant")]
     readers: bool,
     #[command(flatten)]

@@ -9,10 +9,10 @@ use crate::terminal::Answer;
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Port on 127.0.0.1 to which the browser returns; 0 selects a free one.
+    /// Port on 127.0.0.1 for the browser redirect; 0 picks a free one.
     #[arg(long, default_value_t = 0)]
     port: u16,
-    /// Delete the stored login, and revoke it at the issuer.
+    /// Delete the stored login and revoke it with the issuer.
     #[arg(long, conflicts_with = "port")]
     forget: bool,
 }

@@ -29,16 +29,16 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Diagnose a local node, and suggest a remedy for each problem.
+    /// Diagnose a local node and suggest a fix for each problem.
     Doctor {
         #[command(flatten)]
         home: NodeHome,
-        /// Only check whether the node is ready, as a probe.
+        /// Only check whether the node is ready, for use as a probe.
         #[arg(long)]
         ready: bool,
-        /// With --ready: ask a bridge, gateway or forwarder.
+        /// With --ready: probe a bridge, gateway or forwarder instead.
         ///
-        /// The address is the --metrics of that service.
+        /// Pass that service's --metrics address.
         #[arg(
             long,
             value_name = "IP:PORT",
@@ -48,59 +48,59 @@ enum Command {
         metrics: Option<SocketAddr>,
         /// Write a report for a support request, without secrets.
         ///
-        /// It has the settings, checks, status and metrics. The default is cybermesh-debug.json;
-        /// `-` is standard output.
+        /// The report contains the settings, checks, status and metrics. Defaults to
+        /// cybermesh-debug.json; use `-` for stdout.
         #[arg(long, value_name = "FILE", conflicts_with = "ready")]
         #[arg(num_args = 0..=1, default_missing_value = "cybermesh-debug.json")]
         report: Option<PathBuf>,
     },
-    /// Show every setting, its value and where it comes from.
+    /// Show every setting with its value and source.
     Config {
         #[command(flatten)]
         home: NodeHome,
         #[command(flatten)]
         settings: Settings,
-        /// Validate the settings, genesis and keys as a start does.
+        /// Run the startup checks on the settings, genesis and keys.
         #[arg(long)]
         check: bool,
-        /// Print a config.toml with every setting and its meaning.
+        /// Print a config.toml that documents every setting.
         #[arg(long, conflicts_with_all = ["check", "set"])]
         example: bool,
-        /// Print the JSON Schema of config.toml.
+        /// Print the JSON Schema for config.toml.
         #[arg(long, conflicts_with_all = ["check", "set", "example"])]
         schema: bool,
     },
-    /// Save the newest certified state of a running node as a snapshot.
+    /// Save a snapshot of a running node's latest certified state.
     ///
-    /// The file contains no private keys, no safety record and no past events.
-    /// `cybermesh proof verify --snapshot` checks it.
+    /// The snapshot doesn't include private keys, the safety record or past events. Verify it with
+    /// `cybermesh proof verify --snapshot`.
     Backup {
-        /// The file to create, or `-` for standard output.
+        /// File to create, or `-` for stdout.
         ///
-        /// With `-`, the report goes to standard error.
+        /// With `-`, the report is written to stderr.
         file: PathBuf,
         #[command(flatten)]
         nodes: NodeArgs,
     },
-    /// Build the state store of a stopped node from a snapshot file.
+    /// Restore a stopped node's state store from a snapshot.
     ///
-    /// The node must have no state store. A validator that has lost its safety record asks the
-    /// other validators for its earlier statements before it signs again.
+    /// The node must not already have a state store. A validator that has lost its safety record
+    /// fetches its earlier statements from the other validators before it signs again.
     Restore {
-        /// The snapshot file, or `-` for standard input.
+        /// The snapshot file, or `-` for stdin.
         file: PathBuf,
         #[command(flatten)]
         home: NodeHome,
     },
-    /// Undo the uncertified results of a stopped node, after it has run a bad build.
+    /// Roll back a stopped node's uncertified results after a bad build.
     ///
-    /// Blocks, events and votes stay, and the node executes the same blocks again at its next
-    /// start. The validator may then attest other results for these blocks, so run the command only
-    /// on a node whose results are wrong.
+    /// Blocks, events and votes are kept, and the node re-executes the same blocks on its next
+    /// start. The validator may then attest different results for those blocks, so only run this on
+    /// a node whose results are wrong.
     Rollback {
         #[command(flatten)]
         home: NodeHome,
-        /// Undo the results, instead of only counting them.
+        /// Roll back the results instead of only counting them.
         #[arg(long)]
         yes: bool,
     },

@@ -28,10 +28,10 @@ use crate::terminal::Answer;
 pub(super) struct Add {
     /// The policy file, a preset such as sshd, or `-` for stdin.
     file: PathBuf,
-    /// Only count matches and propose rules, until `policy enable`.
+    /// Only count matches and propose rules until you run `policy enable`.
     #[arg(long)]
     shadow: bool,
-    /// Use this tenant, or `*`, instead of the file's tenant.
+    /// Override the file's tenant with this tenant or `*`.
     #[arg(long, value_parser = parse_tenant)]
     tenant: Option<String>,
     #[command(flatten)]

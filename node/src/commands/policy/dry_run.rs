@@ -23,19 +23,20 @@ const PAYLOAD_REMEDY: &str = r#"write an event, such as {"type":"Login.Fail.v1",
 pub(super) struct Test {
     /// The policy file, a preset such as sshd, or `-` for stdin.
     ///
-    /// With --payload, a name that is no file means the chain's policy, such as ssh or acme/ssh.
+    /// With --payload, a name that isn't a file refers to a policy on the chain, such as ssh or
+    /// acme/ssh.
     policy: String,
-    /// Run this one event instead of the file's tests.
+    /// Evaluate this event instead of running the file's tests.
     ///
-    /// The event has the fields of a test's `event`: `type`, `entity_kind`, `entity_value`, and
-    /// others such as `labels`. The state is empty, so a clause that counts several events does not
-    /// act.
+    /// The event takes the same fields as a test's `event`: `type`, `entity_kind`, `entity_value`
+    /// and others such as `labels`. It is evaluated against an empty state, so clauses that count
+    /// multiple events won't trigger.
     #[arg(long, value_name = "JSON", value_parser = str::parse::<Value>)]
     payload: Option<Value>,
-    /// The producer of that event.
+    /// Producer of the --payload event.
     ///
-    /// For a policy of the chain, the event gets the groups and the standing of this owner's
-    /// registered key.
+    /// For a policy on the chain, the event uses the groups and standing of this owner's registered
+    /// key.
     #[arg(
         long,
         value_name = "NAME",

@@ -24,32 +24,33 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Check a policy file and run its tests offline, or try one event.
+    /// Validate a policy file and run its tests offline, or evaluate one event.
     ///
-    /// The command points at the file's first mistake. The exit code is 1 if a test fails.
+    /// Reports the location of the first error in the file. Exits with code 1 if a test fails.
     #[command(alias = "validate")]
     Test(Box<dry_run::Test>),
     /// Replay past events with and without a policy file, and show the differences.
     ///
-    /// With `--output json`, the answer also has the rules of both runs.
+    /// With `--output json`, the output also includes the rules from both runs.
     Whatif(Box<whatif::Arguments>),
-    /// Add a policy to the chain, or replace the policy of the same name.
+    /// Add a policy to the chain, or replace one with the same name.
     ///
-    /// The file's tests must pass. Every new revision starts its counters and offences afresh.
+    /// The file's tests must pass. Each new revision resets the policy's counters and offense
+    /// history.
     Add(Box<change::Add>),
     /// List the current policies.
     List(Box<show::List>),
-    /// Print a policy as the chain runs it, with the matches of each clause.
+    /// Print a policy as deployed on the chain, with match counts for each clause.
     Show(Box<show::Show>),
-    /// Let a shadow or disabled policy act.
+    /// Enable a shadow or disabled policy.
     Enable(Box<change::Switch>),
-    /// Stop a policy, and lift its rules.
+    /// Disable a policy and lift its rules.
     Disable(Box<change::Switch>),
-    /// Stop a policy, lift its rules, and remove it, so that another can be added.
+    /// Remove a policy and lift its rules, freeing capacity for another.
     ///
-    /// The history keeps its revisions.
+    /// Its revisions remain in the history.
     Remove(Box<change::Switch>),
-    /// List the revisions of policies.
+    /// List policy revisions.
     History(Box<show::History>),
 }
 

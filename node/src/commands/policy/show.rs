@@ -76,9 +76,9 @@ impl Name {
 
 #[derive(Args)]
 pub(super) struct List {
-    /// Cover only this tenant, and the policies of `*`.
+    /// Only list policies for this tenant and for `*`.
     ///
-    /// By default, the list has every tenant that you may read.
+    /// Defaults to all tenants you can read.
     #[arg(long, value_parser = parse_tenant)]
     tenant: Option<String>,
     #[command(flatten)]
@@ -90,7 +90,7 @@ pub(super) struct Show {
     /// The policy, such as ssh or acme/ssh.
     #[arg(value_parser = Name::parse)]
     name: Name,
-    /// Print this revision of `rule explain` or `policy history`.
+    /// Print this revision, from `rule explain` or `policy history`.
     #[arg(long, value_name = "NUMBER")]
     revision: Option<u64>,
     #[command(flatten)]
@@ -102,7 +102,7 @@ pub(super) struct History {
     /// List only this policy, such as ssh or acme/ssh.
     #[arg(value_parser = Name::parse)]
     name: Option<Name>,
-    /// Number of newest revisions to list.
+    /// Number of recent revisions to list.
     #[arg(long, default_value_t = 20)]
     limit: usize,
     #[command(flatten)]

@@ -39,15 +39,15 @@ const COLUMNS: [&str; 6] = [
 pub(super) struct Arguments {
     /// The policy file, a preset such as sshd, or `-` for stdin.
     file: PathBuf,
-    /// Replay from this age or time on.
+    /// Start the replay at this age or time.
     ///
-    /// Write an age such as 2h, or a time such as 2026-11-21T12:00:00Z.
+    /// Accepts an age such as 2h or a timestamp such as 2026-11-21T12:00:00Z.
     #[arg(long, value_name = "TIME", default_value = "7d", value_parser = parse_time)]
     since: u64,
-    /// Replay from this height on, instead of from a time.
+    /// Start the replay at this height instead of a time.
     #[arg(long, value_name = "HEIGHT", conflicts_with = "since")]
     from_height: Option<u64>,
-    /// List at most this many differing subjects.
+    /// Maximum number of differing subjects to list.
     #[arg(long, default_value_t = 20)]
     limit: usize,
     #[command(flatten)]

@@ -28,41 +28,40 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Save a receipt: the portable proof of an event or a change, with its outcome.
+    /// Save a receipt, a portable proof of an event or change and its outcome.
     Save(Save),
-    /// Verify a receipt, an auditor's records, a fork or a snapshot, offline.
+    /// Verify a receipt, an auditor's records, a fork or a snapshot offline.
     ///
-    /// The exit code is 0 only for a verified proof. A receipt that is certified by the keys of a
-    /// past validator set gives exit code 6, unless --log proves it anew or --accept-retired-keys
-    /// is set.
+    /// Exits with code 0 only if the proof is valid. A receipt certified by a past validator set
+    /// results in exit code 6, unless --log confirms it or you pass --accept-retired-keys.
     Verify(verify::Verify),
-    /// Show a proven row of the state, or a block with the outcomes of its items.
+    /// Show a proven state row, or a block and the outcomes of its items.
     ///
-    /// KIND and VALUE are a subject as events name it (`ip 10.0.0.5`, `host evil.example`,
+    /// KIND and VALUE can be a subject as it appears in events (`ip 10.0.0.5`, `host evil.example`,
     /// `user mallory`), `key KID`, `conduct KID`, `stream KID/N`, `reader NAME` with `--tenant`,
-    /// `epoch N`, `parameters`, or `block HEIGHT`. KID is the id of a key, as `key list` shows it.
-    /// `block` alone shows the newest certified block.
+    /// `epoch N`, `parameters` or `block HEIGHT`. KID is a key ID from `key list`. Without a
+    /// height, `block` shows the latest certified block.
     Show(state::Show),
 }
 
 #[derive(Args)]
 struct Save {
-    /// At least 8 digits of an item's id, or an event's file.
+    /// An item's ID (at least 8 digits), or an event file.
     ///
-    /// `event list` shows the ids of events, and `gov list` those of changes.
+    /// Use `event list` to find event IDs and `gov list` to find change IDs.
     #[arg(required_unless_present = "page")]
     item: Option<String>,
-    /// The file to create; `-` is standard output.
+    /// File to create, or `-` for stdout.
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
-    /// Leave the event's payload out.
+    /// Omit the event's payload.
     ///
-    /// The receipt still verifies, and shows the payload's hash.
+    /// The receipt still verifies and includes the payload's hash.
     #[arg(long)]
     without_payload: bool,
-    /// Save a web page that verifies receipts offline instead.
+    /// Instead of a receipt, save a web page that verifies receipts offline.
     ///
-    /// The command prints the SHA-256 of the page.
+    /// The page's SHA-256 hash is printed.
     #[arg(long, conflicts_with_all = ["item", "without_payload"])]
     page: bool,
     #[command(flatten)]

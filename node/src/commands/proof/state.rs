@@ -16,28 +16,28 @@ use crate::terminal::answer::shown;
 
 #[derive(Args)]
 pub(super) struct Show {
-    /// `block`, or the kind of a row, such as `ip` or `key`.
+    /// `block`, or a row kind such as `ip` or `key`.
     kind: String,
-    /// The block's height, or the row's address, name or key id.
+    /// The block's height, or the row's address, name or key ID.
     #[arg(default_value = "", hide_default_value = true)]
     value: String,
-    /// Show this tenant's score of a subject.
+    /// Show the subject's score in this tenant.
     ///
-    /// By default, the command shows the highest score that you may read.
+    /// Defaults to the highest score you can read.
     #[arg(long, value_parser = crate::shared::grant::parse_tenant)]
     tenant: Option<String>,
     /// Read the state at this height.
     ///
-    /// 0 means the newest certified height. A node proves only the heights of the last seconds.
+    /// 0 means the latest certified height. Nodes can only prove heights from the last few seconds.
     #[arg(long, default_value_t = 0)]
     at_height: u64,
     /// Print the key and the value in hex.
     #[arg(long)]
     raw: bool,
-    /// Number of a block's items to list: 20, or up to 100.
+    /// Number of block items to list, up to 100. Defaults to 20.
     #[arg(long)]
     limit: Option<u32>,
-    /// Position of the first item of a block to list.
+    /// Index of the first block item to list.
     #[arg(long)]
     from: Option<u32>,
     #[command(flatten)]

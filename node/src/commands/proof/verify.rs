@@ -31,30 +31,30 @@ use crate::terminal::table::write_out;
 
 #[derive(Args)]
 pub(super) struct Verify {
-    /// A receipt (.cmr), unless an option names another kind.
+    /// A receipt (.cmr), unless an option selects another kind of proof.
     ///
-    /// `-` is standard input.
+    /// Use `-` for stdin.
     path: PathBuf,
-    /// PATH is a directory of `audit follow --records`.
+    /// Treat PATH as a directory from `audit follow --records`.
     ///
     /// Its records must be authentic and complete.
     #[arg(long, group = "history", conflicts_with_all = ["fork", "snapshot"])]
     records: bool,
-    /// PATH is the evidence of a fork (.cmf) from `audit follow`.
+    /// Treat PATH as fork evidence (.cmf) from `audit follow`.
     #[arg(long, conflicts_with = "snapshot")]
     fork: bool,
-    /// PATH is a snapshot from `node backup`.
+    /// Treat PATH as a snapshot from `node backup`.
     #[arg(long)]
     snapshot: bool,
     #[command(flatten)]
     genesis: GenesisArg,
     /// Trust the epoch changes in this file.
     ///
-    /// The command refuses a proof that contradicts the file. A receipt adds its epoch changes, and
-    /// creates the file.
+    /// Proofs that contradict the file are refused. Verifying a receipt adds its epoch changes to
+    /// the file, creating it if needed.
     #[arg(long, value_name = "FILE", conflicts_with = "snapshot")]
     memory: Option<PathBuf>,
-    /// Demand the cosignatures that this C2SP tlog-policy names.
+    /// Require the cosignatures listed in this C2SP tlog-policy.
     #[arg(long, value_name = "POLICY", requires = "history", conflicts_with_all = ["fork", "snapshot"])]
     witnesses: Option<PathBuf>,
     #[command(flatten)]
@@ -66,15 +66,16 @@ pub(super) struct Verify {
 #[derive(Args)]
 #[group(conflicts_with_all = ["records", "fork", "snapshot"])]
 struct OfReceipt {
-    /// Demand that the producer with these keys (.pub) has signed the event.
+    /// Require a signature from the producer with these keys (.pub).
     #[arg(long, value_name = "FILE")]
     producer: Option<PathBuf>,
-    /// Accept a receipt that past validators have certified.
+    /// Accept a receipt certified by past validators.
     #[arg(long)]
     accept_retired_keys: bool,
-    /// Demand the receipt's decision in this auditor's directory.
+    /// Require the receipt's decision to be in this auditor directory.
     ///
-    /// `audit follow` fills the directory. With --witnesses, its public part suffices.
+    /// The directory is written by `audit follow`. With --witnesses, only its public part is
+    /// needed.
     #[arg(long, value_name = "DIR", group = "history")]
     log: Option<PathBuf>,
 }
@@ -82,11 +83,11 @@ struct OfReceipt {
 #[derive(Args)]
 #[group(requires = "records", conflicts_with_all = ["fork", "snapshot", "OfReceipt"])]
 struct OfRecords {
-    /// Accept a directory whose client may read only some records. The chain cannot prove such a
-    /// part complete.
+    /// Accept a directory from a client that can only read some records. Such a subset can't be
+    /// proven complete.
     #[arg(long, hide_short_help = true)]
     part: bool,
-    /// Accept records that begin as late as this height.
+    /// Accept records that start as late as this height.
     #[arg(
         long,
         hide_short_help = true,
@@ -94,14 +95,14 @@ struct OfRecords {
         default_value_t = 1
     )]
     from: u64,
-    /// Also list the changes of this subject's rules in records.
+    /// Also list the rule changes for this subject in the records.
     ///
-    /// Write the subject as `rule list` shows it.
+    /// Specify the subject as shown by `rule list`.
     #[arg(long, value_name = "VALUE", value_parser = parse_listed_subject)]
     subject: Option<Subject>,
     /// Print only the records, as JSON lines.
     ///
-    /// The exit code tells whether any is missing.
+    /// The exit code indicates whether any are missing.
     #[arg(long, conflicts_with = "subject")]
     print: bool,
 }

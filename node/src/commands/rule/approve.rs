@@ -21,21 +21,21 @@ use crate::terminal::Answer;
 pub(super) struct Approve {
     #[command(flatten)]
     target: Target,
-    /// Approve all that only this policy's max_blocks holds back.
+    /// Approve all rules held back only by this policy's max_blocks.
     ///
-    /// The option replaces the subject. A whole /48 is never among these rules.
+    /// Use this instead of a subject. Rules for an entire /48 are never included.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["subject", "kind", "id", "action"])]
     policy: Option<String>,
-    /// Only show the rules that the command would approve.
+    /// Show the rules that would be approved, without approving them.
     #[arg(long)]
     dry_run: bool,
-    /// The id from `rule list --pending`: at least 32 digits.
+    /// The ID from `rule list --pending` (at least 32 digits).
     ///
-    /// Without it, the command only shows the subject's pending rule, and fails. A rule that has
-    /// changed has another id.
+    /// If omitted, the command shows the subject's pending rule and fails. A rule's ID changes
+    /// whenever the rule does.
     #[arg(long, value_parser = parse_id)]
     id: Option<Prefix>,
-    /// Approve only a deny, an allow, a quarantine or a lift.
+    /// Only approve pending rules with this action.
     #[arg(long, value_parser = ["deny", "allow", "quarantine", "lift"], hide_possible_values = true)]
     action: Option<String>,
     #[command(flatten)]

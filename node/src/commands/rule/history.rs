@@ -29,13 +29,13 @@ const EXPORTED: [&str; 6] = ["scope", "origin", "held", "event", "rests on", "he
 
 #[derive(Args)]
 pub(super) struct History {
-    /// An address, a prefix or a name.
+    /// An address, prefix or name.
     ///
-    /// Without a subject, the list has the changes of all rules.
+    /// If omitted, changes to all rules are listed.
     subject: Option<String>,
-    /// The kind of the subject, such as user.
+    /// The subject's kind, such as user.
     ///
-    /// Addresses, prefixes and hosts need no --kind.
+    /// Not needed for addresses, prefixes or hosts.
     #[arg(long, requires = "subject")]
     kind: Option<String>,
     #[command(flatten)]

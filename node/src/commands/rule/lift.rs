@@ -22,19 +22,20 @@ pub(super) struct Lift {
     /// Human-readable reason, up to 256 bytes.
     #[arg(long, required_unless_present_any = ["false_positive", "allow"])]
     reason: Option<String>,
-    /// The rule to lift among several: deny, allow or quarantine.
+    /// Which rule to lift if there are several.
     #[arg(long, value_parser = ["deny", "allow", "quarantine"], hide_possible_values = true)]
     action: Option<String>,
-    /// Also judge the events behind the block as false positives.
+    /// Also mark the events behind the ban as false positives.
     ///
-    /// These are the events that the subject's rules and score cite. That takes the offence back,
-    /// and counts against the detector. All its denies and quarantines end, also pending ones.
+    /// This covers the events cited by the subject's rules and score. The offense no longer counts
+    /// against the subject, and counts against the detector instead. All of the subject's deny and
+    /// quarantine rules are lifted, including pending ones.
     #[arg(long, conflicts_with = "action")]
     false_positive: bool,
-    /// Also allow the subject for this time, such as 24h.
+    /// Also allow the subject for this long, such as 24h.
     ///
-    /// The same mistake then cannot block it again. An IPv6 address that is blocked by its /64 is
-    /// allowed with that /64.
+    /// This keeps the same mistake from blocking it again. If an IPv6 address is blocked as part of
+    /// its /64, the whole /64 is allowed.
     #[arg(long, value_name = "TIME", requires = "false_positive", value_parser = cybermesh_service::time::duration_ms)]
     #[arg(conflicts_with = "action")]
     allow: Option<u64>,

@@ -37,73 +37,70 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// List the active rules, with the proof that none is missing.
+    /// List active rules, with a proof that the list is complete.
     List(List),
-    /// Explain whether and why a subject is blocked, and which agents enforce it.
+    /// Explain whether and why a subject is blocked, and which agents enforce the ban.
     ///
-    /// The answer has the rule, its policy, its events and their detectors, the agents, and the
-    /// proven height. Without a rule, the text says what the policies make of the most severe
-    /// recent finding.
+    /// Shows the rule, its policy, the events and detectors behind it, the agents and the proven
+    /// height. If there is no rule, shows how the policies evaluate the most severe recent finding.
     Explain(Explain),
-    /// Show who has made, renewed, approved and lifted rules, when and why.
+    /// Show who created, renewed, approved or lifted rules, and when and why.
     ///
-    /// The list includes pending rules, and the rules about prefixes that contain the subject. It
-    /// is reported by the node and not verified, and it reaches as far back as the node keeps
-    /// events.
+    /// Includes pending rules and rules for prefixes that contain the subject. The history is
+    /// reported by the node without verification, and goes back as far as the node's event
+    /// retention.
     History(history::History),
-    /// Block a subject, with an operator's key.
+    /// Block a subject, using an operator key.
     Deny {
         #[command(flatten)]
         create: request::Create,
-        /// Put the subject in quarantine instead.
+        /// Quarantine the subject instead.
         #[arg(long)]
         quarantine: bool,
     },
-    /// Allow a subject, overriding all rules of lower priority.
+    /// Allow a subject, overriding all lower-priority rules.
     ///
-    /// An allow needs a higher --priority than the deny, even inside a wider prefix, because deny
-    /// wins a tie.
+    /// Deny wins ties, so an allow needs a higher --priority than the deny, even if the deny covers
+    /// a wider prefix.
     Allow(request::Create),
-    /// Make the rules of a named list equal to a file, such as a threat feed.
+    /// Sync a named rule list with a file, such as a threat feed.
     ///
-    /// The command sends only differences and renewals. `rule sync NAME /dev/null --yes` deletes a
-    /// list.
+    /// Only differences and renewals are sent. To delete a list, run
+    /// `rule sync NAME /dev/null --yes`.
     Sync(sync::Arguments),
-    /// Turn a pending rule into a real one, whose lifetime begins now.
+    /// Approve a pending rule, starting its lifetime now.
     ///
-    /// An operator's pending rule needs the key of another owner. `rule list --pending` shows what
-    /// is pending, and why.
+    /// An operator's pending rule must be approved with a different owner's key. Use
+    /// `rule list --pending` to see what is pending and why.
     Approve(approve::Approve),
-    /// Unblock a subject: remove a rule or pending rule of an operator or a policy.
+    /// Unblock a subject by removing an active or pending operator or policy rule.
     ///
-    /// After the lift of a deny or a quarantine for a whole tenant, earlier events no longer count
-    /// against the subject. The lift of a deny also withdraws its offer to partners. A lift changes
-    /// no list.
+    /// After you lift a tenant-wide deny or quarantine, earlier events no longer count against the
+    /// subject. Lifting a deny also stops sharing it with partners. Lists are not affected.
     Lift(lift::Lift),
-    /// Set the kill switch: agents ignore all automatic rules and deny lists.
+    /// Turn on the kill switch, so agents ignore all automatic rules and deny lists.
     ///
-    /// The rules of operators stay active, and policies go on making automatic rules. These rules
-    /// apply again when the switch ends. The switch never needs an approval.
+    /// Operator rules stay active. Policies keep creating automatic rules, which are enforced again
+    /// when the suspension ends. The kill switch never requires approval.
     Suspend(request::Suspend),
-    /// Lift the kill switch of a scope.
+    /// Turn off the kill switch for a scope.
     Resume(request::Switch),
 }
 
 #[derive(Args)]
 struct List {
-    /// List only the rules for this scope and the paths below it.
+    /// Only list rules for this scope and the paths under it.
     ///
-    /// `*` selects the rules for all tenants. By default, the command lists all rules that you may
-    /// read.
+    /// `*` selects the rules that apply to all tenants. Defaults to all rules you can read.
     #[arg(long, value_parser = parse_scope)]
     scope: Option<String>,
-    /// List the rules that wait for `rule approve` instead.
+    /// List the rules awaiting `rule approve` instead.
     #[arg(long)]
     pending: bool,
-    /// List only the rules with this text or address.
+    /// Only list rules that match this text or address.
     ///
-    /// The text may stand in the subject, the reason, the scope or the list. An address also finds
-    /// its prefixes.
+    /// Searches the subject, reason, scope and list name. An address also matches prefixes that
+    /// contain it.
     #[arg(long, value_name = "TEXT", conflicts_with = "pending")]
     search: Option<String>,
     #[command(flatten)]
@@ -116,17 +113,17 @@ struct Explain {
     target: Target,
     /// Show which agents enforce the rule, and since when.
     ///
-    /// The command proves what each agent has signed, and not what its host does.
-    /// `cybermesh proof save ID` saves the receipt of an acknowledgement.
+    /// This proves what each agent has signed, which doesn't guarantee what its host actually does.
+    /// Use `cybermesh proof save ID` to save the receipt for an acknowledgment.
     #[arg(long)]
     coverage: bool,
-    /// Wait this long, such as 90s, until all agents enforce it.
+    /// Wait up to this long, such as 90s, for all agents to enforce the rule.
     ///
-    /// The exit code is 3 unless the rule then binds an agent and all bound agents enforce it. An
-    /// agent that an `allow` or a kill switch exempts is not bound.
+    /// Exits with code 3 unless the rule applies to at least one agent and all such agents enforce
+    /// it. Agents exempted by an `allow` or a kill switch don't count.
     #[arg(long, value_name = "TIME", requires = "coverage", value_parser = cybermesh_service::time::duration_ms)]
     wait: Option<u64>,
-    /// Answer for this tenant or path, such as acme/edge.
+    /// Tenant or path to check, such as acme/edge.
     #[arg(long, value_parser = parse_scope)]
     scope: Option<String>,
     #[command(flatten)]

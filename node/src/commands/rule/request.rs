@@ -30,25 +30,25 @@ const PRIORITY_MAX: u32 = 1000;
 pub(super) struct Create {
     #[command(flatten)]
     target: Target,
-    /// The reason, up to 256 bytes.
+    /// Human-readable reason, up to 256 bytes.
     #[arg(long)]
     reason: String,
     /// Lifetime of the rule, such as 30m or 7d.
     #[arg(long, default_value = "1h", value_parser = cybermesh_service::time::duration_ms)]
     ttl: u64,
-    /// Priority from 0 to 1000; the higher wins.
+    /// Priority from 0 to 1000, where higher wins.
     ///
-    /// Deny wins a tie. Automatic rules have priority 100 by default.
+    /// Deny wins ties. Automatic rules have priority 100 by default.
     #[arg(long, default_value_t = PRIORITY_DEFAULT, value_parser = clap::value_parser!(u32).range(..=i64::from(PRIORITY_MAX)))]
     priority: u32,
-    /// The TLP marking: clear, green, amber, amber_strict or red.
+    /// TLP marking: clear, green, amber, amber_strict or red.
     ///
-    /// A deny above green makes no offer to partners.
+    /// Deny rules above green aren't shared with partners.
     #[arg(long)]
     tlp: Option<String>,
-    /// Confirm a block that may lock out your own users.
+    /// Confirm a ban that could lock out your own users.
     ///
-    /// Such a subject overlaps never_block, or is a prefix wider than /16 (IPv6: /48).
+    /// Required if the subject overlaps never_block or is a prefix wider than /16 (IPv6: /48).
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -57,7 +57,7 @@ pub(super) struct Create {
 
 #[derive(Args)]
 pub(super) struct Suspend {
-    /// Lifetime of the switch, such as 30m or 12h.
+    /// How long the kill switch stays on, such as 30m or 12h.
     #[arg(long, default_value = "1h", value_parser = cybermesh_service::time::duration_ms)]
     ttl: u64,
     #[command(flatten)]
@@ -66,7 +66,7 @@ pub(super) struct Suspend {
 
 #[derive(Args)]
 pub(super) struct Switch {
-    /// The reason, up to 256 bytes.
+    /// Human-readable reason, up to 256 bytes.
     #[arg(long, default_value = "not given")]
     reason: String,
     #[command(flatten)]
@@ -75,9 +75,9 @@ pub(super) struct Switch {
 
 #[derive(Args)]
 pub(super) struct Scoped {
-    /// The tenant or path that the rule binds, such as acme/edge.
+    /// Tenant or path the rule applies to, such as acme/edge.
     ///
-    /// `*` stands for all tenants, except for a list. The default is the tenant of the key.
+    /// Use `*` for all tenants (not supported for lists). Defaults to the key's tenant.
     #[arg(long, value_parser = parse_scope)]
     pub(super) scope: Option<String>,
     #[command(flatten)]

@@ -23,31 +23,31 @@ const NAMED_MAX: usize = 10;
 
 #[derive(clap::Args)]
 pub(super) struct Arguments {
-    /// The name of the list.
+    /// Name of the list.
     #[arg(value_parser = parse_name)]
     name: String,
-    /// A file with one address, prefix or name on each line.
+    /// File with one address, prefix or name per line.
     ///
-    /// A line may also be a JSON object with `cidr`, `ip` or `ip_address`. `-` is standard input.
+    /// A line can also be a JSON object with `cidr`, `ip` or `ip_address`. Use `-` for stdin.
     file: PathBuf,
-    /// Allow the entries, instead of denying them.
+    /// Allow the entries instead of denying them.
     ///
-    /// They beat automatic rules and deny lists, but no operator's rule.
+    /// They take precedence over automatic rules and deny lists, but not over operator rules.
     #[arg(long)]
     allow: bool,
-    /// Lifetime of an entry.
+    /// Lifetime of each entry.
     ///
-    /// A sync renews the entries that have less than half of it left.
+    /// A sync renews entries that have less than half their lifetime left.
     #[arg(long = "for", value_name = "TIME", default_value = "7d", value_parser = cybermesh_service::time::duration_ms)]
     ttl_ms: u64,
-    /// Only show the changes.
+    /// Show the changes without applying them.
     #[arg(long)]
     dry_run: bool,
     /// Accept changes that look like a mistake.
     ///
-    /// Accept an empty file, a web page, the loss of more than half of the entries, a change
-    /// between deny and allow, new entries wider than /12 (IPv6: /28) or for all of co.uk and the
-    /// like, and growth beyond each /6 (IPv6: /20) in all.
+    /// This covers an empty file, a web page, removing more than half of the entries, switching
+    /// between deny and allow, new entries wider than /12 (IPv6: /28) or covering a suffix like
+    /// co.uk, and the list's total size growing past each multiple of a /6 (IPv6: /20).
     #[arg(long)]
     yes: bool,
     #[command(flatten)]

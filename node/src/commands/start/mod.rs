@@ -18,10 +18,10 @@ pub(crate) struct Arguments {
     home: NodeHome,
     #[command(flatten)]
     settings: Settings,
-    /// Start a new binary without its check of stored results.
+    /// Skip the replay check when starting a new binary.
     ///
-    /// A new binary otherwise first shows that it computes these results. The next start needs no
-    /// such option.
+    /// A new binary normally re-executes stored blocks first to confirm that it computes the same
+    /// results. You don't need this option on later starts.
     #[arg(long)]
     skip_replay_check: bool,
     /// Exit when standard input closes, so that the node does not outlive its parent process.

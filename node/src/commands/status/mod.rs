@@ -44,13 +44,13 @@ pub(crate) struct Arguments {
     /// List the current validators.
     #[arg(long)]
     validators: bool,
-    /// List the peer links of each node.
+    /// List each node's peer connections.
     #[arg(long, conflicts_with = "validators")]
     peers: bool,
-    /// Print the addresses and credentials of compose.yaml.
+    /// Print the addresses and credentials of the compose.yaml cluster.
     ///
-    /// Run `docker compose run --rm cli status --hello`. The volume `cli` is mounted on the
-    /// directory, by default `.`.
+    /// Run it as `docker compose run --rm cli status --hello`. DIRECTORY is where the `cli` volume
+    /// is mounted, and defaults to `.`.
     #[arg(long, value_name = "DIRECTORY", num_args = 0..=1, default_missing_value = ".")]
     #[arg(conflicts_with_all = ["validators", "peers"])]
     hello: Option<PathBuf>,

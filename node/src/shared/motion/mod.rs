@@ -27,13 +27,14 @@ pub(crate) const WAITING: &str = "waiting for the outcome; Ctrl-C does not withd
 #[derive(Args)]
 #[group(args = ["key", "reason", "motion", "valid_for", "within"])]
 pub(crate) struct Signing {
-    /// Key file of an administrator (repeatable).
+    /// Administrator key file (repeatable).
     ///
-    /// A new cluster's directory has them as administrators/admin-N.key. With enough keys, the
-    /// command submits the change. Otherwise it writes a motion for `gov sign`, and exits with 8.
+    /// In a new cluster's directory, the keys are administrators/admin-N.key. With enough keys, the
+    /// change is submitted. Otherwise, the command writes a motion for `gov sign` and exits with
+    /// code 8.
     #[arg(long, value_name = "FILE")]
     key: Vec<PathBuf>,
-    /// Reason, for the signers and the audit log.
+    /// Reason shown to signers and recorded in the audit log.
     #[arg(
         long,
         value_name = "TEXT",
@@ -41,12 +42,12 @@ pub(crate) struct Signing {
         hide_default_value = true
     )]
     reason: String,
-    /// File for the motion, if too few administrators sign.
+    /// File to write the motion to if it needs more signatures.
     ///
-    /// The default is the start of the motion's id, with `.gov` added.
+    /// Defaults to a prefix of the motion's ID followed by `.gov`.
     #[arg(long, value_name = "FILE")]
     motion: Option<PathBuf>,
-    /// Time in which the motion can be submitted, at most 89d.
+    /// How long the motion can be submitted for (at most 89d).
     #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = parse_validity, hide_short_help = true)]
     valid_for: u64,
     /// Seconds to wait for the outcome.
@@ -63,10 +64,9 @@ pub(crate) struct Signing {
 pub(crate) struct OfflineSigning {
     #[command(flatten)]
     pub(crate) online: Signing,
-    /// Only write the motion.
+    /// Write the motion without contacting a node.
     ///
-    /// The command asks no node. It takes the chain from --genesis, or from endpoints.json in
-    /// CYBERMESH_HOME.
+    /// The chain is identified by --genesis or by endpoints.json in CYBERMESH_HOME.
     #[arg(long, conflicts_with = "within")]
     pub(crate) offline: bool,
 }

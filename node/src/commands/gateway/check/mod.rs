@@ -39,9 +39,9 @@ const INPUT_REMEDY: &str = "name a file, or pipe records in, such as those of `j
 #[derive(Args)]
 #[command(mut_args = takes_several_logs)]
 pub(super) struct Check {
-    /// Read these files with a source of --config; `-` is stdin.
+    /// Files to read with a source from --config, or `-` for stdin.
     ///
-    /// The default is the source's file or journal, or else stdin.
+    /// Defaults to the source's file or journal, falling back to stdin.
     log: Vec<PathBuf>,
     #[command(flatten)]
     sources: SourceArgs,
@@ -51,12 +51,12 @@ pub(super) struct Check {
     /// Replay these policy files or presets.
     #[arg(long, value_name = "FILE", num_args = 1.., default_value = cybermesh_local::presets::ALL)]
     policy: Vec<String>,
-    /// Replay the cluster's enabled policies of this tenant.
+    /// Replay this tenant's enabled policies from the cluster.
     #[arg(long, value_name = "TENANT", conflicts_with = "policy")]
     policies_of: Option<String>,
-    /// Replay as a key with these groups, beside those of its presets.
+    /// Replay as a key in these groups, in addition to its preset groups.
     ///
-    /// The group `daily` adds the count over a day to the policies sshd and fail2ban.
+    /// The `daily` group adds a per-day count to the sshd and fail2ban policies.
     #[arg(
         long = "group",
         value_name = "GROUP",
@@ -64,16 +64,16 @@ pub(super) struct Check {
         hide_short_help = true
     )]
     groups: Vec<String>,
-    /// Replay each host with a host key of its own, as after `agent enrol`.
+    /// Give each host its own host key, as `agent enrol` does.
     ///
-    /// The report then says who is blocked only on single hosts. Without the option, one trusted
-    /// key sends all events.
+    /// The report then shows which subjects would only be blocked on individual hosts. By default,
+    /// all events come from a single trusted key.
     #[arg(long)]
     host_keys: bool,
-    /// Leave out every `never_block`, also that of private ranges.
+    /// Ignore all `never_block` entries, including private ranges.
     #[arg(long)]
     without_never_block: bool,
-    /// List at most this many subjects.
+    /// Maximum number of subjects to list.
     #[arg(long, default_value_t = 50, hide_short_help = true)]
     limit: usize,
     #[command(flatten)]

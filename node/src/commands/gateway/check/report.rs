@@ -377,10 +377,12 @@ impl Report<'_> {
             Some(_) if self.fleet.hosts.len() < 2 => return None,
             Some([]) => "each of these subjects is also stopped by one host alone".into(),
             Some([only]) => {
-                format!("1 attacker passes each host alone, and is blocked only together: {only}")
+                format!(
+                    "1 attacker stayed under every per-host threshold and was caught by cross-host correlation: {only}"
+                )
             }
             Some(several) => format!(
-                "{} attackers pass each host alone, and are blocked only together: {}",
+                "{} attackers stayed under every per-host threshold and were caught by cross-host correlation: {}",
                 several.len(),
                 first_names(several)
             ),
