@@ -222,7 +222,7 @@ fn guide_protects_a_web_and_a_mail_server() {
         found nginx-login"#,
     );
     let text = read(page);
-    let (_, text) = text.split_once("## Wrong passwords").unwrap();
+    let (_, text) = text.split_once("## Block password guessing").unwrap();
     let (policies, rest) = text.split_once("```toml\n").unwrap();
     let (jails, result) = rest.split_once("```\n").unwrap();
     follow_part(&mut reader, page, policies);
@@ -318,7 +318,7 @@ fn guide_encrypts_payloads_and_erases_a_person() {
         DocumentReader::on_own_machine(),
     );
     let text = read(page);
-    let (encryption, erasure) = text.split_once("\n### Erase\n").unwrap();
+    let (encryption, erasure) = text.split_once("\n### Erase a data subject\n").unwrap();
     follow_part(&mut reader, page, encryption);
 
     reader.run("ID=$(cybermesh event list --subject 203.0.113.8 --output jsonl | jq -r .event.id)");
@@ -350,7 +350,7 @@ fn guide_audits_with_witnesses() {
     ]);
     let (page, mut reader) = ("docs/guides/audit.md", DocumentReader::on_own_machine());
     let text = read(page);
-    let (audit, witnesses) = text.split_once("\n## Let outside witnesses").unwrap();
+    let (audit, witnesses) = text.split_once("\n## Cosign the history").unwrap();
     let (enrolment, cosigning) = witnesses
         .split_once("\n### Collect cosignatures\n")
         .unwrap();

@@ -143,7 +143,7 @@ class Scenario:
         self.wait("the SIEM has all events", lambda: sent <= set(self.siem.arrivals))
 
     def install(self) -> None:
-        self.reader.follow("1. Make the keys and the genesis")
+        self.reader.follow("1. Create the keys and the genesis file")
         self.reader.follow("2. Start the validators", slice(-1))
         self.cluster.serve_load_balancers()
         self.reader.follow("2. Start the validators", slice(-1, None))
@@ -257,7 +257,7 @@ class Scenario:
         self.wait(f"{host} blocks the address", lambda: succeeds(command))
 
     def falcos_alert_is_applied(self) -> None:
-        self.reader.follow("Take Falco's alerts")
+        self.reader.follow("Receive alerts from Falco")
         alert = {
             "time": time.strftime("%FT%TZ", time.gmtime()),
             "rule": "Terminal shell in container",
@@ -273,7 +273,7 @@ class Scenario:
         assert_equal(json.loads(answer)["outcomes"], {"event.applied": 1}, answer)
 
     def prometheus_finds_all_pods_and_the_tenants_metrics(self) -> None:
-        self.reader.follow("5. Monitor it")
+        self.reader.follow("5. Set up monitoring")
         settings = {
             "global": {"evaluation_interval": "5s"},
             "rule_files": [str(ROOT / "deploy/prometheus/rules.yml")],
@@ -412,7 +412,7 @@ class Scenario:
         )
         sh(f"{UPGRADE} --no-hooks")
 
-        self.reader.follow("After a bad build")
+        self.reader.follow("Recover from a bad build")
 
         self.wait_for_validators()
 

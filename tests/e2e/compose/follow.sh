@@ -48,7 +48,7 @@ if [ -n "${OWN_FIREWALL:-}" ]; then
     follow "$root/docs/start/compose.md"
     ! nft list tables | grep cybermesh || fail "the guide leaves a table in the host's firewall"
 else
-    follow "$root/docs/start/compose.md" --without 'Protect the real host'
+    follow "$root/docs/start/compose.md" --without 'Enforce rules on the Docker host'
 fi
 left=$(docker volume ls --quiet --filter "label=com.docker.compose.project=${COMPOSE_PROJECT_NAME:-cybermesh}")
 [ -z "$left" ] || fail "the guide leaves volumes: $left"

@@ -74,10 +74,22 @@ pub async fn run(
 
         cluster.statements.allows_second_results = true;
         if nodes == 3 {
-            runbook::follow(cluster, 3, runbook::block("Three nodes")?, &bad).await?;
+            runbook::follow(
+                cluster,
+                3,
+                runbook::block("Bad build on three nodes")?,
+                &bad,
+            )
+            .await?;
         } else {
             for index in 0..nodes {
-                runbook::follow(cluster, index, runbook::block("One or two nodes")?, &good).await?;
+                runbook::follow(
+                    cluster,
+                    index,
+                    runbook::block("Bad build on one or two nodes")?,
+                    &good,
+                )
+                .await?;
             }
         }
         cluster.ready().await?;

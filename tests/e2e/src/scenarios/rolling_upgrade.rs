@@ -100,8 +100,8 @@ async fn scenario(
 
     let [old, new, newest] = [1, 2, NEWEST].map(|max| Release::of(binary, max));
     let (forward, back) = (
-        runbook::block("Roll a release out")?,
-        runbook::block("Go back")?,
+        runbook::block("Perform a rolling upgrade")?,
+        runbook::block("Downgrade")?,
     );
     for (commands, release) in [(forward, &new), (back, &old), (forward, &new)] {
         scene.roll(4, commands, release).await?;

@@ -146,7 +146,10 @@ impl Day<'_> {
         for daemon in Daemon::all() {
             self.announce(daemon, "is upgraded");
             match daemon {
-                Daemon::Node(index) => self.replace_node(index, "Roll a release out", new).await?,
+                Daemon::Node(index) => {
+                    self.replace_node(index, "Perform a rolling upgrade", new)
+                        .await?
+                }
                 Daemon::Bridge(index) => self.replace_bridge(index, new).await?,
                 Daemon::Other(part) => self.replace_part(part, new)?,
             }
@@ -156,7 +159,7 @@ impl Day<'_> {
 
         // Clients ask the first node first, so new clients now meet an earlier node.
         self.announce(Daemon::Node(0), "goes back");
-        self.replace_node(0, "Go back", old).await?;
+        self.replace_node(0, "Downgrade", old).await?;
         expected.insert(Daemon::Node(0).name(), old.binary.clone());
         self.edition += 1;
         self.sync_lists().await?;
