@@ -55,7 +55,7 @@ pub struct Switch {
     /// The receiver of the next piece of a snapshot.
     piece: Mutex<Option<mpsc::SyncSender<Arc<[u8]>>>>,
     /// The receiver of all sync requests, if the test answers them instead of the nodes.
-    requests: Mutex<Option<mpsc::Sender<Arc<[u8]>>>>,
+    requests: Mutex<Option<mpsc::SyncSender<Arc<[u8]>>>>,
 }
 
 /// The connection of one node to the switch.
@@ -385,7 +385,7 @@ impl Cluster {
 
     /// Diverts all sync requests to the test, which must keep the receiver while nodes run.
     pub fn intercept_requests(&self) -> mpsc::Receiver<Arc<[u8]>> {
-        let (sender, receiver) = mpsc::channel();
+        let (sender, receiver) = mpsc::sync_channel(1024);
         *self.switch.requests.lock().unwrap() = Some(sender);
         receiver
     }
