@@ -37,7 +37,7 @@ pub(super) const COMMON_OPTIONS: &[CommonOptions] = &[
         title: "Output",
         text: "With `-o json`, a command prints one JSON object. With `csv` or `jsonl`, it prints the rows of its \
                first table and sends other output to stderr. IDs are only shortened in text tables, and \
-               commands accept any unique prefix. Set `NO_COLOR=1` to disable colors.",
+               most commands accept any unique prefix. Set `NO_COLOR=1` to disable colors.",
     },
     CommonOptions {
         group: "ManualArgs",

@@ -248,6 +248,10 @@ async fn refusals_are_problem_documents() {
             "{path}"
         );
     }
+
+    let named = Request::get("/v1/events/stream?severity=high");
+    let problem = named.send(address).json();
+    assert!(problem.to_string().contains("4 for high"), "{problem}");
     for host in ["evil.example:7402", "a{b.evil.example"] {
         let rebound = Request::get("/v1/status")
             .header("host", host)

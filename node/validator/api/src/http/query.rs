@@ -61,6 +61,11 @@ impl FromRequestParts<Arc<AppState>> for Call {
                 "page_size" | "step_ms" if text.is_empty() => {
                     return Err(Problem::argument(format!("{name}: specify a number")));
                 }
+                // The command line also takes names, so people try them here.
+                "severity" if text.starts_with(char::is_alphabetic) => {
+                    let note = "severity: expected a number from 1 (informational) to 6 (fatal), such as 4 for high";
+                    return Err(Problem::argument(note));
+                }
                 _ => {}
             }
         }
