@@ -216,16 +216,18 @@ async fn flood_of_one_principal_costs_less_than_100_mib_and_stops_no_other_clien
     );
 }
 
-/// Returns how often the threads named `api` of a process have waited for work.
+/// Returns how often the threads named `api` of a process have waited for work or for a core.
 fn waits_of_api_threads(pid: u32) -> u64 {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
     let states = threads
         .filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("status")).ok());
     let waits = |status: String| {
-        let count = status
+        let counts = status
             .lines()
-            .find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
-        count.unwrap().trim().parse::<u64>().unwrap()
+            .filter_map(|line| line.split_once("voluntary_ctxt_switches:"));
+        counts
+            .map(|(_, count)| count.trim().parse::<u64>().unwrap())
+            .sum::<u64>()
     };
     states
         .filter(|status| status.starts_with("Name:\tapi\n"))
@@ -249,7 +251,7 @@ async fn grpc_and_http_run_on_the_threads_of_the_api(cluster: &Cluster) {
                 OK
             );
         }
-        // A thread waits between two requests, unless a busy machine lets the client run first.
+        // Between two requests a thread sleeps, or is preempted if the machine is busy.
         let waits = waits_of_api_threads(pid).saturating_sub(before);
         assert!(waits >= REQUESTS / 8, "gRPC: {is_grpc}, {waits} waits");
     }
