@@ -429,7 +429,7 @@ async fn lagging_node_keeps_stream_position_until_caught_up() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn filters_match_rejected_events_and_rank_severity_99_as_low() {
-    let mut node = Node::new();
+    let mut node = Node::with_keys(&[], &["Evidence.*"]);
     let of_severity = |(seq, severity)| node.event_with(seq, |event| event.severity_id = severity);
     let mut items: Vec<_> = (1..)
         .zip([99, 0, 1, 2, 3, 4, 5, 6])

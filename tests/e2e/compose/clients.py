@@ -139,6 +139,8 @@ def a_line_passes_kcat_while_the_pipe_stays_open() -> None:
 
 
 def the_kit_needs_no_binary_and_works_beside_stock_stubs() -> None:
+    # The README has lifted the ban on the address that stock.py queries.
+    run([*COMPOSE, "run", "--rm", "-T", "cli", "rule", "deny", "203.0.113.7", "--reason", "test"])
     protos = Path("proto/cybermesh").rglob("*.proto")
     run(
         [

@@ -106,6 +106,10 @@ def entry_point(name: str, arguments: list | None = None) -> list:
     match service.get("entrypoint", []) + arguments:
         case ["/opt/kafka/bin/kafka-console-producer.sh", *options]:
             return [*shlex.split(JAVA), "org.apache.kafka.tools.ConsoleProducer", *options]
+        case ["wget", flags, "-T", seconds, url]:
+            # Debian 12's busybox crashes on -T, so the timeout comes from outside. engine.sh uses the real option.
+            fetch = f"{shutil.which('timeout')} {seconds} wget {flags} {url}"
+            return ["sh", "-c", f"{fetch} || {{ [ $? = 124 ] && echo 'wget: download timed out'; exit 1; }}"]
         case [_, *_] as words:
             tool = f"{JAVA} org.apache.kafka.tools.TopicCommand"
             return [word.replace("/opt/kafka/bin/kafka-topics.sh", tool) for word in words]

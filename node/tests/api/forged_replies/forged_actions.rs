@@ -61,7 +61,7 @@ impl Desk {
             fs::write(home.path().join("passphrase"), text).unwrap();
         }
 
-        let mut node = Node::with_keys(&[(keys.key_list(), "operator")]);
+        let mut node = Node::with_keys(&[(keys.key_list(), "operator")], &["Verdict.*"]);
         node.began_us = time_us;
         let parameters = vec![Parameter {
             name: "approvals".into(),

@@ -80,18 +80,18 @@ pub struct Node {
 }
 
 /// Builds a genesis whose producers are in the group `trusted`.
-fn first(members: &[Member], producers: &[(&KeyList, &str)]) -> TrustedGenesis {
+fn first(
+    members: &[Member],
+    producers: &[(&KeyList, &str)],
+    more_types: &[&str],
+) -> TrustedGenesis {
     let plain = genesis(members, Scheme::Ed25519, producers);
     let registry = plain.registry.iter().cloned().map(|mut key| {
         key.standing_bp = 10_000;
         key.reach = Reach::AllTenants;
         key.groups = List::truncated(Text::new("trusted"));
-        key.types = List::new(
-            ["Anomaly.*", "Evidence.*", "Rule.*", "Verdict.*"]
-                .map(|pattern| Text::new(pattern).unwrap())
-                .to_vec(),
-        )
-        .unwrap();
+        let types = ["Anomaly.*", "Rule.*"].iter().chain(more_types);
+        key.types = List::new(types.map(|pattern| Text::new(pattern).unwrap()).collect()).unwrap();
         key
     });
     let registry = List::new(registry.collect()).unwrap();
@@ -141,27 +141,33 @@ fn first_state(genesis: &TrustedGenesis) -> GenesisState {
 
 impl Node {
     pub fn new() -> Self {
-        Self::with_keys(&[])
+        Self::with_keys(&[], &[])
     }
 
     /// Creates a node whose genesis gives these keys, each with its owner, the rights of the node's
     /// producer.
-    pub fn with_keys(keys: &[(&KeyList, &str)]) -> Self {
-        Self::create(&MemoryBudget::new(8 * 1024 * 1024, 8 * 1024 * 1024), keys)
+    /// All keys may also sign `more_types`.
+    pub fn with_keys(keys: &[(&KeyList, &str)], more_types: &[&str]) -> Self {
+        Self::create(
+            &MemoryBudget::new(8 * 1024 * 1024, 8 * 1024 * 1024),
+            keys,
+            more_types,
+        )
     }
 
     /// Creates a node with the given memory budget for its stores.
     pub fn with(memory: &MemoryBudget) -> Self {
-        Self::create(memory, &[])
+        Self::create(memory, &[], &[])
     }
 
-    fn create(memory: &MemoryBudget, keys: &[(&KeyList, &str)]) -> Self {
+    fn create(memory: &MemoryBudget, keys: &[(&KeyList, &str)], more_types: &[&str]) -> Self {
         cybermesh_support::raise_file_limit();
         let (directory, members) = (TempDir::new().unwrap(), members("node", 4));
         let producer = producer("det-1", Algorithm::MlDsa44);
         let trusted = Arc::new(first(
             &members,
             &[&[(producer.key_list(), "det-1")][..], keys].concat(),
+            more_types,
         ));
         let owner = Owner {
             chain: trusted.chain(),
