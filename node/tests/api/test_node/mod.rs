@@ -90,7 +90,9 @@ fn first(
         key.standing_bp = 10_000;
         key.reach = Reach::AllTenants;
         key.groups = List::truncated(Text::new("trusted"));
-        let types = ["Anomaly.*", "Rule.*"].iter().chain(more_types);
+        let mut types = [&["Anomaly.*", "Rule.*"], more_types].concat();
+        types.sort_unstable();
+        let types = types.into_iter();
         key.types = List::new(types.map(|pattern| Text::new(pattern).unwrap()).collect()).unwrap();
         key
     });
